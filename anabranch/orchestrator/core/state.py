@@ -26,6 +26,10 @@ HELDOUT_KEPT = 400
 COMMANDS_KEPT = 64
 DROPPED_KEPT = 1000
 
+#: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
+#: recorded it. Revision 1 is every release before 0.3.0.
+REVISION = 2
+
 Closed = Literal["all arrived", "grace expired"]
 Huge = Annotated[int, PlainSerializer(str)]  # may pass msgpack's 64 bits
 
@@ -396,6 +400,7 @@ class State:
 
     spec: RunSpec
     nonce: str  # of this leader: what it calls a timeline that it begins
+    revision: int = REVISION
     timeline: str = ""
     layout_hash: str | None = None
     fragments: list[Fragment] = field(default_factory=list)

@@ -32,6 +32,7 @@ _MEMBER: TypeAdapter[Member] = TypeAdapter(Member)
 STATE_NOT_STORED = {
     "spec": "stored in the key `spec`",
     "nonce": "each leader has its own",
+    "revision": "each leader decides by the rules of its release",
     "members": "a record each",
     "init_given": "said by `Started`",
     "init_reading": "it reads the offer again",
@@ -191,6 +192,6 @@ def from_image(data: bytes) -> State:
     """The inverse of `image`; `MalformedMessage` if damaged."""
     held = unpack(data)
     try:
-        return _STATE.validate_python({**held["state"], "spec": parse_spec(held["spec"])})
+        return _STATE.validate_python({"revision": 1, **held["state"], "spec": parse_spec(held["spec"])})
     except _DAMAGE as error:
         raise MalformedMessage(f"the image is damaged: {error!s:.200}") from None
