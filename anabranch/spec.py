@@ -45,7 +45,9 @@ MUTABLE = frozenset(
         "rounds.later_from_tokens",
         "rounds.grace_factor",
         "rounds.grace_cap_s",
+        "merge.weighting",
         "limits.speed_factor",
+        "limits.quarantine",
         "data.epochs",
         "serving.policy",
         "serving.every_s",
@@ -160,6 +162,7 @@ class MergeSpec(Section):
     embedding: Rule = "radial"
     embedding_tensors: tuple[str, ...] = ("*embed*", "*emb.weight", "*wte*", "*wpe*")  # shell-style patterns
     buffers: tuple[str, ...] | None = None  # names, as patterns, of those that travel; None: see `carries`
+    weighting: Literal["tokens", "equal", "dataset"] = "tokens"  # what sets a contribution's weight in a merge
     outer_lr: Annotated[float, Field(gt=0, le=10)] = 1.0
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
 
@@ -219,6 +222,7 @@ class LimitsSpec(Section):
     max_members: Annotated[int, Field(ge=1, le=8192)] = 1024  # a call names them within one envelope
     max_delta_norm: Positive | None = None
     speed_factor: Annotated[float, Field(ge=1)] | None = 100.0  # times the median worker's: more tokens do not count
+    quarantine: Literal["shared-data", "all", "off"] = "shared-data"  # workers that disagreement can quarantine
     blob_ttl_s: Annotated[float, Field(ge=5, le=LONGEST_S)] = 600.0
     superseded_ttl_s: Annotated[float, Field(ge=1, le=LONGEST_S)] = 60.0
     broadcast_length: Annotated[int, Field(ge=100)] = 4096

@@ -273,6 +273,8 @@ def test_none_can_be_printed_and_read(tmp_path: Path) -> None:
 
 CHANGES: dict[str, object] = {
     "limits.speed_factor": 4.0,
+    "limits.quarantine": "all",
+    "merge.weighting": "equal",
     "rounds.quorum": 7,
     "rounds.inner_steps": 99,
     "rounds.adaptive": False,
@@ -395,7 +397,7 @@ def test_members_of_an_older_schema_are_told_what_they_know():
 def test_nothing_else_changes(key: str) -> None:
     with pytest.raises(
         SpecError,
-        match=r"cannot change while the run goes on; allowed: data\.epochs, limits\.speed_factor, rounds\.a",
+        match=r"cannot change while the run goes on; allowed: data\.epochs, limits\.quarantine, limits\.sp",
     ):
         RunSpec().changed(key, 1)
 

@@ -56,6 +56,7 @@ Role = Literal["worker", "evaluator"]
 V = TypeVar("V")
 Later = Annotated[V, Field(exclude_if=lambda value: not value)]  # in a body within a message: not in older schemas
 MOST_LOGGED = 16  # figures of a member's own
+DATASET_SIZE = "dataset_size"  # the logged figure that `merge.weighting = "dataset"` reads
 
 
 class _Body(BaseModel):

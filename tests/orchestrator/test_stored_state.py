@@ -134,7 +134,7 @@ def a_machine_that_serves() -> Serving:
 
 
 def a_standing() -> Standing:
-    return Standing(agreement=-0.25, idle=3, measured=20, aside=True, until=400, times=2)
+    return Standing(agreement=-0.25, idle=3, measured=20, aside=True, until=400, times=2, shared=True)
 
 
 def a_member() -> Member:
@@ -172,6 +172,7 @@ def a_member() -> Member:
         serving=a_machine_that_serves(),
         last_round=11,
         leases={5: a_lease()},
+        shares_data=True,
         wants=2,
         state_from=3,
         refused_for="not finite",
@@ -268,6 +269,7 @@ def a_state() -> State:
     return State(
         spec=make_spec(quorum=2),
         nonce="old",
+        revision=1,
         timeline="2-old",
         layout_hash="layout",
         fragments=[first, a_fragment()],
@@ -416,7 +418,7 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
     [
         (
             stored_state.STATE_NOT_STORED,
-            "spec nonce members init_given init_reading orphaned due_at memory full unsaved draining "
+            "spec nonce revision members init_given init_reading orphaned due_at memory full unsaved draining "
             "changed removed unmarked committing unmerged_since failure joiners",
         ),
         (stored_state.FRAGMENT_NOT_STORED, "in_hand"),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ from anabranch.orchestrator.core.shown.view import view
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.replay.decisions import replay_decisions
 from anabranch.orchestrator.replay.journal import FOLDER, Journal, JournaledCore
-from anabranch.queue.messages import Call
+from anabranch.queue.messages import Call, RangeRequest
 from anabranch.recordings import segments
 from anabranch.simulate.engine import Engine
 from anabranch.workers.member.synthetic import NumpyStore
@@ -39,9 +39,11 @@ MILLION = 10**6
 
 
 class Crew(Bench):
-    """Four honest workers and one more. Of each it is set what the synchronizer measures."""
+    """Four honest workers and one more. Tests set what the synchronizer measures. `own` have their own data."""
 
-    def __init__(self, make_core: Callable[[State], Any] | None = None, *, first_step_s: float = 0.125) -> None:
+    def __init__(
+        self, make_core: Callable[[State], Any] | None = None, *, first_step_s: float = 0.125, own: Sequence[str] = ()
+    ) -> None:
         self._make_core = make_core
         self.lengths: dict[str, float] = {}
         self.cosines: dict[str, float | None] = {}
@@ -49,7 +51,13 @@ class Crew(Bench):
         for name in (*HONEST, LIAR):
             self.join(name)
             self.puppets[name].step_s = first_step_s
+            if name not in own:
+                self.ask_for_data(name)
         self.steps(**dict.fromkeys(self.puppets, 1))
+
+    def ask_for_data(self, name: str, items: int = 6000) -> None:
+        incarnation = self.puppets[name].incarnation
+        self.say(name, RangeRequest(incarnation=incarnation, items=items, fingerprint="a" * 16, wanted=1, after=0))
 
     def make_engine(self, state: State) -> Engine:
         return Engine(state, self, self._make_core) if self._make_core else super().make_engine(state)
@@ -336,6 +344,7 @@ def test_a_new_life_does_not_help() -> None:
     del crew.puppets[LIAR]
     crew.cycles(2)
     crew.join(LIAR, life=2)
+    crew.elapse(1.0)  # It has not asked for shared data again.
     assert crew.member().standing.aside
 
 
@@ -426,7 +435,8 @@ def towards(sign: float, seed: int) -> Callable[[NumpyStore, int], None]:
 
 async def test_a_worker_that_turns_its_updates_around_is_set_aside(run_url: str, run_name: str) -> None:
     options = {"name": "synthetic", "options": {"tensors": 4, "size": 2048}}
-    async with real_bench(run_url, real_spec(run_name, task=options, rounds={"quorum": 4})) as run:
+    spec = real_spec(run_name, task=options, rounds={"quorum": 4}, limits={"quarantine": "all"})
+    async with real_bench(run_url, spec) as run:
         for seed, name in enumerate(HONEST):
             run.add(name, train=towards(1.0, seed))
         await run.reach(1)

@@ -59,6 +59,9 @@ def asked(state: State, event: Heard, said: RangeRequest) -> Iterator[Instructio
         message = Leases(incarnation=member.incarnation, timeline=state.timeline, refused=reason)
         yield Tell(f"{member.name}: {reason}", message)
         return
+    if state.revision >= 2 and not member.shares_data:
+        member.shares_data = True
+        state.changed.add(member.incarnation)
     unheard = [lease for lease in member.leases.values() if lease.number > said.after]
     member.wants = min(max(0, said.wanted - len(unheard)), _share(state, data))
     yield from _grant(state, member, unheard, answer=True)

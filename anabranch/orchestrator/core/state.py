@@ -122,6 +122,7 @@ class Standing:
     aside: bool = False  # its work is compared, and not merged
     until: int = 0  # merges of the run, after which it is looked at again
     times: int = 0  # that it was set aside, or stayed so
+    shared: bool = False  # It was quarantined on the shared dataset, so rejoining without that does not release it.
 
 
 @dataclass
@@ -157,6 +158,7 @@ class Member:
     last_round: int = 0  # last merged round it took part in
     lately: Lately = field(default_factory=Lately)  # what became of its newest tokens
     leases: dict[int, LeasedRange] = field(default_factory=dict)  # by number
+    shares_data: bool = False  # A range request of this incarnation was accepted.
     wants: int = 0  # ranges it asked for and that were not there
     state_from: int = 0  # incarnation that was asked for its optimizer state on this one's behalf
     serving: Serving | None = None  # None: its machine serves nothing

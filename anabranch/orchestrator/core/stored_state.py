@@ -177,6 +177,9 @@ def _restore_member(
     plain["seen_at"] += now - held["now"]
     account = accounts.get(plain["incarnation"]) or Account.empty(fragments)
     member = _MEMBER.validate_python({**plain, "account": account, "joined_at": now})
+    if "shares_data" not in plain:  # Releases before 0.3.0 did not store it.
+        member.shares_data = bool(member.leases or member.wants)
+        member.standing.shared = member.standing.aside and member.shares_data
     member.outcome_read = dict.fromkeys([*member.outcomes, *member.parcels], broadcast)
     return member
 

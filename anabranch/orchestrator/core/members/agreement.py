@@ -9,6 +9,9 @@ compare; otherwise the pause doubles. Operators may let it in at once (`anabranc
 
 Nobody is set aside where the workers do not agree among themselves, and never as many as half of them, or so many
 that no quorum is left.
+
+Honest workers with different data disagree persistently. Quarantine, its median and its majority therefore cover only
+the workers that `limits.quarantine` selects (`datasets.must_agree`). The others are measured and reported.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from collections.abc import Iterator, Sequence
 
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Instruction, Note
+from anabranch.orchestrator.core.members.datasets import must_agree
 from anabranch.orchestrator.core.rounds.credit import CROWD, middle
 from anabranch.orchestrator.core.state import Member, Round, Standing, State
 
@@ -34,12 +38,21 @@ def merged(state: State, round_: Round) -> Iterator[Instruction]:
     compared = [(offer, offer.agreement) for offer, _ in round_.parts]
     if all(cosine is None for _, cosine in compared):
         return
-    usual = _usual(_workers(state))
+    of_all, of_judged = _usual(_workers(state)), _usual(_judged(state))
     for offer, cosine in compared:
         if cosine is not None and (member := state.members.get(offer.message.incarnation)) is not None:
+            usual = of_judged if must_agree(state, member) else of_all
             _learn(member.standing, cosine, usual * _clearness(state, offer))
             state.changed.add(member.incarnation)
     yield from _look(state)
+
+
+def tolerated(state: State) -> list[Member]:
+    """The workers that disagree but are exempt from quarantine; none if no worker agrees with the merges."""
+    known = [member for member in _workers(state) if member.standing.measured >= KNOWN]
+    if not any(member.standing.agreement >= CLEAR for member in known):
+        return []
+    return [member for member in known if _complaint(member.standing) and not must_agree(state, member)]
 
 
 def _usual(workers: Sequence[Member]) -> float:
@@ -73,7 +86,7 @@ def _complaint(standing: Standing) -> str | None:
 
 def _look(state: State) -> Iterator[Instruction]:
     """Set aside whom the others' work speaks against, and look again at those whose pause is over."""
-    workers = _workers(state)
+    workers = _judged(state)
     usual = _usual(workers)
     for member in workers:
         standing, complaint = member.standing, _complaint(member.standing)
@@ -87,7 +100,7 @@ def _look(state: State) -> Iterator[Instruction]:
             continue
         elif _suffice(state, workers, 1):
             _pause(state, standing)
-            standing.aside = True
+            standing.aside, standing.shared = True, member.shares_data
             yield Note(
                 f"{member.name} is set aside: its work {complaint} (cosine {standing.agreement:.3f}, usual is "
                 f"{usual:.3f}); anabranch admit {member.name} lets it in at once",
@@ -97,8 +110,13 @@ def _look(state: State) -> Iterator[Instruction]:
 
 
 def review(state: State) -> Iterator[Instruction]:
-    """Let somebody in where too few are left to outvote those that are set aside."""
-    workers = _workers(state)
+    """Release workers that `limits.quarantine` does not cover, and those that too few others are left to outvote."""
+    for member in _workers(state):
+        if member.standing.aside and not must_agree(state, member):
+            reason = f'limits.quarantine = "{state.spec.limits.quarantine}" does not cover it'
+            state.doubted.pop(member.name, None)
+            yield let_in(state, member, reason, times=0)
+    workers = _judged(state)
     aside = sorted((m for m in workers if m.standing.aside), key=lambda m: (-m.standing.agreement, m.incarnation))
     while aside and not _suffice(state, workers):
         yield let_in(state, aside.pop(0), "too few others are left to judge it")
@@ -123,11 +141,16 @@ def _workers(state: State) -> list[Member]:
     return [member for member in state.members.values() if member.live and member.is_worker]
 
 
+def _judged(state: State) -> list[Member]:
+    return [member for member in _workers(state) if must_agree(state, member)]
+
+
 def _suffice(state: State, workers: Sequence[Member], more: int = 0) -> bool:
-    """Whether those that are not set aside are more than half, and a quorum; `more`: others that are to be."""
+    """Whether a majority of the judged `workers`, and a quorum of all, remain if `more` are quarantined."""
     quorum, aside = state.spec.rounds.quorum, more + sum(member.standing.aside for member in workers)
-    needed = 1 if quorum == "all" else min(quorum, len(workers))
-    return 2 * aside < len(workers) and len(workers) - aside >= needed
+    live = len(_workers(state))
+    needed = 1 if quorum == "all" else min(quorum, live)
+    return 2 * aside < len(workers) and live - aside >= needed
 
 
 def _about(member: Member) -> dict[str, object]:

@@ -11,11 +11,12 @@ measured, those in journals of earlier releases, count as they did.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from anabranch.merge.average import token_weight
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Instruction, Note
+from anabranch.orchestrator.core.members import datasets
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.state import Fragment, Member, State
 from anabranch.values import brief
@@ -136,11 +137,14 @@ def noted(state: State, member: Member, offer: Offer) -> Iterator[Instruction]:
 
 
 def weights(state: State, offers: Sequence[Offer]) -> list[float]:
-    """Token weights. A parcel may hold the work of many versions: it weighs no more than the heaviest answer. Who is
-    set aside weighs nothing."""
-    found = [_weight(state, offer) for offer in offers]
+    """The weights by `merge.weighting`; zero for a quarantined worker. A parcel may hold the tokens of many versions,
+    so its token weight is capped at that of the heaviest answer."""
+    sizes = datasets.weights(state) if state.spec.merge.weighting == "dataset" else {}
+    found = [_weight(state, offer, sizes) for offer in offers]
     usual = _usual_weight(offers, found)
     found = [min(w, _most(state, offer) * usual) for w, offer in zip(found, offers, strict=True)]
+    if state.spec.merge.weighting != "tokens":
+        return found
     answers = [w for w, offer in zip(found, offers, strict=True) if w and not offer.message.parcel]
     most = max(answers, default=math.inf)
     return [min(w, most) if offer.message.parcel else w for w, offer in zip(found, offers, strict=True)]
@@ -161,9 +165,17 @@ def merged(state: State, fragment: Fragment, parts: Sequence[tuple[Offer, float]
             member.weight = average(member.weight, weight / usual)
 
 
-def _weight(state: State, offer: Offer) -> float:
-    standing = state.members[offer.message.incarnation].standing
-    return 0.0 if standing.aside else token_weight(offer.tokens, offer.message.steps)
+def _weight(state: State, offer: Offer, sizes: Mapping[int, float]) -> float:
+    incarnation = offer.message.incarnation
+    if state.members[incarnation].standing.aside:
+        return 0.0
+    match state.spec.merge.weighting:
+        case "tokens":
+            return token_weight(offer.tokens, offer.message.steps)
+        case "dataset":
+            return sizes[incarnation]
+        case "equal":
+            return 1.0
 
 
 def _usual_weight(offers: Sequence[Offer], found: Sequence[float]) -> float:
@@ -178,6 +190,7 @@ def _most(state: State, offer: Offer) -> float:
     factor = state.spec.limits.speed_factor
     if offer.length is None or factor is None:
         return math.inf
-    if offer.agreement is not None and offer.agreement <= 0:  # more say than others only for who agrees with them
+    member = state.members[offer.message.incarnation]
+    if offer.agreement is not None and offer.agreement <= 0 and datasets.must_agree(state, member):
         return 1.0
-    return min(factor, EARNED * max(1.0, state.members[offer.message.incarnation].weight))
+    return min(factor, EARNED * max(1.0, member.weight))

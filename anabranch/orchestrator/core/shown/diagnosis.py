@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from anabranch.merge.names import COARSE
 from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.rounds import eligibility, standstill
-from anabranch.orchestrator.core.shown import goodput
+from anabranch.orchestrator.core.shown import data_findings, goodput
 from anabranch.orchestrator.core.shown.troubles import KINDS, Finding, several
 from anabranch.orchestrator.core.state import Departed, Member, State
 from anabranch.spec import SYNTHETIC
@@ -432,6 +432,8 @@ _AILS: tuple[Callable[[State, float], Finding | None], ...] = (
     _rounds_too_fast,
     _refused_work,
     _doubtful_work,
+    data_findings.dataset_size,
+    data_findings.disagreeing_workers,
     _wasted_work,
     _slow_network,
     _wrong_books,

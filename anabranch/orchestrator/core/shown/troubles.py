@@ -39,6 +39,7 @@ KINDS: dict[str, Tone] = {
     "rounds too fast": "bad",
     "refused work": "bad",
     "doubtful work": "warn",
+    "dataset size": "warn",
     "wasted work": "warn",
     "unsettled work": "warn",
     "slow network": "warn",
@@ -49,6 +50,7 @@ KINDS: dict[str, Tone] = {
     "lagging replica": "warn",
     "lost merger": "warn",
     "no tape": "warn",
+    "disagreeing workers": "quiet",
     "no evaluator": "quiet",
 }
 

@@ -1,0 +1,38 @@
+"""What the run knows about each worker's data: whether it is the shared dataset, and how large it is."""
+
+from __future__ import annotations
+
+from statistics import median_low
+
+from anabranch.orchestrator.core.state import Member, State
+from anabranch.queue.messages import DATASET_SIZE, MOST_TOKENS
+
+SIZE_CAP = 100  # A dataset counts as at most this many times the median size.
+
+
+def must_agree(state: State, member: Member) -> bool:
+    """Whether disagreement with other workers is evidence against this one (`limits.quarantine`)."""
+    scope = state.spec.limits.quarantine if state.revision >= 2 else "all"
+    if scope == "shared-data":
+        return member.shares_data or member.standing.shared
+    return scope == "all"
+
+
+def sizes(state: State) -> dict[int, float]:
+    """The known dataset sizes by incarnation. Workers on the shared dataset divide it between them."""
+    sharing = sum(member.live and member.shares_data for member in state.members.values())
+    found = {}
+    for incarnation, member in state.members.items():
+        size = member.report.logged.get(DATASET_SIZE) if member.report is not None else None
+        if member.shares_data and state.data is not None:
+            found[incarnation] = state.data.items / max(1, sharing)
+        elif member.is_worker and size is not None and 1 <= size <= MOST_TOKENS:
+            found[incarnation] = size
+    return found
+
+
+def weights(state: State) -> dict[int, float]:
+    """The sizes that count in a merge, by incarnation: capped, and the median where a size is unknown."""
+    known = sizes(state)
+    median = median_low([size for i, size in known.items() if state.members[i].live] or [*known.values()] or [1.0])
+    return {i: min(known.get(i, median), SIZE_CAP * median) for i in state.members}
