@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from anabranch.merge.average import MergeRules
 from anabranch.merge.fragments import Layout, TensorSpec, plan_layout
 from anabranch.merge.merger import Merger
-from anabranch.merge.names import Kind
+from anabranch.merge.names import Kind, Rule
 from anabranch.merge.outer import OuterOptimizer
 from anabranch.spec import RunSpec
 
@@ -36,10 +36,18 @@ def layout_for(
     return plan_layout(named, min(spec.rounds.fragments, max(1, len(named))))
 
 
-def merger_for(spec: RunSpec) -> Merger:
-    """How this run merges."""
-    merge = spec.merge
-    rules = MergeRules(matrix=merge.matrix, embedding=merge.embedding)
+def merger_for(spec: RunSpec, description: Mapping[str, Any] | None = None) -> Merger:
+    """Return how this run merges. `description` comes from the worker that supplied version 0, and is not trusted."""
+    merge, about = spec.merge, description or {}
+    automatic: Rule = "orthogonal" if about.get("from_scratch") is True else "lift"
+    names = about.get("embeddings")
+    rules = MergeRules(
+        matrix=automatic if merge.matrix == "auto" else merge.matrix,
+        embedding=merge.embedding,
+        embeddings=frozenset(name for name in names if isinstance(name, str))
+        if isinstance(names, list)
+        else frozenset(),
+    )
     return Merger(rules, OuterOptimizer(merge.outer_lr, merge.outer_momentum))
 
 

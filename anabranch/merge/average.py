@@ -1,10 +1,11 @@
-"""One outer gradient out of several workers' deltas: weighted, radial-directional or orthogonal average, per tensor.
+"""One outer gradient out of several workers' deltas: a weighted, radial or spectral average per tensor.
 
 Deltas are d_k = Θ_base − θ_k, weights w_k (`token_weight`), φ(x) = x/‖x‖ with φ(0) = 0:
 
     average      Σ w d / Σ w
     radial       m · φ(Σ w φ(d)),  m = weighted median of ‖d‖
     orthogonal   m · φ(O),  O = U·Vᵀ of the singular value decomposition U·S·Vᵀ = Σ w φ(d)
+    lift         U·max(S, rms(S))·Vᵀ, where U·S·Vᵀ is the radial average
 
 Source of the first two: Decoupled DiLoCo (arXiv 2604.21428), whose length is the mean. Outer gradients of different
 workers are nearly orthogonal, so an average shrinks their norm like 1/√M; radial keeps it. That is so in many
@@ -13,8 +14,9 @@ dimensions: a tensor of a few elements (`RADIAL_FROM`) is averaged under any rul
 Of the median a minority cannot make anything: one delta that is a million times too long has its say in where a
 tensor goes, and none in how far. An average has no such length, so each delta is cut to `LONGEST` medians first.
 
-`orthogonal` is ours: the merged step goes as far in every direction, as each of Muon's does (`merge/spectrum.py`).
-That it helps is measured (docs/defaults.md); why, is not settled: one worker's own steps have the same spectrum.
+`orthogonal` gives every direction the same step, as Muon and IsoLoCo (Horoi et al. 2026) do. That shrinks the few
+strong directions on which fine-tuning depends, so `lift` only raises the weak ones. Both are in `merge/spectrum.py`;
+`merge/matrices.py` defines what they are applied to, and docs/quality.md compares them.
 
 Means take three passes over cache-sized blocks: norms of the deltas (unless they are known), combination (and its
 norm), scaling. Values that leave float32's comfortable range take a float64 path.
@@ -42,8 +44,9 @@ from anabranch.merge._blocks import (
     sum_squares_exact,
 )
 from anabranch.merge.fragments import Fragment, TensorSpec
+from anabranch.merge.matrices import transform
 from anabranch.merge.names import Rule as Rule
-from anabranch.merge.spectrum import flatten
+from anabranch.merge.spectrum import SPECTRAL
 
 
 def token_weight(tokens: int, steps: int) -> float:
@@ -86,6 +89,8 @@ class MergeRules:
     matrix: Rule = "orthogonal"
     embedding: Rule = "radial"
     means: bool = False  # of lengths, and no limit to any: how releases merged whose archives are computed again
+    whole_tensors: bool = False  # every tensor is one matrix, as in archives from before release 0.3.0
+    embeddings: frozenset[str] = frozenset()  # names of embeddings that match no pattern of the settings
 
     def __post_init__(self) -> None:
         for key, rule in (("matrix", self.matrix), ("embedding", self.embedding)):
@@ -97,7 +102,7 @@ class MergeRules:
         """The rule for this tensor."""
         if tensor.size < RADIAL_FROM or tensor.is_buffer:
             return "average"
-        return self.embedding if tensor.kind == "embedding" else self.matrix
+        return self.embedding if tensor.kind == "embedding" or tensor.name in self.embeddings else self.matrix
 
 
 Finish = Callable[[int, Float32], object]
@@ -112,6 +117,7 @@ def merge_fragment(
     *,
     norms: Sequence[Sequence[float]] | None = None,
     bounded: Sequence[bool] = (),
+    theta: Float32 | None = None,
     finish: Finish = lambda start, block: None,
     map_blocks: MapBlocks = map,
     out: Float32 | None = None,
@@ -125,7 +131,7 @@ def merge_fragment(
     the result is the same, and every delta is read once less. `bounded`: which deltas may hold the work of many
     versions; they have a say in where a tensor goes, but go no further than the longest of the others, if there are
     any. `finish` is called with every block of the result as soon as it is known, while it is in the cache: what that
-    makes of it is returned.
+    makes of it is returned. `theta`, the current weights, lets spectral rules recognize pure weight decay.
 
     Sums run in the order given: pass contributors in a fixed order, by worker id, and the bits do not
     depend on who arrived first. `map_blocks` may be an executor's `.map` (not of the one this call runs on: it would
@@ -162,7 +168,7 @@ def merge_fragment(
     known = None if norms is None else [norms[number] for number in taking]
     free = tuple(not (bounded and bounded[number]) for number in taking)
     free = free if any(free) else (True,) * len(free)
-    return _Merge(fragment, taken, shares, free, rules, known, finish, map_blocks, out).run()
+    return _Merge(fragment, taken, shares, free, rules, known, theta, finish, map_blocks, out).run()
 
 
 def _check(fragment: Fragment, deltas: Sequence[Float32], weights: Sequence[float]) -> None:
@@ -235,6 +241,7 @@ class _Merge:
         free: tuple[bool, ...],
         rules: MergeRules,
         norms: Sequence[Sequence[float]] | None,
+        theta: Float32 | None,
         finish: Finish,
         map_blocks: MapBlocks,
         out: Float32,
@@ -243,6 +250,8 @@ class _Merge:
         self.shares = shares
         self.free = free
         self.norms = norms
+        self.theta = theta
+        self.whole_tensors = rules.whole_tensors
         self.finish = finish
         self.map_blocks = map_blocks
         self.out = out
@@ -257,14 +266,14 @@ class _Merge:
         ]
 
     def run(self) -> Float32:
-        """Mean steps, and their matrices flattened where the rule is so; of counters the least."""
+        """Average the deltas, apply the spectral rules, and take the smallest delta of each counter."""
         if len(self.deltas) == 1:
             run_blocks(
                 self.map_blocks, self._copy, [block for position in self.means for block in self.blocks[position]]
             )
         else:
             self._combine()
-        list(self.map_blocks(self._flatten, [at for at, rule in enumerate(self.rules) if rule == "orthogonal"]))
+        list(self.map_blocks(self._spectral, [at for at, rule in enumerate(self.rules) if rule in SPECTRAL]))
         for position in self.counters:
             _, start, stop = self.fragment.segments[position]
             counted = [delta[start:stop] for delta, free in zip(self.deltas, self.free, strict=True) if free]
@@ -274,7 +283,7 @@ class _Merge:
 
     def _end(self, block: _Block) -> None:
         """Called for a tensor that is averaged."""
-        if self.rules[block.tensor] != "orthogonal":
+        if self.rules[block.tensor] not in SPECTRAL:
             self.finish(block.start, self.out[block.start : block.stop])
 
     def _copy(self, block: _Block) -> None:
@@ -384,11 +393,13 @@ class _Merge:
 
         run_blocks(self.map_blocks, scale, [block for position in factors for block in self.blocks[position]])
 
-    def _flatten(self, position: int) -> None:
-        """A weight of more than two dimensions is a matrix of [first, all others]; of a vector nothing changes."""
+    def _spectral(self, position: int) -> None:
         tensor, start, stop = self.fragment.segments[position]
-        if len(tensor.shape) > 1:
-            flatten(self.out[start:stop].reshape(tensor.shape[0], -1))
+        update, rule = self.out[start:stop], SPECTRAL[self.rules[position]]
+        if not self.whole_tensors:
+            transform(tensor, update, None if self.theta is None else self.theta[start:stop], rule)
+        elif len(tensor.shape) > 1:
+            rule(update.reshape(tensor.shape[0], -1))
         for _, low, high in self.blocks[position]:
             self.finish(low, self.out[low:high])
 

@@ -75,7 +75,15 @@ class Merger:
             return theta, momentum
         step = self.outer.begin(theta, momentum, fragment.weights)
         merged = merge_fragment(
-            fragment, deltas, weights, self.rules, norms=norms, bounded=bounded, finish=step, map_blocks=map_blocks
+            fragment,
+            deltas,
+            weights,
+            self.rules,
+            norms=norms,
+            bounded=bounded,
+            theta=theta,
+            finish=step,
+            map_blocks=map_blocks,
         )
         if merged is None:
             return "nothing to merge: all weights are zero"

@@ -8,7 +8,7 @@ Codec = Literal["fp32", "bf16", "fp16", "int8", "int4"]
 COARSE: frozenset[Codec] = frozenset({"int4"})
 """Those that round away more than one may lose: a worker keeps it for its next contribution."""
 
-Rule = Literal["orthogonal", "radial", "average"]
+Rule = Literal["lift", "orthogonal", "radial", "average"]
 
 Kind = Literal["weights", "embedding", "statistic", "counter"]
 """What a tensor is. Statistics and counters are buffers, which training changes without a gradient: the first are

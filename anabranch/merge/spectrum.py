@@ -1,6 +1,6 @@
-"""Matrices whose singular values are brought near one: what Muon does to a step, and `orthogonal` to a merge.
+"""The spectral merge rules, which change the singular values of an update and keep its singular vectors.
 
-The quintic Newton-Schulz iteration X ← a·X + (b·G + c·G²)·X, G = X·Xᵀ (Jordan et al. 2024,
+`flatten` uses the quintic Newton-Schulz iteration X ← a·X + (b·G + c·G²)·X, G = X·Xᵀ (Jordan et al. 2024,
 kellerjordan.github.io/posts/muon). Its coefficients are used by `workers/muon.py`, too.
 """
 
@@ -21,6 +21,9 @@ ITERATIONS = 4
 """Of `flatten`. Measured on up to 768 rows: what was a hundredth of the largest singular value ends at three quarters
 of their root mean square or more. Muon's begin further away, from the Frobenius norm, and take five."""
 
+MOST_GAIN = 30.0
+"""The largest factor by which `lift` raises a singular value."""
+
 _LEAST, _MOST = 2.0**-60, 2.0**60  # norms whose squares float32 can hold
 
 
@@ -29,14 +32,36 @@ def flatten(matrix: Float32) -> None:
 
     Zero rows and columns stay zero; a matrix of zeros, or of numbers that float32 cannot square, stays as it is.
     """
-    _one_thread()
-    with np.errstate(over="ignore", under="ignore"):
-        norm = np.linalg.norm(matrix)
-    if not _LEAST < norm < _MOST:
+    if (scaled := _near_one(matrix)) is None:
         return
-    near_one = matrix * np.float32(2.0 ** -math.frexp(norm)[1])  # below, lengths are taken to the fourth power
+    near_one, norm = scaled
     matrix[:] = _orthogonal(near_one) if matrix.shape[0] <= matrix.shape[1] else _orthogonal(near_one.T).T
     matrix *= np.float32(norm / np.linalg.norm(matrix))
+
+
+def lift(matrix: Float32) -> None:
+    """Raise the weak singular values of `matrix` to the root mean square of all, in place, and lower none.
+
+    The Frobenius norm grows by less than √2. Matrices that `flatten` leaves unchanged stay unchanged here too.
+    """
+    if (scaled := _near_one(matrix)) is None:
+        return
+    near_one, wide = scaled[0], matrix.shape[0] <= matrix.shape[1]
+    squares, vectors = np.linalg.eigh(near_one @ near_one.T if wide else near_one.T @ near_one)
+    gains = np.clip(squares / squares.mean(), MOST_GAIN**-2, 1) ** -0.5
+    change = (vectors * gains) @ vectors.T
+    matrix[:] = change @ matrix if wide else matrix @ change
+
+
+SPECTRAL = {"lift": lift, "orthogonal": flatten}
+
+
+def _near_one(matrix: Float32) -> tuple[Float32, np.float32] | None:
+    """Return a copy scaled to a norm near one, whose fourth powers fit float32, and the original norm."""
+    _one_thread()
+    with np.errstate(over="ignore", under="ignore"):
+        norm = np.float32(np.linalg.norm(matrix))
+    return (matrix * np.float32(2.0 ** -math.frexp(norm)[1]), norm) if _LEAST < norm < _MOST else None
 
 
 def _orthogonal(x: Float32) -> Float32:

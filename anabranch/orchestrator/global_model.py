@@ -37,7 +37,8 @@ from anabranch.merge.codecs import decode, encoded_bytes
 from anabranch.merge.fragments import Fragment, Layout
 from anabranch.merge.merger import inspect, length
 from anabranch.merge.names import Kind
-from anabranch.merge.version_parts import LACK, Part, Step, complete, differ, join, members_hold, stored_parts
+from anabranch.merge.next_version import VersionData, next_version
+from anabranch.merge.version_parts import LACK, Part, complete, join, stored_parts
 from anabranch.model import Float32, flatten, layout_for, merger_for
 from anabranch.orchestrator.core.events import Fetched, Offer, Unread
 from anabranch.orchestrator.core.instructions import Merge
@@ -100,7 +101,6 @@ class GlobalModel:
     being_read: Counter[str] = field(default_factory=Counter)  # ids of payloads that `reading` needs
 
     def __post_init__(self) -> None:
-        self._merger = merger_for(self.spec)
         self._courses: dict[int, Course] = {}
         self._seed = secrets.randbits(64)  # members cannot know what is compared
         self._threads = ThreadPoolExecutor(2, thread_name_prefix="merge")
@@ -171,13 +171,15 @@ class GlobalModel:
         weights = [weight for _, weight in order.parts]
         bounded = [offer.message.parcel > 0 for offer, _ in order.parts]
 
+        merger = merger_for(self.spec, self.description)
         advance = partial(
-            self._merger.advance,
+            next_version,
+            merger,
             fragment,
-            old.theta,
-            old.momentum,
+            VersionData(old.theta, old.momentum, old.given),
             [part.delta for part in parts if part.delta is not None],
             weights,
+            broadcast=self.spec.workers.broadcast,
             norms=[part.norms for part in parts],
             bounded=bounded,
             map_blocks=self._parts.map,
@@ -186,12 +188,12 @@ class GlobalModel:
         if isinstance(result, str):
             return None, result
         fail_at("after merge")
-        new = Version(*result, exact=fragment.exact)
-        del result  # or Θ as it was merged stays in memory beside Θ as it is stored
-        self.prepared[order.round] = await self._follow(old, new)
+        new = Version(result.theta, result.momentum, exact=fragment.exact, given=result.given)
+        self.prepared[order.round] = await self.upload(new, result.difference)
         if self.archive is not None:
             data = [part.data for part in parts]
-            await off_loop(sum(map(len, data)), self.archive.merged, self.spec, self.layout, order, data, before, new)
+            write = partial(self.archive.merged, self.spec, self.layout, merger.rules)
+            await off_loop(sum(map(len, data)), write, order, data, before, new)
         self._course(fragment).merged(
             [(part.offer.sender, part.sample, weight) for part, weight in zip(parts, weights, strict=True)]
         )
@@ -215,21 +217,6 @@ class GlobalModel:
         if held is None or held.delta is None:
             await GlobalModel.fetch(self, offer)
         return self.in_hand[offer.sender, offer.entry]
-
-    async def _follow(self, old: Version, new: Version) -> Version:
-        """Upload a version after another, and what brings members from there to it, if that is how they get it."""
-        if self.spec.workers.broadcast != "int4":
-            return await self.upload(new)
-
-        def step() -> Step | None:
-            before = members_hold(old.theta, old.given, old.exact, map_blocks=self._parts.map)
-            return differ(before, new.theta, new.exact, map_blocks=self._parts.map)
-
-        found = await asyncio.get_running_loop().run_in_executor(self._threads, step)
-        if found is None:
-            return await self.upload(new)
-        new.theta, new.given = found.theta, found.given
-        return await self.upload(new, difference=found.difference)
 
     async def upload(self, version: Version, difference: memoryview | None = None) -> Version:
         """Upload a version. Its blobs expire unless a commit keeps them. Members get every bit of its last `exact`

@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app
 from anabranch.errors import UsageError
+from anabranch.merge.average import MergeRules
 from anabranch.merge.merger import inspect
 from anabranch.model import layout_for
 from anabranch.orchestrator.core.events import Offer
@@ -168,7 +169,7 @@ def test_on_a_full_disk_what_was_archived_stays(
     versions = [Version(np.zeros(3, np.float32), None)]
 
     def merge() -> None:
-        kept.merged(spec, layout, Merge("", 1, 0, 0, ()), [], versions, versions[0])
+        kept.merged(spec, layout, MergeRules(), Merge("", 1, 0, 0, ()), [], versions, versions[0])
 
     for _ in range(3):
         merge()

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from anabranch.errors import BlobMissing, LayoutMismatch, MalformedMessage, MemberRefused, UnusablePayload
-from anabranch.model import layout_for
+from anabranch.model import layout_for, merger_for
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.global_model import GlobalModel, PartsUnread, Verified
@@ -222,7 +222,7 @@ async def test_a_merge_is_uploaded_archived_and_remembered():
     new = made.prepared[7]
     assert (claim, reason) == (new.theta_claim, "")
     assert new.theta.tolist() == pytest.approx([-0.7 * 1.5] * 3, rel=1e-4), "outer_lr, and Nesterov's step ahead"
-    assert archived == [(SPEC, LAYOUT, order, [b"as it came"], before, new)]
+    assert archived == [(SPEC, LAYOUT, merger_for(SPEC).rules, order, [b"as it came"], before, new)]
     assert compared == [("w", None, 2.0)]
     order = Merge("", 8, 0, 0, ((in_hand(made, np.inf), 2.0),))
     claim, reason = await made.merge(order)

@@ -169,6 +169,7 @@ class MergerProcess:
         before, self._term = self._model, term
         self._busy.clear()
         self._model = GlobalModel(record.spec, RedisBlobs(self._redis, self._keys), record.layout)
+        self._model.description = record.description
         self._model.payloads = self._payloads(record)
         self._model.versions = [Version.stored({}, fragment.exact) for fragment in record.layout.fragments]
         if before is not None:

@@ -2,8 +2,8 @@
 
 `anabranch replay merges RUN` does, and names the first version whose bits differ. Frames of a segment:
 
-    [RUN, spec, layout, lengths]    the first one; lengths: what becomes of theirs. Older releases said nothing, and
-        merged means
+    [RUN, spec, layout, "medians", matrix rule, embeddings]    the first frame. Releases that treated every tensor as
+        one matrix wrote the first four items, and those that merged mean norms wrote the first three
     [BASE, fragment, Θ, momentum, claims, given]   where the last merge did not lead to it; momentum None: zeros;
         given: what members hold, if differences led there
     [MERGED, fragment, round, base, codec, parts, claims]
@@ -25,10 +25,13 @@ from typing import TYPE_CHECKING, Any, cast
 import msgpack
 
 from anabranch.errors import UsageError
+from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import decode, encode
 from anabranch.merge.fragments import Layout
+from anabranch.merge.merger import Merger
 from anabranch.merge.names import Codec
-from anabranch.merge.version_parts import Part, differ, members_hold, stored_parts
+from anabranch.merge.next_version import VersionData, next_version
+from anabranch.merge.version_parts import Part, stored_parts
 from anabranch.model import Float32, merger_for
 from anabranch.queue.blobs import make_claim
 from anabranch.queue.keys import SYNCHRONIZER
@@ -60,6 +63,7 @@ class Archive(Segments):
         self,
         spec: RunSpec,
         layout: Layout,
+        rules: MergeRules,
         order: Merge,
         payloads: Sequence[Payload],
         versions: Sequence[Version],
@@ -71,7 +75,8 @@ class Archive(Segments):
             if not self.open and time.monotonic() < self._again_at:
                 return
             if begins := not self.open or self.full:
-                self.start(msgpack.packb([RUN, spec.model_dump(mode="json"), layout.to_wire(), LENGTHS]))
+                merging = LENGTHS, rules.matrix, sorted(rules.embeddings)
+                self.start(msgpack.packb([RUN, spec.model_dump(mode="json"), layout.to_wire(), *merging]))
                 self._reached = {}
                 for fragment, version in enumerate(versions):  # members may hold one that is never merged again
                     self._begin_with(fragment, version)
@@ -170,48 +175,49 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
         total.difference = "it does not begin with the run's definition"
         return
     spec, layout = parse_spec(first[1]), Layout.from_wire(first[2])
-    merger, travels = merger_for(spec), spec.workers.broadcast
-    if first[3:] != [LENGTHS]:
-        merger = replace(merger, rules=replace(merger.rules, means=True))
-    reached: dict[int, tuple[Float32, Float32 | None]] = {}  # Θ and momentum by fragment
-    given: dict[int, memoryview | None] = {}  # what members hold, by fragment, where differences led there
+    merger, broadcast = _merger(spec, first[3:]), spec.workers.broadcast
+    reached: dict[int, VersionData] = {}  # by fragment
     for frame in frames:
         fragment = layout.fragments[frame[1]]
         if frame[0] == BASE:
             _, _, flat, flat_momentum, claims, *later = frame
             theta = decode("fp32", flat, fragment.size)
             momentum = None if flat_momentum is None else decode("fp32", flat_momentum, fragment.size)
-            held, difference = memoryview(later[0]) if later and later[0] is not None else None, None
+            new = VersionData(theta, momentum, memoryview(later[0]) if later and later[0] is not None else None)
             where = f"fragment {fragment.index} as merging began with it"
         else:
             _, _, round_, base, codec, parts, claims = frame
             deltas = [decode(cast("Codec", codec), part[5], fragment.size, fragment.exact) for part in parts]
             weights, bounded = [part[4] for part in parts], [_parcel(part) > 0 for part in parts]
-            made = merger.advance(fragment, *reached[fragment.index], deltas, weights, bounded=bounded)
+            old = reached[fragment.index]
+            made = next_version(merger, fragment, old, deltas, weights, broadcast=broadcast, bounded=bounded)
             where = f"round {round_}, fragment {fragment.index}, version {base + 1}"
             if isinstance(made, str):
                 total.difference = f"{where}: {made}"
                 return
-            theta, momentum = made
-            held, difference = None, None
-            if travels == "int4":
-                before = members_hold(reached[fragment.index][0], given[fragment.index], fragment.exact)
-                if (step := differ(before, theta, fragment.exact)) is not None:
-                    theta, held, difference = step
-        there = stored_parts(theta, momentum, fragment.exact, halved=travels != "fp32", given=held)
-        if difference is not None:
-            there["difference"] = "int4", difference
+            new = made
+        there = stored_parts(new.theta, new.momentum, fragment.exact, halved=broadcast != "fp32", given=new.given)
+        if new.difference is not None:
+            there["difference"] = "int4", new.difference
         if (part := _differing(there, claims)) is not None:
             total.difference = f"{where}: {part} has other bits than were uploaded"
             return
-        reached[fragment.index], given[fragment.index] = (theta, momentum), held
+        reached[fragment.index] = new
         if index is not None:
-            index.thetas[fragment.index] = theta
+            index.thetas[fragment.index] = new.theta
             index.given[next(digest for part, digest, _ in claims if part == "theta")] = there["theta"]
         if frame[0] == MERGED:
             total.merges, total.contributions = total.merges + 1, total.contributions + len(parts)
             if index is not None:
                 index.note(fragment.index, parts)
+
+
+def _merger(spec: RunSpec, recorded: list[Any]) -> Merger:
+    """Return the merger of the release that wrote a segment, from the end of the segment's first frame."""
+    merger = merger_for(spec)
+    if len(recorded) <= 1:
+        return replace(merger, rules=replace(merger.rules, means=not recorded, whole_tensors=True))
+    return replace(merger, rules=replace(merger.rules, matrix=recorded[1], embeddings=frozenset(recorded[2])))
 
 
 def _differing(there: dict[Part, tuple[str, memoryview]], claims: list[list[Any]]) -> str | None:

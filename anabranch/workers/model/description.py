@@ -1,7 +1,13 @@
-"""What kind of model a run trains, as its libraries describe it: what an export needs besides tensors.
+"""The description of a run's model: what exports and merges need to know besides its tensors.
 
-`{"architecture": config.json, "name": where the model came from, "adapters": {name: adapter_config.json}}`, each as
-far as the model knows it. A model of one's own knows nothing of this.
+| key | value |
+| --- | --- |
+| `architecture`, `name` | config.json of a transformers model, and where the model came from |
+| `adapters` | PEFT's adapter_config.json, by adapter name |
+| `embeddings` | the names of the trained embedding tables |
+| `from_scratch` | true if the model has the attribute `trains_from_scratch = True` |
+
+A key that does not apply is left out.
 """
 
 from __future__ import annotations
@@ -13,12 +19,25 @@ from typing import Any
 
 import torch
 
+from anabranch.workers.model.tensors import plain_name, unwrapped
+
 log = logging.getLogger("anabranch.worker")
 
 _SCALE = ("lora_alpha", "alpha_pattern", "use_rslora")  # of PEFT's config; tensors have the rank
 
 
 def described(model: torch.nn.Module) -> dict[str, Any]:
+    """Describe any model."""
+    inner = unwrapped(model)
+    tables = {id(m.weight) for m in inner.modules() if isinstance(m, torch.nn.Embedding | torch.nn.EmbeddingBag)}
+    for_merging = {
+        "embeddings": [plain_name(n) for n, p in inner.named_parameters() if p.requires_grad and id(p) in tables],
+        "from_scratch": getattr(inner, "trains_from_scratch", False) is True,
+    }
+    return _for_export(model) | {key: value for key, value in for_merging.items() if value}
+
+
+def _for_export(model: torch.nn.Module) -> dict[str, Any]:
     """The description of a transformers model, in PEFT's wrapper or not; {} for any other."""
     wrapped: Any = model
     inner = wrapped.get_base_model() if hasattr(wrapped, "get_base_model") else wrapped
@@ -38,7 +57,7 @@ def other_scale(model: torch.nn.Module, run: Mapping[str, Any]) -> str:
     """How adapters of the model are scaled otherwise than those that the `run` describes; "" if they are not. No
     tensor tells it."""
     theirs = run.get("adapters")
-    for name, ours in described(model).get("adapters", {}).items():
+    for name, ours in _for_export(model).get("adapters", {}).items():
         if isinstance(theirs, Mapping) and isinstance(first := theirs.get(name), Mapping):  # from another member
             for key in _SCALE:
                 if (here := ours.get(key) or 0) != (there := first.get(key) or 0):

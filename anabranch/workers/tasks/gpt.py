@@ -101,6 +101,7 @@ def _rotate(x: torch.Tensor, cos: torch.Tensor, sin: torch.Tensor) -> torch.Tens
 class GPT(nn.Module):
     """Bytes in, logits of the next byte out."""
 
+    trains_from_scratch = True  # `merge.matrix = "auto"` then means "orthogonal"
     cos: torch.Tensor
     sin: torch.Tensor
 

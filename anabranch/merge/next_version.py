@@ -1,0 +1,52 @@
+"""The whole step from one version of a fragment to the next: merge, outer step, and the difference for workers.
+
+The synchronizer, the replay of an archive and the simulator all call `next_version`, so they compute the same bits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from anabranch.merge._blocks import Float32, MapBlocks
+from anabranch.merge.fragments import Fragment
+from anabranch.merge.merger import Merger
+from anabranch.merge.version_parts import differ, members_hold
+
+
+class VersionData(NamedTuple):
+    """The numbers of one version of a fragment."""
+
+    theta: Float32  # [size]
+    momentum: Float32 | None = None  # None: zeros
+    given: memoryview | None = None  # the workers' copy if a difference led to it; None: Θ, rounded
+    difference: memoryview | None = None  # from the workers' previous copy; None: they fetch the version whole
+
+
+def next_version(
+    merger: Merger,
+    fragment: Fragment,
+    old: VersionData,
+    deltas: Sequence[Float32],
+    weights: Sequence[float],
+    *,
+    broadcast: str,
+    norms: Sequence[Sequence[float]] | None = None,
+    bounded: Sequence[bool] = (),
+    map_blocks: MapBlocks = map,
+) -> VersionData | str:
+    """Return the version after `old`, or the reason why there is none. No argument is changed.
+
+    `broadcast` is the setting `workers.broadcast`; `merge_fragment` describes the other arguments.
+    """
+    advanced = merger.advance(
+        fragment, old.theta, old.momentum, deltas, weights, norms=norms, bounded=bounded, map_blocks=map_blocks
+    )
+    if isinstance(advanced, str):
+        return advanced
+    theta, momentum = advanced
+    if broadcast == "int4":
+        before = members_hold(old.theta, old.given, fragment.exact, map_blocks=map_blocks)
+        if (step := differ(before, theta, fragment.exact, map_blocks=map_blocks)) is not None:
+            return VersionData(step.theta, momentum, step.given, step.difference)
+    return VersionData(theta, momentum)
