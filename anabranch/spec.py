@@ -62,9 +62,14 @@ MUTABLE = frozenset(
     }
 )
 
-#: Settings and sections that members of older message schemas do not know, and the first that does. A run of such a
-#: schema has their defaults.
-_SINCE: dict[str, int] = {"rounds.adaptive": 2, "limits.speed_factor": 2}
+#: Settings that members of older message schemas do not know, and the first that does. A run of such a
+#: schema stores them apart from its definition (`RunSpec.newer_than`).
+_SINCE: dict[str, int] = {
+    "rounds.adaptive": 2,
+    "limits.speed_factor": 2,
+    "limits.quarantine": 3,
+    "merge.weighting": 3,
+}
 
 #: What a definition that does not mention a setting meant before its default changed.
 FORMER_DEFAULTS: dict[str, Any] = {"workers.codec": "bf16", "workers.broadcast": "bf16"}
@@ -359,10 +364,14 @@ class RunSpec(Section):
         for key, since in _SINCE.items():
             if schema < since:
                 section, _, field = key.partition(".")
-                (data[section] if field else data).pop(field or section)
+                del data[section][field]
         if schema < 2 and self.workers.broadcast == "int4":
             data["workers"]["broadcast"] = "bf16"  # they are told of no differences, and fetch every version whole
         return data
+
+    def newer_than(self, schema: int) -> dict[str, Any]:
+        """The mutable settings that `to_wire` leaves out, by key."""
+        return {key: value for key, value in self.mutable().items() if _SINCE.get(key, 1) > schema}
 
     def to_toml(self) -> str:
         """What is in force, as `run.toml` would say it (`--print-config`)."""

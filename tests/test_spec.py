@@ -385,7 +385,9 @@ def test_members_of_an_older_schema_are_told_what_they_know():
     """They refuse any other key, and hear of no differences."""
     spec = parse_spec({"rounds": {"quorum": 3}})
     told = spec.model_dump(mode="json")
-    assert spec.to_wire(2) == spec.to_wire(3) == told
+    assert spec.to_wire(3) == told
+    del told["limits"]["quarantine"], told["merge"]["weighting"]
+    assert spec.to_wire(2) == told
     del told["rounds"]["adaptive"], told["limits"]["speed_factor"]
     told["workers"]["broadcast"] = "bf16"
     assert spec.to_wire(1) == told

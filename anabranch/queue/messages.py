@@ -2,7 +2,7 @@
 
 An envelope is a msgpack map `{s: schema version, t: type, r: run, b: body, g: signature}`; the body is msgpack
 itself, so a signature (reserved, empty for now) can cover its exact bytes. Sizes are checked before anything
-is decoded. Readers accept the current and the previous schema; unknown fields and types are refused. Writers use
+is decoded. Readers accept every schema from `OLDEST_SCHEMA` on; unknown fields and types are refused. Writers use
 the oldest schema that can say what they have to say, and nothing newer than the run's (`RunRecord.schema`), so that
 members of two neighbouring releases work together. A new schema is a new number here, `introduced` at a message
 that it brings, `since` at a message that gets fields from it, and `Later` at such fields of what messages contain.
@@ -25,8 +25,8 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.actions import Action
 from anabranch.spec import ID_PATTERN
 
-SCHEMA = 2
-OLDEST_SCHEMA = 1  # that is still read: the one before `SCHEMA`, once there is one
+SCHEMA = 3
+OLDEST_SCHEMA = 1  # that is still read
 ENVELOPE_LIMIT = 64 * 1024  # bytes of what members send
 STATE_LIMIT = 64 * 1024 * 1024  # bytes of what the leader stores for members to read
 

@@ -29,7 +29,7 @@ from anabranch.queue.messages import (
     unpack,
 )
 from anabranch.queue.url import without_secret
-from anabranch.spec import RunSpec, parse_spec
+from anabranch.spec import MUTABLE, RunSpec, parse_spec
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -76,6 +76,7 @@ class RunRecord:
         return pack(
             {
                 "spec": self.spec.to_wire(self.schema),
+                "newer": self.spec.newer_than(self.schema),  # Older releases ignore this key.
                 "hash": self.spec.hash,
                 "layout": self.layout.to_wire() if self.layout is not None else None,
                 "schema": self.schema,
@@ -99,6 +100,9 @@ class RunRecord:
                 )
             layout = value["layout"]
             spec = parse_spec(value["spec"])
+            for key, setting in value.get("newer", {}).items():
+                if key in MUTABLE:  # A later release may have stored settings that this one does not know.
+                    spec = spec.changed(key, setting)
             layout = Layout.from_wire(layout) if layout is not None else None
             payloads, description = str(value.get("payloads", "")), dict(value.get("description", {}))
             homes = tuple(int(home) for home in value.get("homes", ()))

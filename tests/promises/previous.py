@@ -1,4 +1,4 @@
-"""Two releases in one test: this one, which speaks schema 2, and the one before it, which speaks schema 1 alone."""
+"""Two releases in one test: this one, which needs schema 2 for some messages, and one which speaks schema 1 alone."""
 
 from __future__ import annotations
 

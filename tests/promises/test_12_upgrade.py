@@ -88,6 +88,16 @@ def test_a_field_that_an_older_schema_does_not_have_is_left_out_and_refused_ther
         messages.decode(forged, "r")
 
 
+@pytest.mark.parametrize("schema", [1, 2])
+def test_new_settings_survive_in_a_run_of_an_older_schema_where_old_workers_do_not_look(schema: int) -> None:
+    spec = make_spec("r").changed("limits.quarantine", "all").changed("merge.weighting", "equal")
+    stored = messages.unpack(RunRecord(spec, None, schema).pack())
+    assert stored["schema"] == schema
+    assert not {"quarantine", "weighting"} & {*stored["spec"]["limits"], *stored["spec"]["merge"]}
+    stored["newer"]["limits.of_a_later_release"] = 1
+    assert RunRecord.unpack(messages.pack(stored)).spec.mutable() == spec.mutable()
+
+
 # --- both directions --------------------------------------------------------------------------------------
 
 
@@ -270,7 +280,7 @@ async def test_once_everybody_has_left_a_new_term_moves_the_run_on(
     async with bench(run_url, spec) as alone:
         await wait_until(lambda: not alone.state.members, "w is given up")
     async with bench(run_url, spec) as moved:
-        assert (await record_of(moved)).schema == CURRENT
+        assert (await record_of(moved)).schema == messages.SCHEMA
         moved.add("newcomer", QUICK)
         await moved.reach(max(moved.versions()) + 1)
         await wait_until_spoken(moved, "newcomer", CURRENT)
@@ -296,7 +306,7 @@ async def test_whoever_does_not_know_the_runs_schema_is_told_what_to_install(
         await redis.set(Keys(url.run).lease, "somebody", px=60_000)
     finally:
         await redis.aclose()
-    told = f"the run speaks schema 4 (anabranch 9.8.7), this is anabranch {VERSION}, which speaks 1 to 2: "
+    told = f"the run speaks schema 4 (anabranch 9.8.7), this is anabranch {VERSION}, which speaks 1 to 3: "
     with (
         process("worker", run_url) as worker,
         process("orchestrator", run_url, "--spec", str(tmp_path / "run.toml"), "--no-page") as standby_,
@@ -316,6 +326,6 @@ async def test_a_message_of_an_unknown_schema_is_refused_with_what_to_install(ru
         await run.send("w", msgpack.packb(envelope))
         [refusal] = await run.taped("refused")
         assert refusal["name"] == "w"
-        assert f"schema 4; this release ({VERSION}) reads 1 to 2: install the same release" in refusal["reason"]
+        assert f"schema 4; this release ({VERSION}) reads 1 to 3: install the same release" in refusal["reason"]
         await run.reach(max(run.versions()) + 1)
         assert "w" in lives(run), "what could not be read did nothing"
