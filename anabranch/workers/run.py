@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import MemberRefused, UsageError
 from anabranch.loops import run_async
+from anabranch.queue.messages import DATASET_SIZE
 from anabranch.queue.url import RunUrl
 from anabranch.spec import SYNTHETIC, RunSpec
 from anabranch.workers.diary import Diary, Noted
@@ -58,6 +59,7 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     batch = _batch(task, model, options.batch)
     if options.own_data and options.batch is not None:
         task, options = _with_own_batches(spec, options, task, batch)
+    size = _dataset_size(task) if options.own_data else None
     optimizer = task.build_optimizer(model)
     diary = _diary(spec, options, device)
     session = Session(
@@ -78,6 +80,8 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     with session as s, exposed(s.figures, options.metrics_host, options.metrics_port):
         ending.session, ending.joined = s, True
         log.info("%s", memory_needed(model, spec.workers, optimizer, offload_base=options.offload_base))
+        if size is not None:
+            s.log({DATASET_SIZE: size})
         source = _source(s, task, spec.seed, batch, diary, own=options.own_data)
         _train(s, task, model, optimizer, source, ending, diary)
         s.close(ending.reason or s.stopped or "done", drain_s=ending.left_s)
@@ -104,6 +108,17 @@ def _with_own_batches(spec: RunSpec, options: MemberOptions, task: Task, batch: 
         return task, options
     options = replace(options, task_options={**options.task_options, "batch": batch})
     return load_task(spec.task, options.task, options.task_options), options
+
+
+def _dataset_size(task: Task) -> int | None:
+    """The number of items in this machine's dataset, for `merge.weighting = "dataset"`; None if it is unknown."""
+    from anabranch.workers.tasks.base import SharedTask
+
+    try:
+        return len(task.dataset()) if isinstance(task, SharedTask) else None
+    except Exception as error:  # A custom task's `batches` may work on a machine where its `dataset` does not.
+        log.warning("the dataset size is not reported: %s", error)
+        return None
 
 
 def _source(

@@ -34,6 +34,7 @@ from anabranch.workers.member.synthetic import SyntheticWorker
 from anabranch.workers.member_options import MemberOptions, another_task
 from anabranch.workers.run import (
     _batch,
+    _dataset_size,
     _show_sample,
     _source,
     _train,
@@ -260,6 +261,24 @@ async def test_batches_of_its_own_data_are_as_large_as_it_was_told(
     assert sizes == [3]
     [[_, began], *_] = read_diary(next((tmp_path / "diaries").iterdir()))
     assert began["options"] == {"batch": 3}, "so that it is trained again with them"
+
+
+async def test_a_worker_with_its_own_data_reports_its_size(run_url: str, run_name: str, tmp_path: Path) -> None:
+    (tmp_path / "a.txt").write_text("all work and no play " * 400)
+    small, ending = {"layers": 1, "width": 16, "heads": 2, "context": 16, "data": str(tmp_path)}, Ending()
+    expected = {"dataset_size": len(GPTTask(small).dataset())}
+    async with bench(run_url, make_spec(run_name, task={"name": "gpt", "options": small})) as run:
+        worker = asyncio.create_task(asyncio.to_thread(run_worker, run.url, MemberOptions(own_data=True), ending))
+        try:
+            await run.reach(1)
+            assert [member.report.logged for member in run.state.members.values()] == [expected]
+        finally:
+            ending.reason = "test"
+            await worker
+
+
+def test_a_dataset_that_cannot_be_opened_has_no_size(tmp_path: Path) -> None:
+    assert _dataset_size(GPTTask({"data": str(tmp_path / "missing")})) is None
 
 
 @pytest.mark.slow
