@@ -72,7 +72,7 @@ _SINCE: dict[str, int] = {
 }
 
 #: What a definition that does not mention a setting meant before its default changed.
-FORMER_DEFAULTS: dict[str, Any] = {"workers.codec": "bf16", "workers.broadcast": "bf16"}
+FORMER_DEFAULTS: dict[str, Any] = {"workers.codec": "bf16", "workers.broadcast": "bf16", "merge.matrix": "orthogonal"}
 
 AUTO = "auto"
 
@@ -163,7 +163,7 @@ def is_running(name: str) -> bool:
 class MergeSpec(Section):
     """How contributions become an outer gradient, and the outer step."""
 
-    matrix: Rule = "orthogonal"
+    matrix: Literal["auto", Rule] = "auto"  # "auto" is resolved by `model.merger_for`
     embedding: Rule = "radial"
     embedding_tensors: tuple[str, ...] = ("*embed*", "*emb.weight", "*wte*", "*wpe*")  # shell-style patterns
     buffers: tuple[str, ...] | None = None  # names, as patterns, of those that travel; None: see `carries`
@@ -368,6 +368,11 @@ class RunSpec(Section):
         if schema < 2 and self.workers.broadcast == "int4":
             data["workers"]["broadcast"] = "bf16"  # they are told of no differences, and fetch every version whole
         return data
+
+    @property
+    def oldest_schema(self) -> int:
+        """The oldest message schema whose readers know this definition's merge rules."""
+        return 3 if {self.merge.matrix, self.merge.embedding} & {AUTO, "lift"} else 1
 
     def newer_than(self, schema: int) -> dict[str, Any]:
         """The mutable settings that `to_wire` leaves out, by key."""

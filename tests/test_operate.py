@@ -126,7 +126,7 @@ async def test_status_is_what_the_leader_stored(run_url: str, run_name: str) -> 
     picture = {"phase": "training", "members": [], "departed": [], "findings": [finding], "tokens": 7}
     event = {"id": 1, "kind": "merged", "reason": "all arrived"}
     async with operator(url) as redis:
-        await redis.set(keys.spec, RunRecord(make_spec(run_name), None, 1, "0.9").pack())
+        await redis.set(keys.spec, RunRecord(make_spec(run_name, merge={"matrix": "radial"}), None, 1, "0.9").pack())
         await redis.hset(keys.state, PICTURE_FIELD, pack(picture))
         await redis.xadd(keys.tape, {"e": pack(event)})
         await redis.set(keys.lease, "somebody")

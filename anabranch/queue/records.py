@@ -66,6 +66,10 @@ class RunRecord:
     description: Mapping[str, Any] = field(default_factory=dict)
     homes: tuple[int, ...] = ()
 
+    def __post_init__(self) -> None:
+        # An older release must be told what to install, instead of taking an unknown merge rule for damage.
+        object.__setattr__(self, "schema", max(self.schema, self.spec.oldest_schema))
+
     def defines_same(self, other: RunRecord) -> bool:
         """Whether both have one definition, as far as the older schema of the two can say it."""
         schema = min(self.schema, other.schema)

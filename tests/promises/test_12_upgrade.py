@@ -25,7 +25,8 @@ from anabranch.queue.records import RunRecord, read_run
 from anabranch.queue.url import RunUrl
 from anabranch.spec import RunSpec
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
-from tests.harness import Bench, bench, make_spec, process
+from tests import harness
+from tests.harness import Bench, bench, process
 from tests.promises.lives import Stored, at_work, stored_run
 from tests.promises.previous import CURRENT, PREVIOUS, make_leaders_previous, make_previous, schema_of
 from tests.wait import PATIENCE_S, wait_until
@@ -36,6 +37,11 @@ WRITTEN: dict[int, dict[str, list[str]]] = {
 }
 SPECIMENS = WRITTEN[1]
 QUICK = Pace(step_s=0.005)
+
+
+def make_spec(run: str, **sections: Any) -> RunSpec:
+    """A run with the merge rule that earlier releases began it with."""
+    return harness.make_spec(run, merge={"matrix": "orthogonal"}, **sections)
 
 
 def test_there_is_a_specimen_of_every_message_that_schema_1_has() -> None:
@@ -96,6 +102,11 @@ def test_new_settings_survive_in_a_run_of_an_older_schema_where_old_workers_do_n
     assert not {"quarantine", "weighting"} & {*stored["spec"]["limits"], *stored["spec"]["merge"]}
     stored["newer"]["limits.of_a_later_release"] = 1
     assert RunRecord.unpack(messages.pack(stored)).spec.mutable() == spec.mutable()
+
+
+@pytest.mark.parametrize("merge", [{}, {"matrix": "lift"}, {"matrix": "radial", "embedding": "lift"}])
+def test_a_new_merge_rule_moves_a_run_to_schema_3(merge: dict[str, str]) -> None:
+    assert messages.unpack(RunRecord(harness.make_spec("r", merge=merge), None, 2).pack())["schema"] == 3
 
 
 # --- both directions --------------------------------------------------------------------------------------
