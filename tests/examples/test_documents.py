@@ -78,7 +78,7 @@ def test_every_command_exists_and_takes_its_options(line: str) -> None:
         assert re.search(rf"(?<![\w-]){option}(?![\w-])", shown), f"{option} in {line}"
 
 
-@pytest.mark.parametrize("name", ["nanogpt_loop", "ddp_island", "hf_trainer"])
+@pytest.mark.parametrize("name", ["nanogpt_loop", "ddp_island", "hf_trainer", "hf_classifier"])
 def test_an_example_explains_itself(name: str, capsys: pytest.CaptureFixture[str], monkeypatch: Any) -> None:
     monkeypatch.setattr("sys.argv", [name, "--help"])
     with in_process("nanogpt_loop"), in_process(name) as example, pytest.raises(SystemExit) as ended:
