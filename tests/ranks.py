@@ -423,6 +423,22 @@ def leave(url: str, rank: int, *, alone: bool) -> Result:
     return {"given": len(given), "most": most}
 
 
+def finish(url: str, rank: int, *, shards: bool, closing: tuple[int, ...] = (0, 1), drain_s: float = 60) -> Result:
+    """One step, after which the `closing` ranks close their session."""
+    model = sharded(0, norm=True) if shards else tiny(0, norm=True)
+    session = anabranch.join(url, model, name="island")
+    with torch.no_grad():
+        for parameter in model.parameters():
+            local(parameter).mul_(0.9)
+    session.step(4)
+    if rank in closing:
+        session.close(drain_s=drain_s, final_s=60)
+    dist.barrier()
+    session.close(contribute=False)
+    weights = {name: gathered(value).tolist() for name, value in model.state_dict().items()}
+    return {"weights": weights, "data_seed": session.data_seed}
+
+
 def join_sharded(url: str, rank: int, *, how: str) -> Result:
     """A model or an optimizer that cannot take part."""
     from torch.distributed.device_mesh import init_device_mesh
@@ -547,7 +563,7 @@ def serve(file: str, rank: int, size: int) -> None:
     dist.init_process_group("gloo", init_method=f"file://{file}", rank=rank, world_size=size)
     known = (
         train, skip, give, give_again, join, adopt_shares, muon_steps, leave, join_sharded, evaluate, own_batches,
-        shared_batches, waits, breaks, miscounts, stays_away,
+        shared_batches, waits, breaks, miscounts, stays_away, finish,
     )  # fmt: skip
     scenes = {scene.__name__: scene for scene in known}
     _say(READY)

@@ -41,7 +41,7 @@ from anabranch.shuffle import Indices
 from anabranch.spec import MergeSpec
 from anabranch.workers.arguments import STEP_TOKENS, one_value, whole
 from anabranch.workers.member.adoption import ParameterStore
-from anabranch.workers.member.client import LEAVE_S
+from anabranch.workers.member.final_model import report_local_model
 from anabranch.workers.member.warm_start import Part, StateStore
 from anabranch.workers.model.optimizer_copies import Adopter, OnAdopt, adopter_for
 from anabranch.workers.model.optimizer_state import OptimizerState, forget_spoilt
@@ -50,7 +50,7 @@ from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.notice import Notice
 from anabranch.workers.participation import Companion
 from anabranch.workers.ranks import Ranks
-from anabranch.workers.session import REWARM_STEPS, Session
+from anabranch.workers.session import REWARM_STEPS, Session, closing_limits
 from anabranch.workers.sharded_state import ShardedState
 from anabranch.workers.sharded_store import ShardedStore
 from anabranch.workers.shards import Shards
@@ -126,6 +126,7 @@ class _Introduction:
     fragments: list[list[str]]  # names of the tensors in each
     cold: bool
     took_over: bool  # a peer's optimizer state, for a warm start
+    data_seed: int = 0
 
 
 class _Numbers:
@@ -185,6 +186,7 @@ class Island:
         self._tell_loss = True
         self._steps = 0
         self._closed = False
+        self._signalled = False  # some rank was asked to end
 
     # --- life ---------------------------------------------------------------------------------------------
 
@@ -207,30 +209,49 @@ class Island:
             self._spread(fragment)
         return self
 
-    def close(self, reason: str = "done", *, drain_s: float = LEAVE_S, contribute: bool = True) -> None:
-        """Rank 0 leaves the run as `Session.close` does; the others have nothing to close. Not a collective call, so
-        that an error on one rank can close what it has.
+    def close(
+        self,
+        reason: str = "done",
+        *,
+        drain_s: float | None = None,
+        contribute: bool = True,
+        final_s: float | None = None,
+    ) -> None:
+        """Rank 0 leaves the run as `Session.close` does, and all ranks receive the global model that it loads.
 
-        Of a sharded model each rank has a share of the last contributions: all ranks call this at the same step
-        boundary, or rank 0 leaves without them after a part of `drain_s`."""
-        if contribute and self._others.sharded is not None and not self._closed:
-            self._closed, began = True, time.monotonic()
-            if self._ranks.meet(drain_s / 2):
-                left_s = max(0.0, drain_s - (time.monotonic() - began))
-                self._ranks.from_rank_0(lambda: self._leave(reason, left_s))
-                if self._others.state is not None:
-                    self._others.state.release()
-                self.notice.let_go()
+        Call it on all ranks at the same step boundary. If a rank is missing after half of `drain_s`, every rank keeps
+        its local model, and a sharded model leaves without its last contributions. With `contribute` False it waits
+        for no other rank, so that an error on one rank can close what it has."""
+        drain_s, final_s = closing_limits(drain_s, final_s)
+        sharded, began = self._others.sharded is not None, time.monotonic()
+        loads = final_s > 0 and not self._signalled and self.notice.reason is None
+        closed, self._closed = self._closed, True
+        if contribute and not closed and (sharded or loads):
+            meet = self._ranks.meet if sharded else self._ranks.meet_or_give_up
+            if meet(drain_s / 2):
+                self._leave_together(reason, max(0.0, drain_s - (time.monotonic() - began)), final_s)
                 return
-            log.warning("leaving without last contributions: not all ranks of this island closed their session")
-            contribute = False
+            missing = "not all ranks of this island closed their session"
+            if sharded:
+                log.warning("leaving without last contributions: %s", missing)
+            if loads:
+                report_local_model(missing)
+            contribute, final_s = not sharded, 0.0
         if self._leader is not None:
-            self._leader.close(reason, drain_s=drain_s, contribute=contribute)
+            self._leader.close(reason, drain_s=drain_s, contribute=contribute, final_s=final_s)
         self.notice.let_go()
 
-    def _leave(self, reason: str, drain_s: float) -> None:
-        if self._leader is not None:
-            self._leader.close(reason, drain_s=drain_s)
+    def _leave_together(self, reason: str, drain_s: float, final_s: float) -> None:
+        def leave() -> list[int]:
+            assert self._leader is not None
+            self._leader.close(reason, drain_s=drain_s, final_s=final_s)
+            return self._others.take_adopted()
+
+        for fragment in self._ranks.from_rank_0(leave):
+            self._spread(fragment)
+        if self._others.state is not None:
+            self._others.state.release()
+        self.notice.let_go()
 
     def abandon(self, reason: str, drain_s: float) -> bool:
         """See `Session.abandon`; False on other ranks than 0."""
@@ -350,6 +371,7 @@ class Island:
     def _at_boundary(self, act: Callable[[Session], None], *, asked_to_end: bool) -> None:
         """Have rank 0 do this, and give what it adopted to all ranks."""
         error: Exception | None = None
+        self._signalled = asked_to_end
         if self._leader is not None and asked_to_end:
             self.notice.give("another rank of this island was asked to end")
         with self._ranks.meanwhile():
@@ -378,6 +400,11 @@ class Island:
     @property
     def name(self) -> str:
         return self._introduction().name
+
+    @property
+    def data_seed(self) -> int:
+        """See `Session.data_seed`. It is equal on all ranks."""
+        return self._introduction().data_seed
 
     @property
     def warmth(self) -> float:
@@ -436,7 +463,9 @@ class Island:
         self.notice = leader.notice
         leader.start()
         assert leader.layout is not None
-        return _Introduction(leader.name, names_in(leader.layout), leader.cold, self._others.begin())
+        return _Introduction(
+            leader.name, names_in(leader.layout), leader.cold, self._others.begin(), leader.data_seed
+        )
 
     def _take_over(self, fragments: list[list[str]]) -> None:
         """Give the peer's optimizer state that rank 0 has to the other ranks, one fragment after the other."""

@@ -11,7 +11,6 @@ import torch
 from anabranch.errors import UsageError
 from anabranch.merge.fragments import Layout
 from anabranch.workers.member.adoption import ParameterStore
-from anabranch.workers.member.client import LEAVE_S
 from anabranch.workers.member.warm_start import StateStore
 from anabranch.workers.model.optimizer_copies import Adopter
 from anabranch.workers.model.torch_store import TorchStore
@@ -28,7 +27,14 @@ class Participation(Protocol):
 
     def start(self) -> Self: ...
 
-    def close(self, reason: str = "done", *, drain_s: float = LEAVE_S, contribute: bool = True) -> None: ...
+    def close(
+        self,
+        reason: str = "done",
+        *,
+        drain_s: float | None = None,
+        contribute: bool = True,
+        final_s: float | None = None,
+    ) -> None: ...
 
     def abandon(self, reason: str, drain_s: float) -> bool: ...
 
@@ -61,6 +67,9 @@ class Participation(Protocol):
 
     @property
     def name(self) -> str: ...
+
+    @property
+    def data_seed(self) -> int: ...
 
     @property
     def warmth(self) -> float: ...

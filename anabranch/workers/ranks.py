@@ -25,6 +25,7 @@ T = TypeVar("T")
 # closed connection, one that hangs by the timeout of the model's own collectives.
 PATIENCE = timedelta(days=1)
 MEETING = timedelta(minutes=10)  # for all ranks to call us; one may have to read its model first
+_MEETING_TAG = 7
 
 
 def group_beside(numbers: list[int]) -> dist.ProcessGroup:
@@ -65,6 +66,20 @@ class Ranks:
         """Whether all ranks are here within that time. If not, they may not call each other any more."""
         try:
             dist.monitored_barrier(self.group, timedelta(seconds=max(0.1, within_s)))
+        except RuntimeError:
+            return False
+        return True
+
+    def meet_or_give_up(self, within_s: float) -> bool:
+        """Like `meet`, but every rank has the time limit. In `meet` the others wait for rank 0 indefinitely."""
+        if not dist.is_initialized():  # the script has destroyed its process groups already
+            return False
+        limit = timedelta(seconds=max(0.1, within_s))
+        group: Any = self.group
+        try:
+            for transfer in (group.recv, group.send) if self.rank == 0 else (group.send, group.recv):
+                for peer in range(1, self.size) if self.rank == 0 else [0]:
+                    transfer([torch.zeros(1, device="cpu")], peer, _MEETING_TAG).wait(limit)
         except RuntimeError:
             return False
         return True

@@ -7,7 +7,7 @@ duty cycle rests), at step boundaries::
     for batch in session.batches(loader):
         loss = ...; loss.backward(); optimizer.step(); optimizer.zero_grad()
         session.step(tokens=batch.numel(), loss=loss)  # snapshot and adopt here, never waits
-    session.close()
+    session.close()                                   # leaves, and loads the latest global model
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Literal, Self, SupportsInt, TypeVar, cast
 
 import torch
 
-from anabranch.errors import LayoutMismatch, MemberRefused, UsageError
+from anabranch.errors import AnabranchError, LayoutMismatch, MemberRefused, UsageError
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.fragments import Layout
 from anabranch.queue.messages import LABEL_LIMIT, MOST_LOGGED, MOST_TOKENS
@@ -34,11 +34,13 @@ from anabranch.queue.url import URL_VARIABLE, RunUrl
 from anabranch.serving.readings import Source
 from anabranch.workers.arguments import STEP_TOKENS, one_value, real, whole
 from anabranch.workers.background import EXTRA_S, Background
+from anabranch.workers.data_order import derive_seed
 from anabranch.workers.diary import Diary
 from anabranch.workers.export.adapters import check_adapters
 from anabranch.workers.member.adoption import ParameterStore
 from anabranch.workers.member.client import LEAVE_S, Client, farewell_s
 from anabranch.workers.member.data_ranges import DataFeed
+from anabranch.workers.member.final_model import FINAL_S, final_fragments, report_local_model
 from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.member.log_lines import part_of
 from anabranch.workers.member.outgoing import DeclinedCall, Outgoing
@@ -128,6 +130,7 @@ class Session:
         self._trained_s = 0.0  # the last step
         self.cold = False  # joined a run that was under way, with a fresh optimizer
         self._loss_at = 0.0
+        self._data_seed: int | None = None
         self._feed: DataFeed | None = None  # of the shared dataset
 
     # --- life ---------------------------------------------------------------------------------------------
@@ -162,6 +165,9 @@ class Session:
                 raise MemberRefused(f"not joined within timeout_s = {self._timeout_s:g} s: {what}")
         self._client.waiting.over()
         self.cold = self.cold and self.tokens > 0
+        life = self._client.life  # None if the run has stopped
+        # The token count tells restarts apart where a restored run gives out an incarnation number again.
+        self._data_seed = derive_seed(self.name, self.tokens, life and (life.record.spec.seed, life.number))
         self._await_warmth()
         self._watch = Watch(self._model, self._buffers, trains=self._client.identity.role == "worker")
         self._began = self._last = time.monotonic()
@@ -180,21 +186,63 @@ class Session:
         while self.cold and not self.stopped and not self._life().warm_start.over and time.monotonic() < until:
             self.poll(JOIN_POLL_S)
 
-    def close(self, reason: str = "done", *, drain_s: float = LEAVE_S, contribute: bool = True) -> None:
-        """Send a last contribution for each fragment, say farewell and end the background thread, within `drain_s`.
+    def close(
+        self,
+        reason: str = "done",
+        *,
+        drain_s: float | None = None,
+        contribute: bool = True,
+        final_s: float | None = None,
+    ) -> None:
+        """Send the last contributions and leave within `drain_s` (10 s), then load the latest global model into the
+        local one within `final_s` (120 s). If it cannot be loaded, the log gives the reason.
 
-        Call it at a step boundary; `contribute` False leaves without contributions, as after an error in the middle
-        of a step. Safe to call twice. Raises what ended the background thread meanwhile, if something did.
+        A caller that passes `drain_s` has a deadline, so `final_s` then defaults to 0, which keeps the local model.
+        It is also kept after a signal. Call this at a step boundary; `contribute` False leaves without contributions
+        and keeps the local model, as after an error in the middle of a step. Safe to call twice. Raises what ended
+        the background thread meanwhile, if something did.
         """
-        real("drain_s", drain_s, least=0)
+        drain_s, final_s = closing_limits(drain_s, final_s)
         known = self._background.error
+        identity, stopped = self._client.identity, self._client.stopped is not None
+        # A session with a task belongs to `anabranch worker`, which discards its model.
+        loads = self._background.is_there and identity.role == "worker" and not identity.task
+        try:
+            if loads and stopped:  # before leaving: the server of a stopped run ends once its workers have left
+                self._load_global_model(final_s, in_order=contribute, left=False)
+        finally:
+            self._leave(reason, drain_s, contribute=contribute)
+        if loads and not stopped:
+            self._load_global_model(final_s, in_order=contribute, left=True)
+        if self._background.error is not known:
+            self._background.check()
+
+    def _leave(self, reason: str, drain_s: float, *, contribute: bool) -> None:
         with self._leaving:
             if contribute and self._background.is_there:
                 drain_s -= self._hand_over_the_rest(drain_s - farewell_s(drain_s))
             self._background.end(reason, drain_s)
         self.notice.let_go()  # `batches` may not have been left, and no loop is there that would end
-        if self._background.error is not known:
-            self._background.check()
+
+    def _load_global_model(self, within_s: float, *, in_order: bool, left: bool) -> None:
+        life = self._client.life
+        if not within_s:
+            report_local_model("final_s is 0", logging.INFO)
+        elif self.notice.reason is not None:
+            report_local_model(f"{self.notice.reason}: there is no time to fetch it")
+        elif not in_order or self._background.error is not None or life is None or self.layout is None:
+            report_local_model("training did not end normally")
+        else:
+            log.info("waiting at most %g s for the latest global model (final_s=0 skips this)", within_s)
+            fragments = final_fragments(self._client.connection, life, self.layout, within_s, left=left)
+            try:
+                for fragment, theta in fragments:
+                    life.learner.store.load(fragment, theta)
+                    self._companion.adopted([fragment])
+            except AnabranchError as error:
+                report_local_model(str(error))
+            else:
+                log.info("the local model now holds the latest global version")
 
     def abandon(self, reason: str, drain_s: float) -> bool:
         """From another thread, while a step takes too long: leave without it. False if it was closed before."""
@@ -378,6 +426,14 @@ class Session:
         return self._client.identity.name
 
     @property
+    def data_seed(self) -> int:
+        """A seed for the data order, below 2³¹. It differs between workers and between restarts of one worker, and is
+        constant during a session. Raises `MemberRefused` before the run was joined."""
+        if self._data_seed is None:
+            raise MemberRefused("the session has not joined; use anabranch.join or `with Session(...)`")
+        return self._data_seed
+
+    @property
     def record(self) -> RunRecord:
         """The run's definition. Raises `MemberRefused` before it was joined."""
         return self._life().record
@@ -513,6 +569,13 @@ class Session:
         if loss is not None and self.wants_loss:
             self._loss_at = now
             self._client.vitals.loss = float(loss if isinstance(loss, (int, float)) else loss.detach())
+
+
+def closing_limits(drain_s: float | None, final_s: float | None) -> tuple[float, float]:
+    """The time limits of `Session.close`, validated and with their defaults."""
+    if final_s is None:
+        final_s = FINAL_S if drain_s is None else 0.0
+    return real("drain_s", LEAVE_S if drain_s is None else drain_s, least=0), real("final_s", final_s, least=0)
 
 
 def _figure(name: str, value: torch.Tensor | float) -> float | None:

@@ -79,7 +79,7 @@ async def test_the_last_work_of_who_is_deferred_counts(run_url: str, run_name: s
             await train_until(free, other, run, min(run.versions()) + 3)
             for _ in range(20):
                 train_step(session, model)
-            await asyncio.to_thread(session.close)
+            await asyncio.to_thread(session.close, final_s=0)
             await train_until(free, other, run, min(run.versions()) + 2)
             row = await run.parted("late")
         assert row["processed"] > 0

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 import transformers
+from safetensors.numpy import load_file
 
 from anabranch.errors import LayoutMismatch, UsageError
 from anabranch.spec import RunSpec
@@ -23,6 +24,7 @@ from anabranch.workers.muon import Muon
 from anabranch.workers.notice import Notice
 from tests.harness import Bench, bench, make_spec
 from tests.wait import wait_until
+from tests.workers.test_session import run_model
 
 pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")  # by PEFT
 
@@ -103,6 +105,53 @@ async def books_of(run: Bench, number: int = 0) -> Any:
 
 
 # --- taking part ----------------------------------------------------------------------------------------------
+
+
+class Recorder(torch.nn.Linear):
+    """Records the rows that it trains on, and a random number per batch in place of a dropout mask."""
+
+    def __init__(self):
+        super().__init__(1, 1)
+        self.rows, self.masks = [], []
+
+    def forward(self, input_ids):
+        self.rows += input_ids[:, 0].tolist()
+        self.masks.append(torch.rand(()).item())
+        return {"loss": super().forward(input_ids.float()).mean()}
+
+
+NUMBERS = [{"input_ids": [number]} for number in range(8 * ROWS)]
+
+
+@pytest.mark.parametrize("resume_at", [0, 2, 8], ids=["fresh", "resumed in an epoch", "resumed between epochs"])
+@pytest.mark.parametrize("settings", [{}, {"data_seed": 1}, {"train_sampling_strategy": "group_by_length"}], ids=str)
+async def test_a_restarted_trainer_has_new_batches_and_masks(run_url, run_name, tmp_path, settings, resume_at):
+    checkpoint = str(tmp_path / f"checkpoint-{resume_at}") if resume_at else None
+    if resume_at:
+        trainer_of(Recorder(), NUMBERS, tmp_path, max_steps=resume_at, save_strategy="steps", **settings).train()
+    one, two = Recorder(), Recorder()
+    async with bench(run_url, spec_of(run_name)):
+        for model in (one, two):
+            callback = AnabranchCallback(run_url, name="w")
+            trainer = trainer_of(model, NUMBERS, tmp_path, callback, max_steps=resume_at + 3, **settings)
+            await asyncio.to_thread(trainer.train, checkpoint)
+    assert one.rows != two.rows
+    assert not set(one.masks) & set(two.masks)
+
+
+async def test_without_reseeding_a_trainer_keeps_its_order_and_saves_the_global_model(run_url, run_name, tmp_path):
+    alone, model = Recorder(), Recorder()
+    trainer_of(alone, NUMBERS, tmp_path, max_steps=3).train()
+    callback, logged = AnabranchCallback(run_url, reseed=False), {}
+    model.register_forward_hook(lambda *_: logged.update(callback.session._client.vitals.logged))
+    async with bench(run_url, spec_of(run_name)) as run:
+        trainer = trainer_of(model, NUMBERS, tmp_path, callback, max_steps=3)
+        await asyncio.to_thread(trainer.train)
+        trainer.save_model()
+        await run.reach(1)
+        assert load_file(tmp_path / "model.safetensors") == run_model(run)
+    assert model.rows == alone.rows
+    assert logged == {"dataset_size": len(NUMBERS)}
 
 
 async def test_a_trainer_adopts_learns_and_stops_with_the_run(
@@ -404,7 +453,7 @@ def test_a_trainer_joins_anew_and_stops_at_once_if_the_run_is_over(monkeypatch, 
     left = []
     session = SimpleNamespace(
         stopped="epochs are done", notice=Notice(lambda: None),
-        close=lambda reason, contribute: left.append((reason, contribute)),
+        close=lambda reason, contribute, final_s: left.append((reason, contribute)),
     )  # fmt: skip
     monkeypatch.setattr(membership, "join", lambda *given, **options: session)
     callback, control = AnabranchCallback(nobody), SimpleNamespace(should_training_stop=False)

@@ -27,7 +27,7 @@ from anabranch.workers.session import Session
 from tests.harness import Bench, bench, make_spec
 from tests.ranks import Ranks, digest, kept, started, tiny
 from tests.wait import wait_until
-from tests.workers.test_session import joined, train_step, train_until
+from tests.workers.test_session import joined, run_model, train_step, train_until
 from tests.workers.test_warm_start import adamw, known, optimize, stepping, warm_up
 
 
@@ -89,6 +89,24 @@ async def test_two_ranks_are_one_worker_with_equal_bits(run_url: str, run_name: 
         assert ledger.processed == 7 * zero["steps"], "tokens of both ranks: 3 and 4 a step"
         assert ledger.applied > 0
         assert run.state.counts.get("ledger mismatches", 0) == 0
+
+
+@pytest.mark.parametrize("shards", [False, True], ids=["DDP", "FSDP2"])
+async def test_all_ranks_share_a_data_seed_and_end_on_the_global_model(run_url, run_name, ranks, shards):
+    async with bench(run_url, spec_of(run_name)) as run:
+        zero, one = await ranks.play("finish", run_url, shards=shards)
+        await run.reach(1)
+        assert zero == one
+        assert one["weights"] == {name: value.tolist() for name, value in run_model(run).items()}
+        _, restarted = await ranks.play("finish", run_url, shards=shards)
+        assert restarted["data_seed"] != one["data_seed"]
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+async def test_a_rank_that_closes_alone_gives_up_and_keeps_its_model(run_url, run_name, ranks, rank):
+    async with bench(run_url, spec_of(run_name)):
+        zero, one = await ranks.play("finish", run_url, shards=False, closing=[rank], drain_s=1)
+        assert zero["weights"] == one["weights"]
 
 
 async def test_an_island_joins_a_run_that_is_under_way(run_url: str, run_name: str, ranks: Ranks) -> None:

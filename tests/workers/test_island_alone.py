@@ -123,7 +123,7 @@ def test_what_only_rank_0_can_do_is_nothing_on_the_others(island):
     other, _, _ = island(1)
     other.log({"accuracy": 0.5})
     other.hurry()
-    other.close()
+    other.close(final_s=0)
     assert not other.abandon("too long", 3.0)
     with pytest.raises(UsageError, match="only rank 0 of an island knows the fragments' versions"):
         other.versions()
@@ -173,7 +173,7 @@ def test_a_sharded_model_leaves_with_its_last_work_if_all_ranks_are_there(island
     ranks.meets = meets
     its.close("enough", drain_s=10.0)
     assert ranks.given == [5.0], "they have half of the time to come"
-    assert told == [("close", "enough", 8.5) if meets else ("close", "enough", 10.0, False)]
+    assert told == [("close", "enough", 8.5, 0.0) if meets else ("close", "enough", 10.0, False, 0.0)]
     assert released == [True] * meets
     said = "leaving without last contributions: not all ranks of this island closed their session"
     assert caplog.messages == [said] * (not meets)

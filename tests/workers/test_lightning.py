@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import pytorch_lightning as lightning
@@ -71,6 +72,29 @@ async def test_batches_of_one_step_count_together_until_the_run_stops(run_url, r
         assert run.state.departed[0].processed == 3 * ROWS * trainer.global_step
 
 
+@pytest.mark.parametrize("subprocesses", [0, 1])
+def test_workers_have_their_own_order_from_the_first_batch_and_after_a_reload(
+    nobody, tmp_path, monkeypatch, subprocesses
+):
+    class Seeded(Module):
+        def train_dataloader(self):
+            rows, generator = torch.arange(32.0).view(16, 2), torch.Generator().manual_seed(0)
+            return torch.utils.data.DataLoader(rows, 16, shuffle=True, generator=generator, num_workers=subprocesses)
+
+        def on_train_batch_start(self, batch, batch_idx):
+            epochs.append(batch.tolist())
+
+    epochs, session = [], Mock(stopped=None, notice=Notice(lambda: None))
+    monkeypatch.setattr(membership, "join", lambda *where, **options: session)
+    for session.data_seed, reseed in ((1, True), (2, True), (3, False), (4, False)):
+        callback = AnabranchCallback(nobody, reseed=reseed)
+        trainer_of(tmp_path, callback, max_steps=2, reload_dataloaders_every_n_epochs=1).fit(Seeded())
+    assert epochs[0] != epochs[2]
+    assert epochs[1] != epochs[3]
+    assert epochs[4:6] == epochs[6:]
+    session.log.assert_called_with({"dataset_size": 16})
+
+
 async def test_a_failure_contributes_nothing(run_url, run_name, tmp_path):
     async with bench(run_url, spec_of(run_name)) as run:
 
@@ -120,7 +144,7 @@ def test_a_loss_is_told_as_it_was_returned_however_many_batches_a_step_has(nobod
 
     session = SimpleNamespace(
         step=lambda tokens, loss: told.append(float(loss)), stopped=None, notice=Notice(lambda: None),
-        close=lambda *reason, **options: None,
+        close=lambda *reason, **options: None, data_seed=1, log=lambda figures: None,
     )  # fmt: skip
     monkeypatch.setattr(membership, "join", lambda *where, **options: session)
     trainer_of(tmp_path, AnabranchCallback(nobody), accumulate_grad_batches=4, max_steps=2).fit(Recording(), loader())

@@ -13,7 +13,7 @@ class Session:
     def __init__(self):
         self.left, self.stopped = [], None
 
-    def close(self, reason, *, contribute):
+    def close(self, reason, *, contribute, final_s):
         self.left.append((reason, contribute))
 
 

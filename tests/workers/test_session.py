@@ -73,7 +73,7 @@ async def joined(run: Bench, name: str, model: torch.nn.Module, **options: Any) 
         await run.reach(0)  # a member has the model a moment before the synchronizer notes that it is stored
         yield session
     finally:
-        await asyncio.to_thread(session.close)
+        await asyncio.to_thread(session.close, final_s=0)
 
 
 def train_step(session: Session, model: torch.nn.Module) -> None:

@@ -6,7 +6,8 @@
 What happens when: at the begin of training (after a checkpoint to resume from was loaded) the session joins, and the
 global model replaces the model's trainable parameters. At the end of every optimizer step its tokens are reported and
 merged fragments adopted; the micro-batches of gradient accumulation count together. When the run stops, the Trainer
-stops. At the end of training a last contribution is made.
+stops. At the end of training a last contribution is made and the latest global model is loaded, so that
+`trainer.save_model()` saves it. Each worker gets its own data order and dropout masks (`workers/data_order.py`).
 
 *Tokens* are predictions the loss is made of: labels other than -100 (shifted ones for causal language models, as the
 Trainer counts them); where the model sees no labels, the attention mask; else all input ids; else examples. Pass
@@ -38,10 +39,12 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 
 from anabranch.errors import UsageError
 from anabranch.queue.url import RunUrl
+from anabranch.workers import data_order
 from anabranch.workers.arguments import whole
 from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.predictions import IGNORED as IGNORED  # was released under this module's name
 from anabranch.workers.integrations.predictions import Count, predictions
+from anabranch.workers.member.final_model import FINAL_S
 from anabranch.workers.model.optimizer_copies import OnAdopt
 from anabranch.workers.participation import Participation
 
@@ -60,6 +63,8 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         tokens: Callable[[Mapping[str, Any]], Count] | None = None,
         learning_rate: Callable[[int], float] | None = None,
         on_adopt: OnAdopt | None = None,
+        reseed: bool = True,
+        final_s: float = FINAL_S,
     ) -> None:
         """`url`, `name`, `label`, `duty`, `warm_start`, `on_adopt`: as for `anabranch.join`.
 
@@ -67,12 +72,23 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         mapping, too) how many tokens it trains on, at least 0.
         `learning_rate`: from the tokens that the whole run has merged to the rate of every parameter group, instead
         of the Trainer's schedule (which goes on being logged).
+        `reseed`, `final_s`: see `Membership`.
         """
-        super().__init__(url, name=name, label=label, duty=duty, warm_start=warm_start, on_adopt=on_adopt)
+        super().__init__(
+            url,
+            name=name,
+            label=label,
+            duty=duty,
+            warm_start=warm_start,
+            on_adopt=on_adopt,
+            reseed=reseed,
+            final_s=final_s,
+        )
         self._count_tokens = tokens
         self._learning_rate = learning_rate
         self._counter: _Counter | None = None
         self._logged_loss: float | None = None
+        self._reseed_again = False
 
     # --- what the Trainer calls ---------------------------------------------------------------------------
 
@@ -85,12 +101,21 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         model = kwargs["model"]
         session = self._join(model, kwargs.get("optimizer"))
         self._counter = _Counter(model, self._count_tokens or predictions(model))
+        if (loader := kwargs.get("train_dataloader")) is not None:
+            self._report_dataset_size([loader])
+            if self._reseed:
+                data_order.reseed(loader, session.data_seed)
+                self._reseed_again = state.global_step > 0
         if session.stopped:
             control.should_training_stop = True
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
+        if self.session is not None and self._reseed_again:
+            # The Trainer restores a checkpoint's random generators after `on_train_begin`.
+            data_order.reseed_globals(self.session.data_seed)
+            self._reseed_again = False
         if self.session is not None and self._learning_rate is not None:
             for group in kwargs["optimizer"].param_groups:
                 group["lr"] = self._learning_rate(self.session.tokens)
@@ -125,7 +150,7 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Leave, with a last contribution."""
+        """Leave with a last contribution, and load the latest global model."""
         self._end()
 
     def _let_go(self) -> Participation | None:

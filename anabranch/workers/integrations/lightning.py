@@ -5,7 +5,8 @@
 
 The session joins when training begins, and adopts the global model. Each step of the optimizer is one for the run,
 with all batches of `accumulate_grad_batches`. When the run stops, the Trainer stops; at the end of training a last
-contribution is made.
+contribution is made and the latest global model is loaded. Each worker gets its own data order and dropout masks
+(`workers/data_order.py`).
 
 What travels is the model that the module holds (`self.model = …`), under the names that it has without Lightning; or
 the module itself, if that trains more than one.
@@ -26,9 +27,11 @@ from pytorch_lightning import Callback  # the package `lightning` has it, too
 
 from anabranch.errors import UsageError
 from anabranch.queue.url import RunUrl
+from anabranch.workers import data_order
 from anabranch.workers.arguments import whole
 from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.predictions import Count, predictions
+from anabranch.workers.member.final_model import FINAL_S
 from anabranch.workers.model.optimizer_copies import OnAdopt
 
 _SHARDED = ("fsdp", "deepspeed", "model_parallel", "modelparallel")
@@ -47,13 +50,25 @@ class AnabranchCallback(Membership, Callback):
         warm_start: bool = False,
         tokens: Callable[[Any], Count] | None = None,
         on_adopt: OnAdopt | None = None,
+        reseed: bool = True,
+        final_s: float = FINAL_S,
     ) -> None:
-        """`tokens`: from a batch how many tokens it trains on, at least 0. Others: as for `anabranch.join`."""
-        super().__init__(url, name=name, label=label, duty=duty, warm_start=warm_start, on_adopt=on_adopt)
+        """`tokens`: from a batch how many tokens it trains on, at least 0. Others: see `Membership`."""
+        super().__init__(
+            url,
+            name=name,
+            label=label,
+            duty=duty,
+            warm_start=warm_start,
+            on_adopt=on_adopt,
+            reseed=reseed,
+            final_s=final_s,
+        )
         self._tokens = tokens
         self._count: Callable[[Any], Count] = len
         self._seen: Count = 0  # since the optimizer's last step
         self._steps = 0
+        self._loaders: Any = None  # the CombinedLoader that was prepared last
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Join, after a checkpoint to resume from was loaded."""
@@ -68,6 +83,20 @@ class AnabranchCallback(Membership, Callback):
         self._seen, self._steps = 0, trainer.global_step
         if self._join(model, trainer.optimizers[0]).stopped:
             trainer.should_stop = True
+        self._prepare_loaders(trainer.fit_loop, data_order.reseed)
+
+    def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
+        """With `reload_dataloaders_every_n_epochs`, new loaders come with the script's own seeds."""
+        if trainer.fit_loop._combined_loader is not self._loaders:
+            self._prepare_loaders(trainer.fit_loop, data_order.reseed_loader)
+
+    def _prepare_loaders(self, loop: Any, reseed: Callable[[object, int], bool]) -> None:
+        self._loaders = loop._combined_loader
+        self._report_dataset_size(self._loaders.flattened)
+        if self._reseed and self.session is not None:
+            changed = [reseed(loader, self.session.data_seed) for loader in self._loaders.flattened]
+            if any(changed):
+                iter(loop._data_fetcher)  # Lightning has begun to prefetch in the old order, and has no public reset
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         """A step boundary, if the optimizer made a step."""
@@ -85,7 +114,7 @@ class AnabranchCallback(Membership, Callback):
             trainer.should_stop = True
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        """Leave, with a last contribution."""
+        """Leave with a last contribution, and load the latest global model."""
         self._end()
 
 

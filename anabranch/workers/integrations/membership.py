@@ -3,15 +3,18 @@ ends."""
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from collections.abc import Iterable
+from contextlib import ExitStack, suppress
 from types import TracebackType
 from typing import Any, Self
 
 import torch
 
+from anabranch.queue.messages import DATASET_SIZE
 from anabranch.queue.url import RunUrl
 from anabranch.workers.arguments import real
 from anabranch.workers.joining import join
+from anabranch.workers.member.final_model import FINAL_S
 from anabranch.workers.model.optimizer_copies import OnAdopt
 from anabranch.workers.participation import Participation
 
@@ -33,8 +36,13 @@ class Membership:
         duty: float,
         warm_start: bool,
         on_adopt: OnAdopt | None,
+        reseed: bool = True,
+        final_s: float = FINAL_S,
     ) -> None:
-        """Options are those of `anabranch.join`."""
+        """`reseed`: whether to give this worker its own data order and dropout masks (`data_order.py`). `final_s`: as
+        for `Session.close`. The other options are those of `anabranch.join`."""
+        self._reseed = reseed
+        self._final_s = real("final_s", final_s, least=0)
         self.session: Participation | None = None
         self._url = url
         duty = real("duty", duty, above=0, most=1)
@@ -48,6 +56,14 @@ class Membership:
         session = self.session = join(self._url, model, optimizer, **self._options)
         self._heeding.enter_context(session.notice.heeded())
         return session
+
+    def _report_dataset_size(self, loaders: Iterable[Any]) -> None:
+        """Report it in every run: an operator may set `merge.weighting = "dataset"` while this worker trains."""
+        size = 0
+        with suppress(AttributeError, TypeError, NotImplementedError):  # a stream has no length
+            size = sum(len(loader.dataset) for loader in loaders)
+        if size and self.session is not None:
+            self.session.log({DATASET_SIZE: size})
 
     def close(self, reason: str = "done") -> None:
         """Leave the run without a last contribution, if training did not end in order. Safe to call twice."""
@@ -65,13 +81,13 @@ class Membership:
             session.__exit__(kind, error, trace)
 
     def _end(self) -> None:
-        """Leave at the end of training, with a last contribution."""
+        """Leave at the end of training, with a last contribution, and load the latest global model."""
         session = self.session
         self._leave((session.stopped if session is not None else None) or "done", contribute=True)
 
     def _leave(self, reason: str, *, contribute: bool) -> None:
         if (session := self._let_go()) is not None:
-            session.close(reason, contribute=contribute)
+            session.close(reason, contribute=contribute, final_s=self._final_s)
 
     def _let_go(self) -> Participation | None:
         """The session, which is to be left."""

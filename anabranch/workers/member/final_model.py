@@ -1,0 +1,122 @@
+"""Reads the exact global model for a worker that has finished training.
+
+During training a worker holds rounded global weights plus its own unmerged work. The server also stores the rounding
+remainder (`merge/version_parts.py`), so the float32 weights can be restored. The reader only reads, and uses its own
+connections: a failure here cannot cost a contribution.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future
+from contextlib import AsyncExitStack
+from functools import partial
+from threading import Thread
+from typing import Any, TypeVar
+
+from redis.exceptions import RedisError
+
+from anabranch.errors import BlobMissing, ServerError
+from anabranch.loops import leaf, run_async
+from anabranch.merge.codecs import codec_named, decode
+from anabranch.merge.fragments import Fragment, Layout
+from anabranch.merge.version_parts import LACK, complete, join
+from anabranch.queue.keys import fragment_field, leaders_field
+from anabranch.queue.messages import FragmentHead
+from anabranch.queue.records import read_record, read_run, read_view, unpack_claim
+from anabranch.workers.member.adoption import Float32
+from anabranch.workers.member.connection import RunConnection
+from anabranch.workers.member.incarnation import Incarnation
+
+log = logging.getLogger("anabranch.worker")
+
+FINAL_S = 120.0  # default limit for the last merge and the download together
+MERGE_SHARE = 0.25  # of that limit, for the last merge
+ANSWER_S = 5.0  # a server that takes longer to answer a small request counts as gone
+POLL_S = 0.05
+
+T = TypeVar("T")
+
+
+def report_local_model(reason: str, level: int = logging.WARNING) -> None:
+    """Log why the worker does not end on the global model."""
+    log.log(level, "the local model is not the run's global model (%s); use `anabranch export` to get that", reason)
+
+
+def final_fragments(
+    member: RunConnection, life: Incarnation, layout: Layout, within_s: float, *, left: bool
+) -> Iterator[tuple[int, Float32]]:
+    """Yield the index and latest weights of each fragment. If the worker has `left`, wait for its last merge first.
+
+    Fragments are fetched one at a time, because a sharded model may not fit on one host. Raises an `AnabranchError`
+    if the server fails or `within_s` runs out.
+    """
+    deadline = time.monotonic() + within_s
+
+    async def connected(work: Callable[[RunConnection], Awaitable[T]]) -> T:
+        try:
+            async with AsyncExitStack() as stack, asyncio.timeout(deadline - time.monotonic()) as limit:
+                connection = RunConnection.to(member.url, member.name)
+                connection.close_with(stack)
+                async with asyncio.timeout(ANSWER_S):
+                    record = await read_run(connection.redis, connection.keys)
+                if record is None or not record.defines_same(life.record):
+                    raise ServerError("the server no longer has this run")
+                return await work(connection)
+        except (RedisError, OSError) as error:
+            late = f"it could not be fetched within final_s = {within_s:g} s"
+            raise ServerError(late if limit.expired() else "the server does not answer") from error
+
+    if left and not _in_thread(partial(connected, partial(_await_merge, life, MERGE_SHARE * within_s))):
+        log.warning("this worker's last contributions are not merged yet: loading the global model without them")
+    for fragment in layout.fragments:
+        yield fragment.index, _in_thread(partial(connected, partial(_fetch, fragment)))
+
+
+async def _await_merge(life: Incarnation, within_s: float, connection: RunConnection) -> bool:
+    """Whether all contributions got an outcome in time. The run removes a departed worker's record once they have."""
+    redis, keys, deadline = connection.redis, connection.keys, time.monotonic() + within_s
+    while (view := await read_view(redis, keys, 0, life.number, life.nonce)) is not None and view.own is not None:
+        if not await redis.exists(keys.lease):
+            if view.head.stopped:
+                return False
+            raise ServerError("no synchronizer is running")  # the stored model may lack hours of our training
+        if view.head.paused or time.monotonic() >= deadline:
+            return False
+        await asyncio.sleep(POLL_S)
+    return True
+
+
+async def _fetch(fragment: Fragment, connection: RunConnection) -> Float32:
+    size, exact, keys = fragment.size, fragment.exact, connection.keys
+    fields = [fragment_field(fragment.index), leaders_field("rest", fragment.index)]
+    while True:
+        stored: list[Any] = await connection.redis.hmget(keys.state, fields)
+        claim = read_record(FragmentHead, stored[0], keys.run).claim
+        try:
+            data = await connection.blobs.get(claim, 4 * size)
+            if stored[1] is None:
+                return decode(codec_named(claim.codec), data, size, exact)
+            rest = unpack_claim(stored[1])
+            restore = complete if rest.codec == LACK else join
+            return restore(data, await connection.blobs.get(rest, 4 * size), size, exact)
+        except BlobMissing:
+            if await connection.redis.hmget(keys.state, fields) == stored:  # otherwise a newer version replaced it
+                raise
+
+
+def _in_thread(work: Callable[[], Any]) -> Any:
+    """Run a coroutine in its own thread: the caller's may have an event loop already, as in a notebook."""
+    result: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            result.set_result(run_async(work()))
+        except BaseException as error:
+            result.set_exception(leaf(error) if isinstance(error, BaseExceptionGroup) else error)
+
+    Thread(target=run, name="anabranch final model", daemon=True).start()
+    return result.result()
