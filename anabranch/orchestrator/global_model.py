@@ -10,7 +10,7 @@ import asyncio
 import os
 import re
 import secrets
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -43,6 +43,7 @@ from anabranch.model import Float32, flatten, layout_for, merger_for
 from anabranch.orchestrator.core.events import Fetched, Offer, Unread
 from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.core.shown.troubles import Finding
+from anabranch.orchestrator.duplicates import Duplicates
 from anabranch.orchestrator.replay.archive import Archive
 from anabranch.orchestrator.version import Version
 from anabranch.queue import messages
@@ -102,6 +103,7 @@ class GlobalModel:
 
     def __post_init__(self) -> None:
         self._courses: dict[int, Course] = {}
+        self._duplicates: defaultdict[int, Duplicates] = defaultdict(Duplicates)  # by fragment
         self._seed = secrets.randbits(64)  # members cannot know what is compared
         self._threads = ThreadPoolExecutor(2, thread_name_prefix="merge")
         self._parts = ThreadPoolExecutor(os.cpu_count(), thread_name_prefix="part of a merge")
@@ -148,7 +150,8 @@ class GlobalModel:
         self.in_hand[offer.sender, offer.entry] = verified
         agreement = self._course(fragment).agreement(offer.sender, verified.sample)
         whole = length(fragment, verified.norms)
-        return Fetched(offer.message.incarnation, offer.sender, offer.entry, whole, agreement)
+        twin = self._duplicates[fragment.index].twin(offer.sender)
+        return Fetched(offer.message.incarnation, offer.sender, offer.entry, whole, agreement, twin)
 
     def _course(self, fragment: Fragment) -> Course:
         if (course := self._courses.get(fragment.index)) is None:  # two threads may make one: they are alike
@@ -197,6 +200,7 @@ class GlobalModel:
         self._course(fragment).merged(
             [(part.offer.sender, part.sample, weight) for part, weight in zip(parts, weights, strict=True)]
         )
+        self._duplicates[fragment.index].merged((part.offer.sender, part.sample) for part in parts)
         return new.theta_claim, ""
 
     async def _have_all(self, offers: Iterable[Offer]) -> list[Verified]:

@@ -173,6 +173,7 @@ def a_member() -> Member:
         last_round=11,
         leases={5: a_lease()},
         shares_data=True,
+        twins={0: "b"},
         wants=2,
         state_from=3,
         refused_for="not finite",
@@ -425,7 +426,8 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
         (stored_state.ROUND_NOT_STORED, "stage quorum_at grace_s closed closed_at parts"),
         (
             stored_state.MEMBER_NOT_STORED,
-            "account joined_at marked_at observed_s stepped_at fetching outcome_read imbalances lately state_from",
+            "account joined_at marked_at observed_s stepped_at fetching outcome_read imbalances lately state_from "
+            "twins",
         ),
     ],
     ids=["state", "fragment", "round", "member"],

@@ -83,6 +83,7 @@ class Fetched:
     entry: bytes
     length: float | None = None
     agreement: float | None = None
+    twin: str | None = None  # a worker with nearly the same updates (`duplicates.py`); "": none; None: not compared
 
 
 @dataclass(frozen=True)

@@ -169,6 +169,7 @@ class Member:
     standing: Standing = field(default_factory=Standing)
     weight: float = 1.0  # running mean of what it weighs in merges, in medians of their weights
     counted: dict[int, int] = field(default_factory=dict)  # by fragment: steps whose tokens were merged
+    twins: dict[int, str] = field(default_factory=dict)  # the newest `Fetched.twin` of each compared fragment
     overclaims: str = ""  # what it said last that does not count; "": nothing
 
     @cached_property

@@ -205,7 +205,7 @@ class MergerProcess:
             case "fetch":
                 offer = offer_of(about)
                 fetched = await self._persist(lambda: model.fetch(offer), "fetch a contribution")
-                return [fetched.length, fetched.agreement]
+                return [fetched.length, fetched.agreement, fetched.twin]
             case "merge":
                 return await self._merge(model, *about)
             case "drop":

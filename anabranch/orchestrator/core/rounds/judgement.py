@@ -90,6 +90,10 @@ def fetched(state: State, event: Fetched, now: float) -> Iterator[Instruction]:
         yield Drop("superseded", offer.sender, offer.entry)
         yield from outcomes.superseded(state, member, fragment, offer)
         return
+    if event.twin is None:
+        member.twins.pop(fragment.index, None)
+    else:
+        member.twins[fragment.index] = event.twin
     offer = replace(offer, length=event.length, agreement=event.agreement)
     if (reason := credit.too_long(state, member, offer, now)) is not None:
         yield Drop(reason, offer.sender, offer.entry)

@@ -9,6 +9,7 @@ from anabranch.orchestrator.core.rounds import credit
 from anabranch.orchestrator.core.shown.troubles import Finding, several
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.queue.messages import DATASET_SIZE
+from anabranch.spec import SYNTHETIC
 
 UNEQUAL = 1.5  # Token weights are unequal from this ratio of the largest to the smallest.
 
@@ -51,6 +52,26 @@ def dataset_size(state: State, now: float) -> Finding | None:
         "; ".join(problems),
         f'call session.log({{"{DATASET_SIZE}": len(dataset)}}) with the same unit on every worker, '
         "or anabranch set URL merge.weighting=equal",
+    )
+
+
+def duplicate_batches(state: State, now: float) -> Finding | None:
+    """Report workers whose updates nearly equal another's in most fragments. One fragment is no evidence: weight
+    decay alone moves unused weights alike on every worker."""
+    if state.spec.task.name == SYNTHETIC:  # Its workers have no data, and all make the same steps.
+        return None
+    own = {member.name: member for member in _contributors(state) if not member.shares_data}
+    found: set[str] = set()
+    for name, member in own.items():
+        twins = [twin for twin in member.twins.values() if twin in own]
+        if 2 * len(twins) > len(member.twins):
+            found |= {name, *twins}
+    if not found:
+        return None
+    return Finding(
+        "duplicate batches",
+        f"{several(sorted(found))} send nearly identical updates: they probably train on the same batches",
+        "seed each worker's data order with session.data_seed",
     )
 
 

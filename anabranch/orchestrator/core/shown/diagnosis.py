@@ -432,6 +432,7 @@ _AILS: tuple[Callable[[State, float], Finding | None], ...] = (
     _rounds_too_fast,
     _refused_work,
     _doubtful_work,
+    data_findings.duplicate_batches,
     data_findings.dataset_size,
     data_findings.disagreeing_workers,
     _wasted_work,

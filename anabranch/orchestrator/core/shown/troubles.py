@@ -39,6 +39,7 @@ KINDS: dict[str, Tone] = {
     "rounds too fast": "bad",
     "refused work": "bad",
     "doubtful work": "warn",
+    "duplicate batches": "warn",
     "dataset size": "warn",
     "wasted work": "warn",
     "unsettled work": "warn",
