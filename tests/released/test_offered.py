@@ -1,5 +1,6 @@
-"""What the first release offered to people and programs is still there: commands with their options, what documents
-import with its parameters, the page's routes, settings. `offered_1.json` has them as of 0.1.0 (commit a6aec53)."""
+"""What earlier releases offered to people and programs is still there: commands with their options, what documents
+import with its parameters, the page's routes, settings. `offered_1.json` has them as of 0.1.0 (commit a6aec53),
+and `offered_2.json` has the entries that were new or changed at commit 2068a87."""
 
 import inspect
 import json
@@ -13,8 +14,12 @@ from anabranch.cli import app
 from anabranch.orchestrator.web import app as page
 from anabranch.spec import RunSpec
 
-OFFERED = json.loads(Path(__file__).with_name("offered_1.json").read_text())
+OFFERED = [json.loads(path.read_text()) for path in sorted(Path(__file__).parent.glob("offered_*.json"))]
 ROUTES = json.loads(Path(page.__file__).with_name("openapi.json").read_text())["paths"]
+
+
+def offered(section):
+    return [pytest.param(*entry, id=entry[0]) for release in OFFERED for entry in release.get(section, {}).items()]
 
 
 def command(path):
@@ -30,22 +35,22 @@ def of_accelerate(monkeypatch):
     monkeypatch.setenv("KMP_DUPLICATE_LIB_OK", "True")
 
 
-@pytest.mark.parametrize("path", OFFERED["commands"])
-def test_every_command_has_its_options(path):
+@pytest.mark.parametrize(("path", "options"), offered("commands"))
+def test_every_command_has_its_options(path, options):
     parameters = command(path).params
     names = {
         name if name.startswith("-") else f"<{name}>" for p in parameters for name in (*p.opts, *p.secondary_opts)
     }
-    assert set(OFFERED["commands"][path]) <= names
+    assert set(options) <= names
     required = {name for p in parameters if p.required for name in p.opts}
-    assert required <= {name.strip("<>") for name in OFFERED["commands"][path]}, "a new one that has to be given"
+    assert required <= {name.strip("<>") for name in options}, "a new one that has to be given"
 
 
-@pytest.mark.parametrize("path", OFFERED["imports"])
-def test_every_import_has_its_parameters(path):
+@pytest.mark.parametrize(("path", "parts"), offered("imports"))
+def test_every_import_has_its_parameters(path, parts):
     module, _, name = path.rpartition(".")
     thing = getattr(import_module(module), name)
-    for part, wanted in OFFERED["imports"][path].items():
+    for part, wanted in parts.items():
         found = getattr(thing, part) if part else thing
         if wanted is None:
             continue
@@ -60,18 +65,18 @@ def test_every_import_has_its_parameters(path):
         assert new - {"self"} <= set(wanted), f"{part}: a new one that has to be given"
 
 
-@pytest.mark.parametrize("name", OFFERED["modules"])
-def test_every_module_that_loops_import_has_its_names(name):
-    assert set(OFFERED["modules"][name]) <= vars(import_module(name)).keys()
+@pytest.mark.parametrize(("name", "names"), offered("modules"))
+def test_every_module_that_loops_import_has_its_names(name, names):
+    assert set(names) <= vars(import_module(name)).keys()
 
 
 def test_every_route_answers():
     described = {f"{method.upper()} {path}" for path, methods in ROUTES.items() for method in methods}
-    assert set(OFFERED["routes"]) <= described
+    assert {route for release in OFFERED for route in release["routes"]} <= described
 
 
 def test_every_setting_is_known():
-    for key in OFFERED["settings"]:
+    for key in (key for release in OFFERED for key in release["settings"]):
         section, _, name = key.partition(".")
         field = RunSpec.model_fields[section]
         assert not name or name in field.annotation.model_fields, key
