@@ -70,6 +70,7 @@ _SINCE: dict[str, int] = {
     "limits.quarantine": 3,
     "merge.weighting": 3,
 }
+_NEWEST = max(_SINCE.values())
 
 #: What a definition that does not mention a setting meant before its default changed.
 FORMER_DEFAULTS: dict[str, Any] = {"workers.codec": "bf16", "workers.broadcast": "bf16", "merge.matrix": "orthogonal"}
@@ -439,18 +440,19 @@ def _is_plain(value: object) -> bool:
         return False
 
 
-def check_mutable(key: str, value: object) -> None:
-    """`SpecError` if `anabranch set` cannot change this in any run."""
-    if key in MUTABLE:
+def check_mutable(key: str, value: object, schema: int = _NEWEST) -> None:
+    """`SpecError` if `anabranch set` cannot change this in any run, in a release with this message schema."""
+    mutable = {name for name in MUTABLE if _SINCE.get(name, 1) <= schema}
+    if key in mutable:
         return
-    node: Any = RunSpec().model_dump()
+    node: Any = RunSpec().to_wire(schema)
     for part in key.split("."):
         node = node.get(part, key) if isinstance(node, dict) else key
-    near = get_close_matches(key, MUTABLE, 1)
+    near = get_close_matches(key, mutable, 1)
     if node == key and near:
         raise SpecError(f"{key} = {value!r}: unknown key; did you mean {near[0]}?")
     why = "unknown key" if node == key else "cannot change while the run goes on"
-    raise SpecError(f"{key} = {value!r}: {why}; allowed: {', '.join(sorted(MUTABLE))}")
+    raise SpecError(f"{key} = {value!r}: {why}; allowed: {', '.join(sorted(mutable))}")
 
 
 Place = Callable[[Sequence[str | int]], str]  # where a key got its value; "" where nobody can tell

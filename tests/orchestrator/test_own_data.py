@@ -91,6 +91,13 @@ def test_a_site_keeps_its_weight_when_it_disagrees_but_its_tokens_are_capped():
     assert notes("claim cut", crew.log)
 
 
+def test_an_older_journal_refuses_the_new_settings_as_its_release_did():
+    crew = Crew()
+    crew.state.revision = 1
+    assert "unknown key" in note("refused", crew.command("set", "merge.weighting", "equal")).reason
+    assert "data.epochs, limits.speed_factor, rounds" in note("refused", crew.command("set", "seed", 1)).reason
+
+
 def test_equal_weighting_ignores_tokens():
     crew = Crew(own=ALL)
     crew.command("set", "merge.weighting", "equal")

@@ -12,6 +12,7 @@ from anabranch.orchestrator.core.members import agreement, joining
 from anabranch.orchestrator.core.rounds import closing, judgement
 from anabranch.orchestrator.core.state import COMMANDS_KEPT, DROPPED_KEPT, State, keep
 from anabranch.queue.messages import Command, Leave, Pause, Resume, Setting
+from anabranch.spec import check_mutable
 
 NAMED = 12  # members, where a command names none
 
@@ -47,6 +48,8 @@ def commanded(state: State, event: Heard, said: Command, now: float) -> Iterator
 
 def _set(state: State, said: Command, by: str, now: float) -> Iterator[Instruction]:
     try:
+        if state.revision < 2:  # The journal's release knew fewer settings.
+            check_mutable(said.key, said.value, schema=2)
         state.spec = state.spec.changed(said.key, said.value)
     except SpecError as error:
         yield Note(f"setting refused{by}: {error}", "refused", {"key": said.key, "command": said.id})
