@@ -55,12 +55,15 @@ def test_rounds_that_take_a_little_more_now_and_then_make_no_swing(monkeypatch):
 def test_fewer_steps_have_to_look_better_for_a_while_each_time(monkeypatch):
     monkeypatch.setattr(grace, "FACTOR", 0.0)  # averages are what is said here
     bench, changes = fleet(0.01, 0.01, 0.01, inner_steps=16), {}
+    while bench.state.merges < CYCLES * len(bench.state.fragments):
+        cycle(bench)
+    began = bench.state.adapted_at = bench.state.merges
     bench.command("set", "rounds.inner_steps", "auto")
     for _ in range(10 * CYCLES):
         takes_s = 0.6 if bench.state.spec.rounds.inner_steps == 16 else 0.1
         bench.state.averages.quorum_s, bench.state.averages.sync_s = takes_s, 0.0
         cycle(bench)
-        changes.setdefault(bench.state.spec.rounds.inner_steps, bench.state.merges)
+        changes.setdefault(bench.state.spec.rounds.inner_steps, bench.state.merges - began)
     versions = SURE * CYCLES * len(bench.state.fragments)
     assert list(changes) == [16, 12, 8]
     assert (changes[12], changes[8]) == (versions, 2 * versions)

@@ -25,7 +25,7 @@ def test_slack() -> None:
 def test_with_h_equal_p_the_window_is_the_published_rule() -> None:
     averages = Averages(step_s=1.0, quorum_s=0.5, sync_s=0.5)
     for tau in (1, 2, 3):
-        window = averages.grace_s(RoundsSpec(inner_steps=8, fragments=8, in_flight=tau))
+        window = averages.published_grace_s(RoundsSpec(inner_steps=8, fragments=8, in_flight=tau))
         assert window == pytest.approx(min(0.8 * (tau * 1.0 - 1.0), 1.0)), "γ·slack, up to one step"
 
 
@@ -33,8 +33,8 @@ def test_with_h_equal_p_the_window_is_the_published_rule() -> None:
     ("quorum_s", "cap_s", "expected"),
     [
         (0.0, None, 1.5),  # γ·slack = 2.4, the cap is one interval: 3 · 0.5
-        (2.0, None, 0.8),  # γ·(3 − 2)
-        (4.0, None, 0.0),  # no slack left
+        (1.25, None, 1.4),  # γ·(3 − 1.25)
+        (4.0, None, 3.2),  # no slack is left: γ times the duration of a round
         (2.0, 0.5, 0.5),  # a cap of one's own
         (0.0, 10.0, 2.4),
         (0.0, 0.0, 0.0),

@@ -92,8 +92,10 @@ def _take_steps(state: State, member: Member, said: Progress, before: float, now
             gained = min(said.steps - member.steps, 1 + int(elapsed / credit.shortest_step_s(state)))
             member.steps += gained
             _observe(member, (now - member.stepped_at) / gained)
-            if before < member.marked_at:
-                member.mark += gained * (member.marked_at - before) / elapsed
+            # A long step spans several heartbeats: it began when the counter last advanced, not at the last report.
+            began = member.stepped_at if state.revision > 1 else before
+            if began < member.marked_at:
+                member.mark += gained * (member.marked_at - began) / (now - began)
         member.stepped_at = now
     member.step_s = said.step_s if member.observed_s is None else _credible(said.step_s, member.observed_s)
 

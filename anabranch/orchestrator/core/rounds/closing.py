@@ -59,7 +59,8 @@ def review_all(state: State, now: float) -> Iterator[Instruction]:
 def _wait_for_more(state: State, round_: Round, now: float) -> Iterator[Instruction]:
     """Open the grace window, once the quorum is there."""
     assert round_.quorum_at is not None
-    round_.grace_s = state.averages.grace_s(state.pacing)
+    window = state.averages.grace_s if state.revision > 1 else state.averages.published_grace_s
+    round_.grace_s = window(state.pacing)
     left = round_.grace_s - (now - round_.quorum_at)
     if left > 0:
         yield SetTimer("grace", "grace", left, round_.number)

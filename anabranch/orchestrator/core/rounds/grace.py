@@ -67,6 +67,14 @@ class Averages:
         return rounds.fragments * math.ceil(SPARE * self.least_steps(rounds) / rounds.fragments)
 
     def grace_s(self, rounds: RoundsSpec) -> float:
+        """The published window, but at least γ times the duration of a round, within `grace_cap_s`.
+
+        Without slack the published window is zero, and each slow merge would be spent on the quorum alone.
+        """
+        cap = math.inf if rounds.grace_cap_s is None else rounds.grace_cap_s
+        return max(self.published_grace_s(rounds), min(rounds.grace_factor * self.takes_s, cap))
+
+    def published_grace_s(self, rounds: RoundsSpec) -> float:
         """clamp(γ·slack, 0, cap), cap = (H/P)·ξ_step unless given. With H = P this is the published rule."""
         cap = self.interval_s(rounds) if rounds.grace_cap_s is None else rounds.grace_cap_s
         return max(0.0, min(rounds.grace_factor * self.slack_s(rounds), cap))

@@ -1,9 +1,8 @@
-"""H by itself (`rounds.inner_steps = "auto"`): as many steps between two versions as the fleet learns most with.
+"""The controller of the sync interval H (`rounds.inner_steps = "auto"`).
 
-Fewer steps make a better model of the same work. But rounds have to be done before the next ones are due, or only the
-quickest answers are merged; and the more often the model changes while a worker's network carries its work, the less
-that helps. All of this is measured (docs/defaults.md), and so is what more work is worth. Together they say which H
-gives the lowest loss after the same time.
+A smaller H makes a better model of the same work. But a round should end before the next ones are due, and the
+updates of a worker on a slow link help less the more often the model changes while they are in transit. The
+controller weighs these effects (docs/defaults.md) and chooses the H with the lowest expected loss at equal time.
 """
 
 from __future__ import annotations
@@ -24,6 +23,7 @@ CHOICES = tuple(steps for power in range(3, 13) for steps in (2**power, 3 * 2 **
 CYCLES = 4  # of versions, before H changes again: averages have to settle
 SURE = 4  # times in a row that fewer steps have to look better: what a round takes is not the same every time
 RESERVE = 1.5  # times the room that rounds need, for fewer steps: else the next slow rounds would take them back
+CLEAR = 2  # the smallest factor by which a new run raises H: its first measurements are noisy
 LEAST_GAIN = 0.05  # of a doubling of all work: less is not worth a change
 
 #: Lives of a version that a fragment takes on the network of a worker that sends by itself, and what its work is then
@@ -35,7 +35,11 @@ COST = 0.3  # of twice the steps between versions, in doublings of all work
 def adapt(state: State, now: float) -> Iterator[Instruction]:
     """Choose H anew, if another one is clearly better."""
     rounds = state.pacing
-    if not rounds.adaptive or state.merges < state.adapted_at + CYCLES * rounds.fragments:
+    settled = CYCLES * rounds.fragments
+    # A new run reconsiders after 2, 4, 8, … merges, and takes back an early choice at once.
+    starting = state.revision > 1 and state.merges < settled
+    wait = min(settled, max(2, state.adapted_at)) if state.revision > 1 else settled
+    if not rounds.adaptive or state.merges < state.adapted_at + wait:
         return
     workers = [member for member in state.members.values() if eligibility.advances(member, state, now)]
     if not workers or not state.averages.step_s:
@@ -49,8 +53,10 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
     }
     best = max(worth, key=lambda steps: (worth[steps], -steps))
     better = worth[best] >= worth[rounds.inner_steps] + LEAST_GAIN
+    if starting and rounds.inner_steps < best < CLEAR * rounds.inner_steps:
+        return
     state.fewer_steps = state.fewer_steps + 1 if better and best < rounds.inner_steps else 0
-    if not better or 0 < state.fewer_steps < SURE:
+    if not better or (0 < state.fewer_steps < SURE and not starting):
         return
     state.fewer_steps = 0
     reason = f"H = {best} instead of {rounds.inner_steps}: {_reason(best, state)}"
