@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Programs for tests that are not the system's (tests/tools.py): a server for all of them among these.
 test test-slow test-oldest flaky: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup demo test test-slow test-all test-oldest audit flaky soak promises lint format bench bench-peers simulate chaos serving-bench clean
+.PHONY: help setup demo test test-slow test-all test-oldest audit flaky soak promises lint format bench bench-quality bench-peers simulate chaos serving-bench clean
 .DEFAULT_GOAL := help
 
 help:  ## what each target does
@@ -83,6 +83,9 @@ lint: $(STAMP)  ## ruff and strict type checking
 
 bench: $(STAMP)  ## every promise of speed, as ratios; writes benchmarks/results/bench.json and docs/speed.md
 	$(BIN)/python -m benchmarks
+
+bench-quality: $(STAMP)  ## model quality beside one machine, DDP and FedAvg (DATA=folder; hours, resumable); writes docs/quality.md
+	$(BIN)/python -m benchmarks.quality $(if $(DATA),--data '$(DATA)') $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)')
 
 chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, beside barriers (15 minutes); writes docs/goodput.md
 	$(BIN)/python -m benchmarks.chaos

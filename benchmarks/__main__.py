@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from benchmarks import fleet_speed, hand_over, machine, merge_speed, payload_speed, round_speed, slow_links, step_cost
-from benchmarks.quality_report import rewrite
 from benchmarks.rows import HEAD, Row, as_json, line, records
+from benchmarks.tables import rewrite
 
 RESULTS = Path(__file__).parent / "results" / "bench.json"
 PAGE = Path(__file__).parents[1] / "docs" / "speed.md"

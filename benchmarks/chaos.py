@@ -21,7 +21,7 @@ from anabranch.chaos.storm import Options
 from anabranch.loops import run_async
 from benchmarks import machine
 from benchmarks.plots import drawing, svg
-from benchmarks.quality_report import rewrite
+from benchmarks.tables import rewrite
 
 DOCS = Path(__file__).parents[1] / "docs"
 OF_WORKERS: tuple[Kind, ...] = ("kill", "stop")

@@ -14,7 +14,7 @@ from rich.console import Console
 from anabranch.commands.simulate import TABLES, Shown
 from anabranch.simulate.published import CHIPS
 from benchmarks.plots import drawing, svg
-from benchmarks.quality_report import rewrite
+from benchmarks.tables import rewrite
 
 DOCS = Path(__file__).parents[1] / "docs"
 

@@ -25,7 +25,7 @@ from anabranch.queue.url import RunUrl
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from benchmarks import live, machine
 from benchmarks.fleet_speed import spec_for
-from benchmarks.quality_report import rewrite
+from benchmarks.tables import rewrite
 from tests.cluster import Node, running_cluster
 
 ROOT = Path(__file__).parents[1]

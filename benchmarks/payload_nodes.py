@@ -29,7 +29,7 @@ from anabranch.queue.url import RunUrl
 from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticWorker
 from benchmarks import live, machine
-from benchmarks.quality_report import rewrite
+from benchmarks.tables import rewrite
 from tests.cluster import Cluster, running_cluster
 from tests.promises.growth import resident_bytes
 

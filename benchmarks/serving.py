@@ -31,7 +31,7 @@ from anabranch.spec import ServingSpec, parse_spec
 from benchmarks import machine
 from benchmarks.beside import EVERY_S, MEETS_S, NEVER_S, SETTLE_S, WIDTH, Beside, Seen
 from benchmarks.plots import drawing, svg
-from benchmarks.quality_report import interval, rewrite, spread
+from benchmarks.tables import interval, rewrite, spread
 
 TRACES = Path(__file__).parent / "traces"
 DOCS = Path(__file__).parents[1] / "docs"

@@ -27,9 +27,9 @@ from anabranch.commands.operate import status
 from anabranch.loops import run_async
 from anabranch.queue.url import RunUrl
 from benchmarks import link, live, machine
-from benchmarks.quality_report import rewrite
 from benchmarks.round_speed import model
 from benchmarks.rows import Row, ratio
+from benchmarks.tables import rewrite
 
 DOCS = Path(__file__).parents[1] / "docs"
 RATES = (1000e6, 100e6, 20e6)  # bits per second

@@ -29,6 +29,7 @@ from anabranch.simulate.what_if import what_if as play_again
 from anabranch.spec import RunSpec
 from anabranch.values import brief
 
+SLOW_MERGE = 1.0  # cores that merging keeps busy
 HELPS = 50.0  # per cent of what work is worth on a fast network: less is said
 
 Result = dict[str, Any]
@@ -165,6 +166,11 @@ def day(path: Path, spec: RunSpec, seed: int) -> tuple[Result, Shown]:
     ]
     late = [_too_late(row, result["version_s"]) for row in result["workers"] if row["worth"] < HELPS]
     notes += late
+    if result["merge_s"] * spec.rounds.fragments > SLOW_MERGE * result["version_s"]:
+        notes.append(
+            f"merging a fragment takes {brief(result['merge_s'])} s, which limits how often workers synchronize "
+            f"(H = {result['final_inner_steps']}); --set merge.matrix=radial merges faster"
+        )
     if late and not spec.rounds.adaptive:
         notes.append("try --set rounds.inner_steps=auto: as many as the fleet learns most with")
     if result["cost_per_day"] and result["cost_per_billion_tokens"] is not None:

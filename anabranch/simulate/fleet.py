@@ -14,11 +14,12 @@ from anabranch.merge.fragments import Layout, TensorSpec, plan_layout
 from anabranch.queue.messages import Load
 from anabranch.serving.pressure import Pressure
 from anabranch.simulate.inference_server import Request, Server, Speed
-from anabranch.simulate.world import LATENCY, MERGE, Worker, World
+from anabranch.simulate.world import LATENCY, Worker, World
 from anabranch.spec import RunSpec
 from anabranch.workers.member.synthetic import NumpyStore
 
 TOKENS = 64  # of a step, where it does not matter
+MERGE = 0.05  # duration of a merge in fleets that name no model
 
 
 @dataclass(frozen=True)
@@ -76,7 +77,7 @@ def play(
     every merge before that. `latency_s`: of every message. RuntimeError if a ledger does not add up."""
     layout = tiny_layout(spec.rounds.fragments)
     theta = [NumpyStore(layout).initial(fragment.index) for fragment in layout.fragments]
-    world = World(spec, layout, theta, end, latency_s=latency_s, merge_s=merge_s)
+    world = World(spec, layout, theta, end, latency_s=latency_s, merge_s=[merge_s] * len(theta))
     world.on_merged = lambda merged: on_merged(world) if world.now < end else None
     for machine in machines:
         world.engine.at(

@@ -26,16 +26,19 @@ from pydantic import AfterValidator, ConfigDict, Field, ValidationError
 from anabranch import values
 from anabranch.errors import SpecError
 from anabranch.merge.codecs import encoded_bytes
+from anabranch.model import merger_for
 from anabranch.orchestrator.core.rounds import inner_steps
 from anabranch.orchestrator.core.shown.goodput import goodput
 from anabranch.queue.url import bytes_per_s
 from anabranch.simulate.fleet import Machine, play
-from anabranch.simulate.world import World
+from anabranch.simulate.merge_time import merge_seconds, typical_fragment
+from anabranch.simulate.world import MERGE_THREADS, World
 from anabranch.spec import RunSpec, Section, explain
 from anabranch.toml_files import TomlFile
 
 STEPS = 1500  # of the fastest machine: a day is played in so many at least, and then scaled
 CYCLES = 16  # of H steps, at least
+LONGEST_CYCLE = 1024  # steps; slower merges do not lengthen the simulation further
 SPARE = 1.25  # of a line's capacity
 JOIN_STEPS = 0.5  # between two machines that join
 DAY_S = 86_400.0
@@ -74,6 +77,8 @@ class Plan(Section):
 
     parameters: Positive
     step_tokens: Annotated[int, Field(ge=1)] = 8192
+    lora_rank: Annotated[int, Field(ge=1)] | None = None  # if the parameters are LoRA adapters, which merge faster
+    merge_s: Annotated[float, Field(ge=0)] | None = None  # per fragment; None: as measured for a model of this size
     workers: Annotated[tuple[Kind, ...], Field(min_length=1)]
 
 
@@ -90,11 +95,15 @@ def play_day(plan: Plan, spec: RunSpec, seed: int = 0) -> dict[str, Any]:
     """What the fleet does in a day, in total and for each kind of machine."""
     fastest = max(kind.tokens_per_s for kind in plan.workers)
     unit_s = plan.step_tokens / fastest  # a step of the fastest
-    steps = max(STEPS, CYCLES * spec.rounds.inner_steps)
+    merge_steps = _merge_s(plan, spec) / unit_s
+    cycle = min(math.ceil(merge_steps * spec.rounds.fragments / MERGE_THREADS), LONGEST_CYCLE)
+    steps = max(STEPS, CYCLES * spec.rounds.inner_steps, CYCLES * cycle)
     machines = list(_machines(plan, spec, fastest, steps))
     relaxed = spec.workers.model_copy(update={"heartbeat_s": steps})  # nobody falls silent
     worth = Worth()
-    world = play(spec.model_copy(update={"workers": relaxed}), machines, float(steps), seed, worth.look)
+    world = play(
+        spec.model_copy(update={"workers": relaxed}), machines, float(steps), seed, worth.look, merge_s=merge_steps
+    )
     scale = DAY_S / (steps * unit_s)
     rows = [_row(number, kind, world, scale) for number, kind in enumerate(plan.workers)]
     for number, row in enumerate(rows):
@@ -110,10 +119,19 @@ def play_day(plan: Plan, spec: RunSpec, seed: int = 0) -> dict[str, Any]:
         "cost_per_billion_tokens": cost / tokens * 1e9 if tokens else None,
         "barrier_tokens_per_day": _behind_a_barrier(plan),
         "inner_steps": spec.rounds.inner_steps,
+        "final_inner_steps": world.state.spec.rounds.inner_steps,
+        "merge_s": merge_steps * unit_s,
         "version_s": world.state.averages.life_s(world.state.pacing) * unit_s,
         "inner_steps_needed": _inner_steps_needed(spec, machines),
         "workers": rows,
     }
+
+
+def _merge_s(plan: Plan, spec: RunSpec) -> float:
+    if plan.merge_s is not None:
+        return plan.merge_s
+    fragment = typical_fragment(plan.parameters, spec.rounds.fragments, plan.lora_rank)
+    return merge_seconds(fragment, merger_for(spec).rules, sum(kind.count for kind in plan.workers))
 
 
 class Worth:

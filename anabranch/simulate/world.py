@@ -1,6 +1,6 @@
 """Learners, their ledgers, and merges around the engine: simulated speeds, one process, virtual time.
 
-What a worker trains is its `Trainer`'s business: a real model (`benchmarks/quality.py`), or nothing (`fleet.py`). A
+What a worker trains is its `Trainer`'s business: a real model (`benchmarks/quality/`), or nothing (`fleet.py`). A
 run is exact and repeatable: the same configuration gives the same bits on one build of torch and numpy.
 """
 
@@ -8,18 +8,17 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 from anabranch.merge.agreement import Course
-from anabranch.merge.average import merge_fragment
 from anabranch.merge.codecs import decode
 from anabranch.merge.fragments import Layout
 from anabranch.merge.merger import norm
-from anabranch.merge.outer import OuterOptimizer
-from anabranch.merge.version_parts import differ, members_hold, split
+from anabranch.merge.next_version import VersionData, next_version
+from anabranch.merge.version_parts import members_hold
 from anabranch.model import Float32, merger_for
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.events import Fetched, Heard, InitReady, Merged, Offer
@@ -28,6 +27,7 @@ from anabranch.orchestrator.core.state import State
 from anabranch.queue import messages
 from anabranch.simulate.engine import Engine
 from anabranch.simulate.inference_server import Server
+from anabranch.simulate.merge_time import merge_seconds
 from anabranch.spec import RunSpec
 from anabranch.workers.member.adoption import ParameterStore, adoption_of
 from anabranch.workers.member.heartbeat import Vitals
@@ -36,7 +36,7 @@ from anabranch.workers.member.ledger import Ledger
 from anabranch.workers.member.outgoing import DeclinedCall, Outgoing
 
 LATENCY = 0.1  # of a message, an upload or a broadcast
-MERGE = 0.05  # from closing to the commit
+MERGE_THREADS = 2  # merges that the synchronizer computes at the same time
 LAST = 20.0  # by then everything that was sent last has its outcome
 
 
@@ -88,26 +88,24 @@ class World:
     layout: Layout
     theta: list[Float32]
     end: float  # virtual time of the last step
-    on_time: Callable[[World], None] = lambda world: None  # called at every multiple of `watch_every`
-    watch_every: float = 0.0
     on_merged: Callable[[messages.Merged], object] = lambda merged: None
     latency_s: float = LATENCY
-    merge_s: float = MERGE
+    merge_s: Sequence[float] = ()  # from closing to the commit, by fragment; empty: as measured for the layout
+    description: Mapping[str, Any] = field(default_factory=dict)  # of the model, as its first worker would give it
     workers: list[Worker] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  # ledger mismatches and refusals: there must be none
 
     def __post_init__(self) -> None:
         self._entries = itertools.count(1)
-        self._momentum: list[Float32 | None] = [None] * len(self.theta)
-        self._given: dict[int, memoryview] = {}  # by fragment, as members have it from version 1 on
+        self._versions = [VersionData(theta) for theta in self.theta]
+        self._merging_until = [0.0] * MERGE_THREADS
         self._payloads: dict[bytes, Float32] = {}
         self._samples: dict[bytes, Float32 | None] = {}
         self._courses = [Course(fragment, self.spec.seed) for fragment in self.layout.fragments]
-        self._prepared: dict[int, tuple[Float32, Float32 | None]] = {}
+        self._prepared: dict[int, VersionData] = {}
         self._merged: dict[int, float] = {}  # tokens, by incarnation that is over: the core forgets the first ones
         self._over = False
-        merger = merger_for(self.spec)
-        self._rules, self._outer = merger.rules, merger.outer
+        self._merger = merger_for(self.spec, self.description)
         self.engine = Engine(State(self.spec, "virtual"), self)
         self.engine.start()
         sizes = tuple(fragment.size for fragment in self.layout.fragments)
@@ -137,7 +135,8 @@ class World:
         `up_s` and `down_s`: how long its network takes for a contribution and for a new version."""
         ledger = Ledger(len(self.theta))
         settings = self.spec.workers
-        learner = Learner(trainer.store, adoption_of(settings), ledger, settings.codec, lambda: self.now)
+        exact = [fragment.exact for fragment in self.layout.fragments]
+        learner = Learner(trainer.store, adoption_of(settings), ledger, settings.codec, lambda: self.now, exact)
         worker = Worker(name, step_s, trainer, learner, next_step or (lambda: step_s), up_s, down_s, began=self.now)
         learner.upload_s = up_s
         self.workers.append(worker)
@@ -145,13 +144,20 @@ class World:
         self.engine.feed(self._heard(worker, messages.Register(name=name, nonce=nonce)))
         [worker.incarnation] = [m.incarnation for m in self.state.members.values() if m.name == name]
         learner.go_on_under(self.state.timeline)
-        for fragment, theta in zip(self.state.fragments, self.theta, strict=True):
-            version = fragment.version, fragment.digest, self._as_given(fragment.index) if fragment.version else theta
+        for fragment in self.state.fragments:
+            version = fragment.version, fragment.digest, self._as_given(fragment.index)
             learner.offer(NewVersion(fragment.index, *version, self.state.timeline))
         learner.boundary(None, lambda item: None)
         self._report(worker)
         self._begin_step(worker)
         return worker
+
+    def share_data(self, worker: Worker) -> None:
+        """Tell the core that the worker draws from the run's shared dataset. Its trainer still picks the batches."""
+        asked = messages.RangeRequest(
+            incarnation=worker.incarnation, items=2**30, fingerprint="0" * 16, wanted=1, after=0
+        )
+        self._say(worker, asked)
 
     def leave(self, worker: Worker) -> None:
         """The worker says farewell. What it sent last is merged."""
@@ -162,16 +168,14 @@ class World:
 
     def run(self) -> None:
         """Until `end`."""
-        if self.watch_every:
-            self.engine.at(self.watch_every, self._watch)
         self.engine.elapse(self.end - self.now)
 
     def finish(self) -> None:
         """Everybody says farewell; what it sent last is merged."""
         self._over = True
-        limit = (
-            self.now + LAST + 2 * self.spec.rounds.deadline_min_s
-        )  # a round that nobody else can answer ends there
+        # A round that nobody else can answer ends at its deadline, and each fragment may need two more merges.
+        merging_s = 2 * sum(self._merge_s(index, len(self.workers)) for index in range(len(self.theta)))
+        limit = self.now + LAST + 2 * self.spec.rounds.deadline_min_s + merging_s
         for worker in self.workers:
             if not worker.over:
                 self.leave(worker)
@@ -184,12 +188,6 @@ class World:
     def _busy(self) -> bool:
         state = self.state
         return bool(state.verifying or state.rounds) or any(member.live for member in state.members.values())
-
-    def _watch(self) -> None:
-        if self._over:
-            return
-        self.on_time(self)
-        self.engine.at(self.now + self.watch_every, self._watch)
 
     def _entry(self) -> bytes:
         return b"%d-0" % next(self._entries)
@@ -284,45 +282,37 @@ class World:
                 self._tell(number, [])
 
     def _merge(self, order: do.Merge) -> None:
-        theta, momentum = self.theta[order.fragment], self._momentum[order.fragment]
+        new = next_version(
+            self._merger,
+            self.layout.fragments[order.fragment],
+            self._versions[order.fragment],
+            [self._payloads[offer.entry] for offer, _ in order.parts],
+            [weight for _, weight in order.parts],
+            broadcast=self.spec.workers.broadcast,
+            bounded=[offer.message.parcel > 0 for offer, _ in order.parts],
+        )
+        self._merging_until.sort()
+        took_s = max(0.0, self._merging_until[0] - self.now) + self._merge_s(order.fragment, len(order.parts))
+        self._merging_until[0] = self.now + took_s
+        if isinstance(new, str):
+            self.engine.later(took_s, Merged(order.round, None, new))
+            return
         course = self._courses[order.fragment]
         course.merged([(offer.sender, self._samples.get(offer.entry), weight) for offer, weight in order.parts])
-        if order.parts:  # else the version is renewed
-            theta, momentum = self._optimizer().step(theta, momentum, self._gradient(order))
-        self._prepared[order.round] = theta, momentum
-        self.engine.later(self.merge_s, Merged(order.round, _claim("_", _digest(theta))))
+        self._prepared[order.round] = new
+        self.engine.later(took_s, Merged(order.round, _claim("_", _digest(new.theta))))
 
-    def _gradient(self, order: do.Merge) -> Float32:
-        deltas = [self._payloads[offer.entry] for offer, _ in order.parts]
-        weights = [weight for _, weight in order.parts]
-        bounded = [offer.message.parcel > 0 for offer, _ in order.parts]
-        fragment = self.layout.fragments[order.fragment]
-        gradient = merge_fragment(fragment, deltas, weights, self._rules, bounded=bounded)
-        assert gradient is not None
-        return gradient
-
-    def _optimizer(self) -> OuterOptimizer:
-        return self._outer
-
-    def _give(self, fragment: int, theta: Float32) -> Float32:
-        """Let members have a new version, as it travels; Θ as it is stored then."""
-        if self.spec.workers.broadcast == "int4":
-            before = members_hold(self.theta[fragment], self._given.get(fragment))
-            if (step := differ(before, theta)) is not None:
-                self._given[fragment] = step.given
-                return step.theta
-        if self.spec.workers.broadcast != "fp32":
-            self._given[fragment] = split(theta)[0]
-        return theta
+    def _merge_s(self, fragment: int, workers: int) -> float:
+        if self.merge_s:
+            return self.merge_s[fragment]
+        return merge_seconds(self.layout.fragments[fragment], self._merger.rules, workers)
 
     def _as_given(self, fragment: int) -> Float32:
-        """What members hold of the newest version."""
-        theta = self.theta[fragment]
-        return theta if self.spec.workers.broadcast == "fp32" else decode("bf16", self._given[fragment], theta.size)
-
-    def judged(self) -> list[Float32]:
-        """The global model, fragment by fragment."""
-        return self.theta
+        """Return the workers' copy of the newest version."""
+        version, exact = self._versions[fragment], self.layout.fragments[fragment].exact
+        if self.spec.workers.broadcast == "fp32":
+            return version.theta
+        return decode("bf16", members_hold(version.theta, version.given, exact), version.theta.size, exact)
 
     def _call(self, call: messages.Call) -> None:
         def arrive() -> None:
@@ -337,8 +327,8 @@ class World:
 
     def _commit(self, merged: messages.Merged) -> None:
         fragment = merged.fragment
-        theta, self._momentum[fragment] = self._prepared.pop(merged.round)
-        self.theta[fragment] = self._give(fragment, theta)
+        self._versions[fragment] = self._prepared.pop(merged.round)
+        self.theta[fragment] = self._versions[fragment].theta
         given = self._as_given(fragment)
         version = NewVersion(fragment, merged.version, merged.claim.digest, given, merged.timeline)
 

@@ -19,9 +19,9 @@ from pathlib import Path
 
 from anabranch.merge.codecs import Codec, encoded_bytes
 from benchmarks import live, machine
-from benchmarks.quality_report import rewrite
 from benchmarks.round_speed import DOWN, LAYERS, MOST, WIDTH, round_of
 from benchmarks.rows import HEAD, Row, as_json, line, ratio, records
+from benchmarks.tables import rewrite
 
 HERE = Path(__file__).parent
 ENVIRONMENTS = Path(__file__).parents[2] / ".peers"

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
-from benchmarks import quality, quality_runs
 from benchmarks.quality_plot import plot
 from benchmarks.quality_report import baseline, excess, groups, interval, rewrite, table, targets
 from benchmarks.quality_runs import Config
+
+from benchmarks import quality, quality_runs
 
 pytestmark = pytest.mark.slow
 

@@ -74,7 +74,7 @@ def test_a_link_is_given_as_a_rate() -> None:
 
 DAY: dict[str, Any] = {
     "tokens_per_day": 3e9, "goodput": 84.6, "barrier_tokens_per_day": 4e8, "cost_per_day": 48.0,
-    "cost_per_billion_tokens": 16.0, "inner_steps": 8, "inner_steps_needed": 24,
+    "cost_per_billion_tokens": 16.0, "inner_steps": 8, "inner_steps_needed": 24, "merge_s": 0.0,
     "version_s": 1.12,
 }  # fmt: skip
 BOX: dict[str, Any] = {

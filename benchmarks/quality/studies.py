@@ -1,0 +1,164 @@
+"""The trials behind each table of docs/quality.md, the most important table first."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from anabranch.merge.average import MergeRules
+from anabranch.merge.codecs import encoded_bytes
+from anabranch.simulate.merge_time import merge_seconds, typical_fragment
+from anabranch.spec import RunSpec
+from benchmarks.quality.tables import Comparison, Gains, Row
+from benchmarks.quality.trials import Trial
+
+TUNING = (10,)  # the seed of the tables that choose defaults
+UNEQUAL, EIGHT = (1, 0.5, 0.25, 0.25), (1,) * 8
+SMALL = Trial("gpt-small", speeds=UNEQUAL)
+WORKLOADS = {
+    "CNN": "cnn",
+    "byte GPT": "gpt",
+    "mixture of experts": "experts",
+    "full fine-tuning": "full",
+    "LoRA": "lora",
+    "classifier": "banking",
+}
+
+
+def varied(base: Trial, *alternatives: dict[str, Any], label: str = "defaults") -> dict[str, Row]:
+    """Return a row for `base`, and one for each alternative set of settings."""
+    rows = {label: Row(base)}
+    for settings in alternatives:
+        changes = ", ".join(f"`{key}={value}`" for key, value in settings.items())
+        rows[changes if label == "defaults" else f"{label}, {changes}"] = Row(replace(base, settings=settings), label)
+    return rows
+
+
+def skew() -> Comparison:
+    slow = Trial("cnn-two-classes", speeds=(1, 1, 0.5, 0.25, 0.25))
+    splits = {
+        "A": Trial("cnn-two-classes", speeds=(1,) * 5),
+        "B": Trial("cnn-unique-class", speeds=(1,) * 5),
+        "C": slow,
+    }
+    rows = {}
+    for name, trial in splits.items():
+        rows[f"{name}: FedAvg"] = Row(replace(trial, method="fedavg"))
+        rows[f"{name}: defaults"] = Row(trial, f"{name}: FedAvg")
+    rows["C: `merge.weighting=equal`"] = Row(replace(slow, settings={"merge.weighting": "equal"}), "C: FedAvg")
+    return Comparison(rows, by_accuracy=True)
+
+
+def scratch() -> Comparison:
+    four = Trial(speeds=UNEQUAL, steps=3000)
+    rows = {
+        "fastest alone": Row(Trial("gpt-muon", "sync", steps=3000)),
+        "balanced DDP": Row(Trial("gpt-muon", "sync", UNEQUAL, steps=3000)),
+        "DDP at equal tokens": Row(Trial("gpt-muon-large-batch", "sync", (1,) * 4, steps=1500)),
+        "four workers (target: −5 % or less)": Row(four, "fastest alone"),
+        "four workers (target: 1.5 % or less)": Row(four, "balanced DDP"),
+        "four workers (target: 1 % or less)": Row(four, "DDP at equal tokens"),
+        "DDP on eight": Row(Trial("gpt-muon-large-batch", "sync", EIGHT, steps=3000)),
+        "eight workers (target: 3 % or less)": Row(replace(four, speeds=EIGHT), "DDP on eight"),
+    }
+    return Comparison(rows)
+
+
+def poisoning() -> Comparison:
+    honest = replace(SMALL, speeds=EIGHT)
+    by_one = {
+        "one scales its updates by a million": "norm",
+        "one flips the sign": "sign",
+        "one flips the sign and claims a million times the tokens": "claims",
+        "one sends noise of the usual norm": "noise",
+        "one repeats an old update": "old",
+        "one adds a constant drift of twice its norm": "drift",
+    }
+    by_three = {"three flip the sign": "sign", "three send the same constant noise": "together"}
+    rows = {"all honest": Row(honest)}
+    for count, absent, attacks in ((1, "one absent", by_one), (3, "three absent", by_three)):
+        rows[absent] = Row(replace(honest, speeds=EIGHT[count:]), "all honest")
+        rows |= {label: Row(replace(honest, attack=name, attackers=count), absent) for label, name in attacks.items()}
+    return Comparison(rows)
+
+
+def slow_merges() -> Comparison:
+    rows = {
+        "fastest alone": Row(Trial(method="sync")),
+        "fastest alone with Muon": Row(Trial("gpt-muon", "sync")),
+        "four workers, merges of 8 steps": Row(Trial(speeds=UNEQUAL, merge_steps=8), "fastest alone with Muon"),
+    }
+    return Comparison(rows)
+
+
+def rules() -> Comparison:
+    rows = {}
+    for label in ("CNN", "mixture of experts", "classifier"):
+        others = [{"merge.matrix": rule} for rule in ("orthogonal", "radial")]
+        longer = {"merge.matrix": "radial", "merge.outer_lr": 1.3}
+        rows |= varied(Trial(WORKLOADS[label], speeds=(1, 1)), *others, longer, label=label)
+    return Comparison(rows, TUNING)
+
+
+def momentum() -> Comparison:
+    pairs = (0.7, 0.5), (1.0, 0.5), (0.5, 0.8)
+    tried = [{"merge.outer_lr": rate, "merge.outer_momentum": beta} for rate, beta in pairs]
+    return Comparison(varied(replace(SMALL, speeds=EIGHT), {"merge.outer_lr": 1.4}, *tried), TUNING)
+
+
+def settings() -> Comparison:
+    rows = varied(
+        SMALL,
+        *({"merge.matrix": rule} for rule in ("lift", "radial", "average")),
+        *({"rounds.inner_steps": steps} for steps in (4, 24, 96)),
+        {"rounds.grace_factor": 0.0},
+        {"rounds.quorum": "all"},
+        {"workers.adoption": "overwrite"},
+        {"workers.codec": "bf16", "workers.broadcast": "bf16"},
+    )
+    return Comparison(rows, TUNING)
+
+
+def fleets() -> Comparison:
+    trials = {
+        "step times vary by 10 %": replace(SMALL, jitter=0.1),
+        "each worker has 150,000 chips that fail": replace(SMALL, chips=150_000),
+        "without workers 2 and 3": replace(SMALL, speeds=(1, 0.25)),
+    }
+    for steps in (1.2, 4, 12, 32):
+        slow = replace(SMALL, transfer_steps=(0, steps, steps, 0), settings={"rounds.inner_steps": 8})
+        trials[f"workers 2 and 3 need {steps} steps per transfer, H fixed"] = slow
+    for steps in (32, 128):
+        serving = {"serving.policy": "fixed", "serving.every_s": steps}
+        trials[f"all serve inference and synchronize every {steps} steps"] = replace(
+            SMALL, serves=True, settings=serving
+        )
+    rows = {"undisturbed": Row(SMALL)} | {label: Row(trial, "undisturbed") for label, trial in trials.items()}
+    return Comparison(rows, TUNING)
+
+
+def timed_as(trial: Trial, parameters: int, step_s: float, mbit: float, rank: int | None = None) -> Trial:
+    """Give a trial the transfer and merge times of a larger model."""
+    spec, workers = RunSpec(), len(trial.speeds)
+    fragment = typical_fragment(parameters, spec.rounds.fragments, rank)
+    transfer_s = 8 * encoded_bytes(spec.workers.codec, fragment.size) / (1e6 * mbit)
+    merge_steps = round(merge_seconds(fragment, MergeRules(), workers) / step_s, 2)
+    return replace(trial, transfer_steps=(round(transfer_s / step_s, 2),) * workers, merge_steps=merge_steps)
+
+
+def networks() -> Comparison:
+    rows = {"fastest alone": Row(replace(SMALL, method="sync", speeds=(1,)))}
+    for mbit in (10, 50, 100, 1000):
+        rows[f"125M at {mbit} Mbit/s"] = Row(timed_as(SMALL, 125_000_000, 0.25, mbit), "fastest alone")
+    for mbit in (10, 100):
+        rows[f"adapters at {mbit} Mbit/s"] = Row(timed_as(SMALL, 10_000_000, 1.0, mbit, rank=16), "fastest alone")
+    apart, grouped = replace(SMALL, speeds=EIGHT), replace(SMALL, speeds=(1, 1), batch=8)
+    rows["two sites, eight workers"] = Row(timed_as(apart, 125_000_000, 0.25, 100 / 4))
+    rows["two sites, one worker each"] = Row(timed_as(grouped, 125_000_000, 0.25, 100), "two sites, eight workers")
+    return Comparison(rows)
+
+
+STUDIES: dict[str, Comparison | Gains] = {"workloads": Gains(WORKLOADS)} | {
+    study.__name__: study()
+    for study in (skew, scratch, poisoning, slow_merges, rules, momentum, settings, fleets, networks)
+}
