@@ -5,7 +5,7 @@ Deltas are d_k = Θ_base − θ_k, weights w_k (`token_weight`), φ(x) = x/‖x�
     average      Σ w d / Σ w
     radial       m · φ(Σ w φ(d)),  m = weighted median of ‖d‖
     orthogonal   m · φ(O),  O = U·Vᵀ of the singular value decomposition U·S·Vᵀ = Σ w φ(d)
-    lift         U·max(S, rms(S))·Vᵀ, where U·S·Vᵀ is the radial average
+    lift         U·max(S, rms(S))·Vᵀ, where U·S·Vᵀ is the radial average; contested directions are damped
 
 Source of the first two: Decoupled DiLoCo (arXiv 2604.21428), whose length is the mean. Outer gradients of different
 workers are nearly orthogonal, so an average shrinks their norm like 1/√M; radial keeps it. That is so in many
@@ -251,6 +251,7 @@ class _Merge:
         self.free = free
         self.norms = norms
         self.theta = theta
+        self.plans: list[_Plan] = []  # by tensor; a single delta needs none
         self.whole_tensors = rules.whole_tensors
         self.finish = finish
         self.map_blocks = map_blocks
@@ -292,7 +293,7 @@ class _Merge:
 
     def _combine(self) -> None:
         """Norms, combination, scaling; tensors that float32 does not serve go through `_exact`."""
-        plans = self._plans()
+        plans = self.plans = self._plans()
         fast = [position for position in self.means if plans[position].safe]
         norms = self._totals(self._combiner(plans), fast)
         exact = [position for position in self.means if not plans[position].safe]
@@ -397,9 +398,11 @@ class _Merge:
         tensor, start, stop = self.fragment.segments[position]
         update, rule = self.out[start:stop], SPECTRAL[self.rules[position]]
         if not self.whole_tensors:
-            transform(tensor, update, None if self.theta is None else self.theta[start:stop], rule)
+            pairs = zip(self.plans[position].coefficients, self.deltas, strict=True) if self.plans else ()
+            terms = [(coefficient, delta[start:stop]) for coefficient, delta in pairs]
+            transform(tensor, update, None if self.theta is None else self.theta[start:stop], terms, rule)
         elif len(tensor.shape) > 1:
-            rule(update.reshape(tensor.shape[0], -1))
+            rule(update.reshape(tensor.shape[0], -1), ())
         for _, low, high in self.blocks[position]:
             self.finish(low, self.out[low:high])
 

@@ -18,13 +18,14 @@ has changed. Embeddings have a rule of their own (`MergeRules.rule`).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
 from anabranch.merge._blocks import Float32
 from anabranch.merge.fragments import TensorSpec
+from anabranch.merge.spectrum import Spectral
 
 STACKED_FROM = 16  # smallest side of the matrices in a 3-D tensor; kernels of 1-D convolutions are usually shorter
 QUIET = 0.05  # of the root mean square of the rows' norms: a smaller row was hardly trained
@@ -41,18 +42,18 @@ def matrix_shape(tensor: TensorSpec) -> tuple[int, int, int] | None:
     return 1, shape[0], math.prod(shape[1:])
 
 
-def transform(tensor: TensorSpec, update: Float32, theta: Float32 | None, rule: Callable[[Float32], None]) -> None:
-    """Apply `rule` in place to the trained rows of each matrix. `update` and the weights `theta` are flat."""
+def transform(
+    tensor: TensorSpec, update: Float32, theta: Float32 | None, terms: Sequence[tuple[float, Float32]], rule: Spectral
+) -> None:
+    """Apply `rule` in place to the trained rows of each matrix. All arrays are flat; `theta` holds the weights."""
     if (shape := matrix_shape(tensor)) is None:
         return
     for index, matrix in enumerate(update.reshape(shape)):
         trained = _trained_rows(matrix, None if theta is None else theta.reshape(shape)[index])
-        if trained.all():
-            rule(matrix)
-        elif trained.any():
-            rows = matrix[trained]
-            rule(rows)
-            matrix[trained] = rows
+        rows = slice(None) if trained.all() else trained  # a slice makes no copies
+        chosen = matrix[rows]
+        rule(chosen, ((coefficient, term.reshape(shape)[index, rows]) for coefficient, term in terms))
+        matrix[rows] = chosen
 
 
 def _trained_rows(update: Float32, theta: Float32 | None) -> NDArray[np.bool_]:

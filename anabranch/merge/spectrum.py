@@ -7,12 +7,13 @@ kellerjordan.github.io/posts/muon). Its coefficients are used by `workers/muon.p
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Iterable
 from functools import cache
 
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from anabranch.merge._blocks import Float32
+from anabranch.merge._blocks import Float32, Float64
 
 A, B, C = 3.4445, -4.7750, 2.0315
 """Steepest at zero; singular values end between 0.7 and 1.2."""
@@ -23,6 +24,14 @@ of their root mean square or more. Muon's begin further away, from the Frobenius
 
 MOST_GAIN = 30.0
 """The largest factor by which `lift` raises a singular value."""
+
+CHECKED = 4  # strongest directions in which `lift` looks for conflicts between workers
+CONTESTED = 0.3  # singular value of a direction in which the workers cancel, relative to the root mean square
+
+Terms = Iterable[tuple[float, Float32]]
+"""Coefficient and update of each worker. The merged update is proportional to their sum."""
+
+Spectral = Callable[[Float32, Terms], None]
 
 _LEAST, _MOST = 2.0**-60, 2.0**60  # norms whose squares float32 can hold
 
@@ -39,21 +48,38 @@ def flatten(matrix: Float32) -> None:
     matrix *= np.float32(norm / np.linalg.norm(matrix))
 
 
-def lift(matrix: Float32) -> None:
-    """Raise the weak singular values of `matrix` to the root mean square of all, in place, and lower none.
+def lift(matrix: Float32, terms: Terms = ()) -> None:
+    """Raise the weak singular values of `matrix` to the root mean square of all, in place.
+
+    A strong singular value is lowered only if workers pull against each other in its direction. With different data
+    at each site such directions overshoot, and the model would oscillate between the sites.
 
     The Frobenius norm grows by less than √2. Matrices that `flatten` leaves unchanged stay unchanged here too.
     """
+    if matrix.shape[0] > matrix.shape[1]:
+        matrix, terms = matrix.T, ((coefficient, update.T) for coefficient, update in terms)
     if (scaled := _near_one(matrix)) is None:
         return
-    near_one, wide = scaled[0], matrix.shape[0] <= matrix.shape[1]
-    squares, vectors = np.linalg.eigh(near_one @ near_one.T if wide else near_one.T @ near_one)
-    gains = np.clip(squares / squares.mean(), MOST_GAIN**-2, 1) ** -0.5
-    change = (vectors * gains) @ vectors.T
-    matrix[:] = change @ matrix if wide else matrix @ change
+    near_one = scaled[0]
+    squares, vectors = np.linalg.eigh(near_one @ near_one.T)  # in ascending order
+    to_rms = np.maximum(squares / squares.mean(), MOST_GAIN**-2) ** -0.5
+    gains = np.maximum(to_rms, 1)
+    kept = _consensus(vectors[:, -CHECKED:].T.copy(), near_one, terms) ** 4
+    gains[-CHECKED:] = kept * gains[-CHECKED:] + (1 - kept) * CONTESTED * to_rms[-CHECKED:]
+    matrix[:] = ((vectors * gains) @ vectors.T) @ matrix
 
 
-SPECTRAL = {"lift": lift, "orthogonal": flatten}
+def _consensus(left: Float32, merged: Float32, terms: Terms) -> Float64:
+    """Return Σ p / Σ |p| for each singular vector in `left`, where p is a worker's component in that direction."""
+    right, net, gross = left @ merged, np.zeros(len(left)), np.zeros(len(left))
+    with np.errstate(all="ignore"):
+        for coefficient, update in terms:
+            component = coefficient * np.einsum("ij,ij->i", left @ update, right).astype(np.float64)
+            net, gross = net + component, gross + np.abs(component)
+        return np.nan_to_num(net / gross, nan=1.0)
+
+
+SPECTRAL: dict[str, Spectral] = {"lift": lift, "orthogonal": lambda matrix, terms: flatten(matrix)}
 
 
 def _near_one(matrix: Float32) -> tuple[Float32, np.float32] | None:

@@ -45,6 +45,8 @@ def skew() -> Comparison:
     for name, trial in splits.items():
         rows[f"{name}: FedAvg"] = Row(replace(trial, method="fedavg"))
         rows[f"{name}: defaults"] = Row(trial, f"{name}: FedAvg")
+    orthogonal = replace(splits["A"], settings={"merge.matrix": "orthogonal"})
+    rows["A: `merge.matrix=orthogonal`"] = Row(orthogonal, "A: FedAvg")
     rows["C: `merge.weighting=equal`"] = Row(replace(slow, settings={"merge.weighting": "equal"}), "C: FedAvg")
     return Comparison(rows, by_accuracy=True)
 
