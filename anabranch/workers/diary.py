@@ -6,6 +6,7 @@ whose first item says what happened:
 
     began     the run's definition, the worker's name, its own task and options, torch's version
     life      number of the incarnation that follows
+    seeded    seed of the worker's own batches; before release 0.3.0 it was the run's seed
     took      epoch and indices of a batch of the shared dataset
     step      a training step, and its learning rate
     adopted   fragment, digest of the version, whether unmerged work was kept, tokens of ours that were in it

@@ -95,6 +95,8 @@ class _Again:
             match what:
                 case "life":
                     [self.incarnation] = details
+                case "seeded":
+                    own = self.task.batches(details[0], self.name)
                 case "took":
                     epoch, indices = details
                     assert shared is not None

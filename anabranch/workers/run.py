@@ -82,7 +82,7 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
         log.info("%s", memory_needed(model, spec.workers, optimizer, offload_base=options.offload_base))
         if size is not None:
             s.log({DATASET_SIZE: size})
-        source = _source(s, task, spec.seed, batch, diary, own=options.own_data)
+        source = _source(s, task, s.data_seed, batch, diary, own=options.own_data)
         _train(s, task, model, optimizer, source, ending, diary)
         s.close(ending.reason or s.stopped or "done", drain_s=ending.left_s)
     if diary is not None:
@@ -130,6 +130,8 @@ def _source(
     if not own and isinstance(task, SharedTask):
         shards = task.dataset()
         return session.batches(shards if diary is None else Noted(shards, diary), batch)
+    if diary is not None:
+        diary.note("seeded", seed)
     return session.batches(task.batches(seed, session.name))
 
 
