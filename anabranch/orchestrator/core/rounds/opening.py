@@ -83,6 +83,7 @@ def _restart_interval(state: State, pacer: Member, now: float) -> None:
     """Begin to count steps anew when a round opens. Steps beyond the interval count for the next round, at most one
     interval of them, so that neither coarse reports nor waiting for the K-th worker lower the rate of rounds."""
     interval, made = state.pacing.interval_steps, pacer.steps - pacer.mark
+    carried = max(interval, 1.0) if state.revision > 1 else interval  # with H < P, one step opens several rounds
     state.due_at = None
     for member in state.members.values():
         beyond = member.steps - member.mark - interval
@@ -90,7 +91,7 @@ def _restart_interval(state: State, pacer: Member, now: float) -> None:
             member.mark, member.marked_at = float(member.steps), now
         else:
             most = interval if beyond + interval > made else 0.0
-            member.mark = member.steps - (beyond if beyond < interval else most)
+            member.mark = member.steps - (beyond if beyond < carried else most)
 
 
 def _next_fragment(state: State, now: float) -> tuple[Fragment, list[Member]] | None:
