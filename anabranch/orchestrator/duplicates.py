@@ -22,7 +22,7 @@ TRACKED = 32  # workers
 ELEMENTS = 2048  # kept of a sample, approximately
 HISTORY = 3  # previous updates that are projected out
 NEWEST = 0.2  # share of the newest cosine in a pair's running mean, which starts at zero
-ALIKE = 0.7  # running mean above which a pair is reported; different batches reached 0.55 (docs/runbook.md)
+ALIKE = 0.7  # running mean above which a pair is reported; small models on different batches reach 0.55
 ABSENT = 32  # merges without a worker, after which its place is free
 NOTHING = 1e-3  # relative norm below which a residual is rounding error
 

@@ -11,7 +11,7 @@ from anabranch.model import Float32
 from anabranch.queue import messages
 
 MEMBERS: tuple[Part, ...] = ("theta", "difference")  # what they fetch
-LEADERS: tuple[Part, ...] = ("rest", "momentum")  # what members never read
+LEADERS: tuple[Part, ...] = ("rest", "momentum")  # not read during training
 
 
 @dataclass

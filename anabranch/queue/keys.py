@@ -38,7 +38,7 @@ Fields of `state`, and who else reads them:
 | `server` | the next leader | run_id of the server's life that the leader writes to |
 | `core`, `member:<n>` | the next leader | the core's record |
 | `new:<field>` | whoever reads `picture`, `core` or `member:<n>` | what changed since (`record_changes.py`) |
-| `rest:<p>`, `momentum:<p>` | the next leader | claims: what members' Θ lacks of the exact one; the outer momentum |
+| `rest:<p>`, `momentum:<p>` | the next leader; a closing worker | claims: the rounding remainder of Θ; the momentum |
 """
 
 from __future__ import annotations
@@ -127,7 +127,7 @@ def fragment_field(fragment: int) -> str:
 
 
 def leaders_field(part: str, fragment: int) -> str:
-    """Of what is stored of a fragment's version for the next leader alone: `rest` or `momentum`."""
+    """The field for a part of a version that training does not need: `rest` or `momentum`."""
     return f"{part}:{fragment}"
 
 

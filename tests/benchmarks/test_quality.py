@@ -1,198 +1,113 @@
-"""`benchmarks.quality`: what is run, that it is repeatable and resumable, and what the report says of it."""
+"""`benchmarks.quality`: its comparisons are fair, it resumes, and the manual shows its results."""
 
-from __future__ import annotations
-
+import argparse
+import gzip
 import json
-import xml.etree.ElementTree as ElementTree
-from dataclasses import asdict, replace
-from pathlib import Path
-from typing import Any
+from dataclasses import replace
 
+import numpy as np
 import pytest
-from benchmarks.quality_plot import plot
-from benchmarks.quality_report import baseline, excess, groups, interval, rewrite, table, targets
-from benchmarks.quality_runs import Config
 
-from benchmarks import quality, quality_runs
+from benchmarks.quality import results, workloads
+from benchmarks.quality.__main__ import PAGE, RESULTS, parse_trial
+from benchmarks.quality.studies import STUDIES, UNEQUAL
+from benchmarks.quality.tables import Comparison, Gains, Row
+from benchmarks.quality.trials import Trial, measure
+from benchmarks.quality.workloads import WORKLOADS, Folders
+from benchmarks.tables import rewrite
 
-pytestmark = pytest.mark.slow
-
-SHORT = Config(steps=16, H=8, P=4, seed=3)
-FIELDS = {
-    "config", "workers", "speeds", "H", "P", "K", "grace", "merge", "embedding", "adoption", "staleness", "outer_lr",
-    "outer_momentum", "inner", "codec", "seed", "tokens", "virtual_time", "heldout_loss", "heldout_windows", "curve",
-    "merged_share", "default",
-}  # fmt: skip
+SHORT = Trial("gpt-small", steps=16)
 
 
 @pytest.fixture(autouse=True)
-def _few_windows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quality_runs, "HELDOUT_WINDOWS", 128)
+def few_heldout_windows(monkeypatch):
+    monkeypatch.setattr(workloads.ByteGPT, "windows", 32)
 
 
-@pytest.mark.parametrize("inner", ["adamw", "muon"])
-def test_a_real_run_is_repeatable_and_its_books_add_up(inner: str) -> None:
-    config = replace(SHORT, inner=inner)
-    first, second = quality_runs.run(config), quality_runs.run(config)  # raises if the books do not
-    assert first["curve"] == second["curve"]
-    assert first["tokens"] == (16 + 8 + 4 + 4) * 2 * 64
-    assert 0.5 < first["merged_share"] <= 1
-    assert len(first["merged_shares"]) == 4
-    assert first["curve"][-1][2] < first["curve"][0][2] < 5.6  # nats per byte; log 256 = 5.5
-    assert first.keys() >= FIELDS | {"processor", "cores"}
-    assert json.loads(json.dumps(first))["key"] == config.key
-    assert not first["default"]
+def short(**changes):
+    return measure(replace(SHORT, **changes), Folders())
 
 
-def test_baselines_see_as_many_tokens_and_take_as_long_as_they_should() -> None:
-    sync = quality_runs.run(replace(SHORT, config="sync_dp"))
-    balanced = quality_runs.run(replace(SHORT, config="sync_balanced"))
-    alone = quality_runs.run(replace(SHORT, config="fastest_alone"))
-    assert (sync["tokens"], sync["virtual_time"]) == (32 * 128, 8 * 4.0)  # 8 steps, each as long as the slowest
-    assert (balanced["tokens"], balanced["virtual_time"]) == (32 * 128, 16.0)  # 16 steps of 256, nobody waits
-    assert (alone["tokens"], alone["virtual_time"]) == (16 * 128, 16.0)
-    assert len({record["heldout_loss"] for record in (sync, balanced, alone)}) == 3
-    single = quality_runs.of_twin(replace(SHORT, config="single"), [sync])
-    assert single is not None
-    assert (single["heldout_loss"], single["virtual_time"]) == (sync["heldout_loss"], 8 * 4.0)
+def test_one_worker_without_rounding_or_spectral_rule_equals_the_plain_loop():
+    exact = {
+        "merge.matrix": "radial",
+        "workers.codec": "fp32",
+        "workers.broadcast": "fp32",
+        "workers.rebase_above": 0,
+    }
+    alone = short(method="sync")["loss"]
+    assert short(settings=exact)["loss"] == pytest.approx(alone, abs=0.01)
+    assert short(method="fedavg")["loss"] == alone < short(method="untrained")["loss"] - 0.5
 
 
-def test_batches_may_differ_and_fractions_of_windows_come_every_few_steps() -> None:
-    config = replace(SHORT, speeds=(1.0, 0.5, 0.125), batches=(3, 2, 1))
-    assert quality_runs.run(config)["tokens"] == (16 * 3 + 8 * 2 + 2 * 1) * 64
-    assert quality_runs.run(replace(config, config="sync_balanced"))["tokens"] == int(16 * 4.125) * 64
-    assert quality_runs.run(replace(config, config="sync_dp"))["tokens"] == round(16 * 4.125 / 6) * 6 * 64
+def test_a_run_and_its_baseline_train_on_equally_many_tokens():
+    assert short(speeds=UNEQUAL)["tokens"] == short(speeds=UNEQUAL, method="sync")["tokens"] == 2 * 16 * 64
 
 
-def test_equal_workers_are_balanced_anyway() -> None:
-    equal = replace(SHORT, speeds=(1.0, 1.0), steps=8)
-    sync = quality_runs.run(replace(equal, config="sync_dp"))
-    twin = quality_runs.of_twin(replace(equal, config="sync_balanced"), [sync])
-    assert twin is not None
-    assert (twin["config"], twin["curve"]) == ("sync_balanced", [list(point) for point in sync["curve"]])
-    assert quality_runs.of_twin(replace(SHORT, config="sync_balanced"), [sync]) is None
+def test_the_seed_alone_decides_the_result():
+    first, again, other = (short(speeds=(1, 1), jitter=0.1, seed=seed)["loss"] for seed in (1, 1, 2))
+    assert first == again != other
 
 
-def test_the_first_part_of_a_run_may_have_another_h() -> None:
-    plain = quality_runs.run(SHORT)
-    later = quality_runs.run(replace(SHORT, H_later=32, H_later_from=0.3))
-    assert sum(later["rounds"].values()) < sum(plain["rounds"].values())
+def test_a_worker_that_poisons_shared_data_is_quarantined():
+    assert short(speeds=(1,) * 4, steps=64, attack="sign", attackers=1)["quarantines"] == 1
 
 
-def test_the_official_runs_are_all_possible_and_nothing_was_chosen_on_their_seeds() -> None:
-    configs = quality.official()
-    assert all(config.spec().hash for config in configs)
-    assert {config.seed for config in configs} == set(quality.FRESH)
-    assert configs[0].config == "sync_dp"  # what everything is measured against comes first
-    assert all(config.steps >= 3000 for config in configs)
-    shipped = [config for config in configs if config.config == "decoupled" and config.is_shipped]
-    assert {config.seed for config in shipped if config == Config(seed=config.seed)} == set(quality.FRESH)
-    assert len({config.key for config in configs}) == len(configs)
+def test_each_site_gets_only_its_classes(tmp_path):
+    workload = WORKLOADS["cnn-two-classes"](Folders(fashion_mnist=tmp_path))
+    contents = bytes(16 + 10 * 28 * 28), bytes(8) + np.arange(10, dtype=np.uint8).tobytes()
+    for path, content in zip(workload.files, contents * 2, strict=True):
+        path.write_bytes(gzip.compress(content))
+    examples = workload.examples(0, 3)
+    assert {next(examples)[1] for _ in range(10)} == {3, 8}
 
 
-def test_what_is_there_is_not_run_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    ran: list[str] = []
-
-    def fake(config: Config, show: object) -> dict[str, Any]:
-        ran.append(config.key)
-        return record_of(config, 2.0)
-
-    monkeypatch.setattr(quality, "run", fake)
-    path = tmp_path / "results" / "quality.jsonl"
-    configs = [replace(SHORT, seed=seed) for seed in range(3)]
-    quality.run_all(configs[:2], path)
-    quality.run_all(configs, path)
-    assert ran == [config.key for config in configs]
-    assert [record["seed"] for record in quality.done(path)] == [0, 1, 2]
-    sync = [replace(configs[0], config=name) for name in ("sync_dp", "single")]
-    quality.run_all(sync[:1], path)
-    quality.run_all(sync, path)
-    assert ran[3:] == [sync[0].key]  # the same gradients
-    assert [record["config"] for record in quality.done(path)[3:]] == ["sync_dp", "single"]
+def test_only_missing_trials_are_run(tmp_path):
+    path, trials = tmp_path / "results.jsonl", [replace(SHORT, method="untrained", seed=seed) for seed in (1, 2)]
+    results.complete(trials[:1], path, Folders(), 1)
+    results.complete(trials * 2, path, Folders(), 1)
+    assert [json.loads(line)["trial"]["seed"] for line in path.read_text().splitlines()] == [1, 2]
+    path.write_text(path.read_text()[:-20])
+    with pytest.raises(SystemExit, match="line 2 is not a trial's record"):
+        results.read(path)
 
 
-# --- the report -------------------------------------------------------------------------------------------
+def test_missing_data_is_reported_before_any_trial(tmp_path):
+    with pytest.raises(SystemExit, match=r"banking77_train\.csv.*--data"):
+        results.complete([SHORT, Trial("banking")], tmp_path / "results.jsonl", Folders(tmp_path), 1)
+    assert not list(tmp_path.iterdir())
 
 
-TIMES = {"sync_dp": 4.0, "single": 4.0}
+@pytest.mark.parametrize("text", ['{"workload": "nope"}', '{"nope": 1}', '{"settings": {"merge.matrix": "nope"}}'])
+def test_a_wrong_trial_is_refused(text):
+    with pytest.raises(argparse.ArgumentTypeError, match="nope"):
+        parse_trial(text)
 
 
-def record_of(config: Config, loss: float) -> dict[str, Any]:
-    time = config.steps * TIMES.get(config.config, 1.0)
-    curve = [[1000, time / 2, 2 * loss], [2000, time, loss]]
-    figures = {"tokens": 2000, "virtual_time": time, "heldout_loss": loss, "curve": curve, "merged_share": 0.9}
-    where = {"processor": "a <fast> one", "cores": 2, "seconds": 1.0, "key": config.key, "workers": 4}
-    made: dict[str, Any] = json.loads(
-        json.dumps({**asdict(config), **figures, **where, "default": config.is_shipped})
-    )
-    return made
+def last_row(study, losses):
+    records = {
+        trial.key: {"loss": loss, "accuracy": 50.0, "H": 8, "quarantines": 1}
+        for trial, loss in zip(study.trials(), losses, strict=True)
+    }
+    return study.table(records).splitlines()[-1]
 
 
-def records_of(excesses: tuple[float, ...]) -> list[dict[str, Any]]:
-    """Synchronous training ends at 2.0, balanced at 1.9, the fastest worker alone at 2.2, or at 2.5 with another
-    rate, we at 2.0 × (1 + excess)."""
-    made = []
-    for seed, above in enumerate(excesses):
-        made.append(record_of(Config(config="sync_dp", seed=seed), 2.0))
-        made.append(record_of(Config(config="fastest_alone", seed=seed, inner_lr=1e-2), 2.5))
-        made.append(record_of(Config(config="fastest_alone", seed=seed), 2.2))
-        made.append(record_of(Config(config="sync_balanced", seed=seed), 1.9))
-        made.append(record_of(Config(seed=seed), 2.0 * (1 + above)))
-        made.append(record_of(Config(H=7, seed=seed), 2.1))
-    return made
+def test_gains_are_relative_to_one_machine_and_ddp():
+    assert last_row(Gains({"x": "cnn"}, [1]), [5.0, 3.0, 3.2, 2.25, 2.0]).endswith("| 0.90 | 1 of 1 | 75 % |")
 
 
-def test_excess_is_paired_by_seed() -> None:
-    sync, _, _, _, ours, other = groups(records_of((0.01, 0.03)))
-    assert excess(ours, sync) == pytest.approx([1.0, 3.0])
-    assert excess(other, sync) == pytest.approx([5.0, 5.0])
-    assert excess(ours, None) == []
+def test_differences_are_paired_by_seed():
+    study = Comparison({"a": Row(Trial(method="sync")), "b": Row(Trial(), "a")}, [1, 2])
+    assert last_row(study, [1.0, 1.01, 2.0, 2.06]) == "| b | 1.535 | 50.0 | a | 2.00 ± 12.71 | 8 | 2 |"
 
 
-def test_of_a_baseline_with_several_rates_the_best_counts_and_never_one_of_other_workers() -> None:
-    found = groups(records_of((0.01, 0.03)))
-    alone = baseline(found, found[4], "fastest_alone")
-    assert alone is found[2]
-    [lonely] = groups([record_of(Config(speeds=(1.0, 1.0)), 2.0)])
-    assert baseline(found, lonely, "sync_dp") is None
-    [muon] = groups([record_of(Config(inner="muon"), 2.0)])
-    assert baseline(found, muon, "sync_dp") is found[0]  # whatever optimizer serves it best
+def test_a_table_replaces_only_its_own_block(tmp_path):
+    (page := tmp_path / "page.md").write_text("Text\n")
+    for name, text in (("a", "old"), ("b", "other"), ("a", "new")):
+        rewrite(page, text, name)
+    assert [line for line in page.read_text().splitlines() if line.isalpha()] == ["Text", "new", "other"]
 
 
-def test_the_interval_is_students() -> None:
-    assert interval([1.0, 3.0]) == pytest.approx(12.706)
-    assert interval([1.0, 2.0, 3.0]) == pytest.approx(4.303 / 3**0.5)
-    assert interval([1.0] * 20) == 0
-    assert interval([1.0]) == float("inf")
-
-
-def test_the_table_has_a_line_per_group_and_the_targets_say_what_holds() -> None:
-    records, base = records_of((0.01, 0.03)), json.loads(Config().key)
-    lines = table(records, base).splitlines()
-    assert len(lines) == 2 + 6
-    [ours] = [line for line in lines if "decoupled, as shipped" in line]
-    assert "2.0400 ± 0.2541" in ours
-    assert "| 2.00 ± 12.71 |" in ours
-    assert any("decoupled: H 7" in line for line in lines)
-    said = targets(records, base)
-    assert "1 % over synchronous training at equal tokens: **missed**, 2.00 ± 12.71 % (by seed +1.00, +3.00)" in said
-    assert "below the fastest worker alone: **kept**, -7.27" in said
-    assert "eight equal workers: at most 3 % over synchronous training: not measured yet" in said
-
-
-def test_the_plot_is_an_svg_whatever_is_there_so_far() -> None:
-    base = json.loads(Config().key)
-    for records in (records_of((0.01,)), records_of((0.0, 0.2)), records_of((0.01,))[:1]):
-        root = ElementTree.fromstring(plot(records, base))
-        assert root.tag.endswith("svg")
-
-
-def test_the_report_replaces_its_own_part_of_a_page_only(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
-    page.write_text("# Experiments\n\nbefore\n")
-    rewrite(page, "one")
-    page.write_text(page.read_text() + "after\n")
-    rewrite(page, "two")
-    assert (
-        page.read_text() == "# Experiments\n\nbefore\n\n<!-- quality: begin -->\ntwo\n<!-- quality: end -->\nafter\n"
-    )
+@pytest.mark.parametrize("name", STUDIES)
+def test_the_manual_shows_the_recorded_results(name):
+    assert STUDIES[name].table(results.read(RESULTS)) in PAGE.read_text()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -18,7 +19,7 @@ from anabranch.cli import app
 from anabranch.errors import UsageError
 from anabranch.merge.average import MergeRules
 from anabranch.merge.merger import inspect
-from anabranch.model import layout_for
+from anabranch.model import layout_for, merger_for
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Merge
 from anabranch.orchestrator.global_model import GlobalModel, Verified
@@ -229,3 +230,36 @@ def test_without_an_archive_it_says_where_one_comes_from(tmp_path: Path) -> None
 def test_where_nothing_was_archived_it_is_said_how_to(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"has no archive: .* keep one with --archive-mb"):
         replay_merges(tmp_path)
+
+
+@pytest.mark.parametrize("older", [False, True])
+async def test_an_archive_is_replayed_with_the_tensor_rules_that_wrote_it(older, tmp_path, monkeypatch):
+    spec = make_spec(
+        "kept",
+        rounds={"fragments": 1},
+        merge={"matrix": "orthogonal" if older else "auto"},
+        workers={"codec": "fp32"},
+    )
+    if older:
+        merger = replace(merger_for(spec), rules=MergeRules("orthogonal", whole_tensors=True))
+        monkeypatch.setattr("anabranch.orchestrator.global_model.merger_for", lambda *_: merger)
+        monkeypatch.setattr(
+            archive, "read_frames", lambda path: (f[:4] if f[0] == archive.RUN else f for f in read_frames(path))
+        )
+    layout, kept = layout_for(spec, [("experts", (2, 16, 16)), ("table", (16, 16))]), Archive(tmp_path, 2**20)
+    made = GlobalModel(
+        spec, Blobs(), layout, archive=kept, description={"from_scratch": True, "embeddings": ["table"]}
+    )
+    made.versions = [await made.upload(Version(np.zeros(layout.size, np.float32), None))]
+    offer = Offer("w", b"1-0", SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", parcel=0))
+    delta = np.random.default_rng(0).standard_normal(layout.size, np.float32)
+    made.in_hand["w", b"1-0"] = Verified(
+        offer, delta, inspect(layout.fragments[0], delta, max_norm=None), delta.tobytes()
+    )
+    await made.merge(Merge("", 1, 0, 0, ((offer, 1.0),)))
+    table_is_radial = np.corrcoef(made.prepared[1].theta[-256:], -delta[-256:])[0, 1] > 0.999
+    made.close()
+    kept.close()
+    assert table_is_radial != older
+    again = replay_merges(tmp_path)
+    assert (again.difference, again.merges) == (None, 1)

@@ -207,6 +207,7 @@ def test_who_cannot_make_a_quorum_sends_nobody_away():
 def test_they_are_called_again_once_the_only_near_one_is_set_aside():
     bench = fleet(far=2)
     assert settled(bench) == {"far0", "far1"}
+    bench.command("set", "limits.quarantine", "all")
     next(m for m in bench.state.members.values() if m.name == "near0").standing.aside = True
     bench.elapse(1.0)
     assert len(notes("near", bench.log)) == 2
@@ -268,7 +269,7 @@ def test_where_all_are_on_slow_networks_a_round_waits_as_long_as_these_need():
     said = [*bench.steps(a=2, b=2), *bench.elapse(60.0)]
     assert not told(Abandoned, said)
     said = bench.contribute("a", told(Call, said)[0].fragment)
-    assert one(do.Merge, [*said, *bench.elapse(1.0)]).reason.startswith("grace expired")
+    assert one(do.Merge, [*said, *bench.elapse(50.0)]).reason.startswith("grace expired after 108.")
 
 
 def test_who_cannot_answer_soon_does_not_say_how_long_a_round_waits():

@@ -6,7 +6,7 @@ import pytest
 
 from anabranch.orchestrator.core import events as ev
 from anabranch.orchestrator.core import instructions as do
-from anabranch.orchestrator.core.rounds import opening
+from anabranch.orchestrator.core.rounds import closing, opening
 from anabranch.queue import messages as msg
 from tests.orchestrator.bench import TIMELINE, TOKENS, Bench, make_spec, one, only, told, told_one, why
 
@@ -276,3 +276,19 @@ def test_when_nobody_has_data_who_has_not_answered_is_asked_for_what_is_left() -
     assert asked == {0: [2, 3], 1: [1, 2, 3]}
     reasons = {tell.reason for tell in only(do.Tell, bench.log[before:]) if isinstance(tell.message, msg.Call)}
     assert reasons == {"no worker advances: what is left is merged"}
+
+
+def test_steps_that_span_several_heartbeats_open_one_round_per_interval() -> None:
+    """Three equal workers finish their steps at different times. H = P, so one round is due per step."""
+    bench = Bench(make_spec(inner_steps=2))
+    puppets = [bench.worker(name, step_s=3.0) for name in "abc"]
+    opened = []
+    for _ in range(12):
+        for puppet in puppets:
+            bench.elapse(1.0)
+            puppet.train(1)
+            bench.send(puppet.heartbeat())
+            for round_ in list(bench.state.rounds.values()):
+                list(closing.abandon(bench.state, round_, "only openings are counted"))
+        opened.append(bench.state.next_round)
+    assert opened[-1] - opened[1] == 10

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from anabranch.workers.model.description import described, other_scale
+from anabranch.workers.tasks.gpt import GPTTask
 
 
 class Described(torch.nn.Module):
@@ -76,3 +77,20 @@ def test_a_model_that_cannot_describe_itself_trains_all_the_same(caplog):
 )  # fmt: skip
 def test_adapters_are_compared_by_what_scales_them(ours, run, said):
     assert other_scale(Adapted(torch.nn.Linear(1, 1), default=ours), run) == said
+
+
+def test_trained_embeddings_are_listed_whatever_their_names():
+    model = torch.nn.ModuleDict(
+        {
+            "head": torch.nn.Linear(4, 8),
+            "tied": torch.nn.Embedding(8, 4),
+            "users": torch.nn.EmbeddingBag(8, 4),
+            "frozen": torch.nn.Embedding(8, 4).requires_grad_(False),
+        }
+    )
+    model.tied.weight = model.head.weight
+    assert described(torch.nn.DataParallel(model)) == {"embeddings": ["head.weight", "users.weight"]}
+
+
+def test_the_gpt_task_reports_that_it_trains_from_scratch():
+    assert described(GPTTask({"layers": 1}).build_model())["from_scratch"] is True

@@ -219,7 +219,7 @@ def _rising_loss(state: State, now: float) -> Finding | None:
 
 
 def _rounds_too_fast(state: State, now: float) -> Finding | None:
-    """Rounds follow each other so fast that nobody can be waited for: the grace window is zero."""
+    """Rounds have no slack, and the grace window is too short for much of the work."""
     parts = {member.name: shares for member in _live(state) if (shares := goodput.shares(member)) is not None}
     steps = state.averages.steps_needed(state.pacing)
     if steps is None or not parts:

@@ -1,0 +1,109 @@
+"""The rules `lift` and `orthogonal`, and what they do to each kind of tensor."""
+
+import numpy as np
+import pytest
+
+from anabranch.merge.average import MergeRules, merge_fragment
+from anabranch.merge.codecs import decode, encode
+from anabranch.merge.fragments import Fragment, TensorSpec
+from anabranch.merge.merger import Merger
+from anabranch.merge.outer import OuterOptimizer
+from anabranch.model import merger_for
+from anabranch.spec import RunSpec, parse_spec
+
+both_rules = pytest.mark.parametrize("rule", ["lift", "orthogonal"])
+
+
+def noise(*shape, seed=0):
+    return np.random.default_rng(seed).standard_normal(shape, np.float32)
+
+
+def with_spectrum(values, shape=(8, 24)):
+    left, _, right = np.linalg.svd(noise(*shape), full_matrices=False)
+    return ((left * values) @ right).astype(np.float32)
+
+
+def merged(rules, *updates, name="w"):
+    fragment = Fragment(0, (TensorSpec(name, updates[0].shape),))
+    rules = MergeRules(rules) if isinstance(rules, str) else rules
+    return merge_fragment(fragment, [u.ravel() for u in updates], [1.0] * len(updates), rules).reshape(
+        updates[0].shape
+    )
+
+
+@pytest.mark.parametrize("shape", [(8, 24), (24, 8)])
+@pytest.mark.parametrize("workers", [1, 3])
+def test_the_default_keeps_strong_directions_and_raises_weak_ones(shape, workers):
+    values = np.array([10, 6, 2, 1, 1, 0.5, 0.5, 0.01])
+    expected = [10, 6, *[np.sqrt(np.mean(values**2))] * 5, 0.3]
+    found = merged(merger_for(RunSpec()).rules, *[with_spectrum(values, shape)] * workers)
+    np.testing.assert_allclose(found, with_spectrum(expected, shape), atol=1e-3)
+
+
+@pytest.mark.parametrize("shape", [(8, 24), (24, 8)])
+def test_lift_damps_only_the_direction_in_which_workers_pull_against_each_other(shape):
+    updates = [with_spectrum([first, 8, 1, 1, 1, 1, 1, 1], shape) for first in (30, 30, -30)]
+    radial, lifted = merged("radial", *updates), merged("lift", *updates)
+    contested, shared = (with_spectrum(np.eye(8)[index], shape) for index in (0, 1))
+    assert 0 < np.vdot(lifted, contested) < 0.2 * np.vdot(radial, contested)
+    assert np.vdot(lifted, shared) == pytest.approx(np.vdot(radial, shared), rel=1e-4)
+
+
+@pytest.mark.parametrize("scales", [(0, 0), (1e-40, 1e-40), (1e-17, 1), (1e16, 1e16), (1, 1, 5e37), (5e37, 5e37)])
+def test_lift_stays_finite_and_bounded_at_any_scale(scales):
+    updates = [noise(8, 24, seed=seed) * np.float32(scale) for seed, scale in enumerate(scales)]
+    lifted, radial = (np.linalg.norm(merged(rule, *updates).astype(float)) for rule in ("lift", "radial"))
+    assert 0.5 * radial <= lifted <= np.sqrt(2) * radial
+
+
+@both_rules
+@pytest.mark.parametrize(("name", "rows"), [("moe.w1", 32), ("mlp.experts.lora_A", 4)])
+def test_stacked_experts_merge_as_separate_matrices(rule, name, rows):
+    update = noise(4, rows, 48) * np.float32([1, 1, 0.2, 0.02])[:, None, None]
+    np.testing.assert_array_equal(merged(rule, update, name=name), [merged(rule, expert) for expert in update])
+
+
+@both_rules
+@pytest.mark.parametrize("shape", [(32, 16, 3), (32, 16, 3, 3)])
+def test_a_convolution_is_one_matrix(rule, shape):
+    update = noise(*shape)
+    np.testing.assert_array_equal(merged(rule, update).reshape(32, -1), merged(rule, update.reshape(32, -1)))
+
+
+@both_rules
+@pytest.mark.parametrize("shape", [(32, 1, 3, 3), (32, 1, 31)])
+def test_depthwise_filters_are_not_mixed(rule, shape):
+    np.testing.assert_array_equal(merged(rule, noise(*shape)), noise(*shape))
+
+
+@both_rules
+def test_the_row_of_a_class_that_was_hardly_trained_keeps_its_update(rule):
+    update = noise(10, 64)
+    update[9] *= 0.02
+    np.testing.assert_array_equal(merged(rule, update), [*merged(rule, update[:9]), update[9]])
+
+
+@both_rules
+def test_rows_changed_only_by_weight_decay_keep_their_update(rule):
+    theta, update = noise(100, 64, seed=1), noise(100, 64)
+    update[5:] = 0.1 * theta[5:]
+    sent = decode("int4", encode("int4", update.ravel()), update.size)
+    fragment = Fragment(0, (TensorSpec("table", theta.shape),))
+    new, _ = Merger(MergeRules(rule), OuterOptimizer(1.0, 0.0)).advance(fragment, theta.ravel(), None, [sent], [1.0])
+    unchanged = (new == theta.ravel() - sent).reshape(theta.shape).all(axis=1)
+    assert unchanged.tolist() == [False] * 5 + [True] * 95
+
+
+@pytest.mark.parametrize(
+    ("setting", "description", "matrix", "table"),
+    [
+        ("auto", {}, "lift", "lift"),
+        ("auto", {"from_scratch": True, "embeddings": ["table"]}, "orthogonal", "radial"),
+        ("average", {"from_scratch": True}, "average", "average"),
+        ("auto", {"from_scratch": "no", "embeddings": [["table"]]}, "lift", "lift"),
+        ("auto", {"embeddings": 7}, "lift", "lift"),
+    ],
+)
+def test_the_description_of_the_model_selects_the_rules(setting, description, matrix, table):
+    rules = merger_for(parse_spec({"merge": {"matrix": setting}}), description).rules
+    assert [rules.rule(TensorSpec(name, (32, 32))) for name in ("w", "table")] == [matrix, table]
