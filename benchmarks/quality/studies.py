@@ -95,10 +95,10 @@ def slow_merges() -> Comparison:
 
 def rules() -> Comparison:
     rows = {}
-    for label in ("CNN", "mixture of experts", "classifier"):
+    for label, steps in (("CNN", 0), ("mixture of experts", 0), ("classifier", 64)):
         others = [{"merge.matrix": rule} for rule in ("orthogonal", "radial")]
         longer = {"merge.matrix": "radial", "merge.outer_lr": 1.3}
-        rows |= varied(Trial(WORKLOADS[label], speeds=(1, 1)), *others, longer, label=label)
+        rows |= varied(Trial(WORKLOADS[label], speeds=(1, 1), steps=steps), *others, longer, label=label)
     return Comparison(rows, TUNING)
 
 

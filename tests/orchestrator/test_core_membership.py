@@ -590,7 +590,8 @@ def test_a_lower_quorum_acts_at_once() -> None:
     changed = told_one(msg.Setting, result)
     assert (changed.key, changed.value) == ("rounds.quorum", 1)
     assert why(msg.Setting, result) == "rounds.quorum = 1 (by ann)"
-    assert one(do.Merge, result).reason == "grace expired after 1.00 s: 1 of 2, without b"
+    assert [round_.stage for round_ in bench.state.rounds.values()] == ["grace"]
+    assert one(do.Merge, bench.elapse(1.0)).reason == "grace expired after 1.80 s: 1 of 2, without b"
 
 
 def test_a_higher_quorum_acts_at_once() -> None:

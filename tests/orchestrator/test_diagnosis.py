@@ -42,7 +42,9 @@ def cycle(bench: Bench, times: int = 1, late: tuple[str, ...] = ()) -> None:
         names = [name for name, puppet in bench.puppets.items() if not puppet.silent]
         bench.steps(**dict.fromkeys(names, 2))
         made = [i for name in names if name not in late for i in bench.contribute(name, fragment)]
-        made += [] if only(do.Merge, made) else bench.elapse(10.0)
+        deadline = bench.now + 10.0
+        while not only(do.Merge, made) and bench.now < deadline:  # any longer would count as the merge's own time
+            made += bench.elapse(0.125)
         for order in only(do.Merge, made)[:1]:
             bench.merge(order)
 

@@ -62,12 +62,12 @@ def the_window_ends_after_the_deadline() -> None:
     assert order.reason.startswith("grace expired")
 
 
-def no_time_is_left_to_wait() -> None:
-    bench = Bench()
+def the_window_is_set_to_zero() -> None:
+    bench = Bench(make_spec(grace_factor=0.0))
     bench.worker("a")
     bench.worker("b")
     bench.steps(a=2, b=2)
-    bench.elapse(1.0)  # more than the slack
+    bench.elapse(1.0)
     assert one(do.Merge, bench.contribute("a")).reason.startswith("grace expired after 1.00 s")
 
 
@@ -113,7 +113,7 @@ def the_deadline_finds_a_window_open_and_no_quorum() -> None:
 
 
 SCENARIOS: list[tuple[Callable[[], None], list[Stage]]] = [
-    (no_time_is_left_to_wait, ["grace", "merging"]),
+    (the_window_is_set_to_zero, ["grace", "merging"]),
     (the_missing_one_comes_after_the_deadline, ["grace", "overtime", "merging"]),
     (the_window_ends_after_the_deadline, ["grace", "overtime", "merging"]),
     (the_quorum_is_lost_after_the_deadline, ["grace", "overtime", "abandoned"]),

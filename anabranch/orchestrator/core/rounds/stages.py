@@ -18,7 +18,7 @@ TRANSITIONS: dict[Stage, dict[Stage, str]] = {
         "abandoned": "deadline; nobody left who was called; a new timeline",
     },
     "grace": {
-        "merging": "nobody is missing any more, or the window ends (at once, if no time is left to wait); "
+        "merging": "nobody is missing any more, or the window ends (at once, if it is set to zero); "
         "refused work renews the version",
         "overtime": "deadline",
         "short": "the window ends below the quorum",
