@@ -91,7 +91,7 @@ async def test_what_was_missed_of_the_broadcast_is_read_in_the_state(bench: Benc
 
 
 async def test_what_arrives_as_a_timeline_ends_is_not_adopted(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The record is read between the look at the new one and all else."""
+    """A download from the old timeline ends while the run's record is being read."""
     await bench.catch_up(2, 2)
     life = bench.life
     for fragment in range(2):
@@ -105,10 +105,30 @@ async def test_what_arrives_as_a_timeline_ends_is_not_adopted(bench: Bench, monk
 
     monkeypatch.setattr(life, "_snapshot", snapshot)
     object.__setattr__(life._connection, "read_run", arrive)
-    monkeypatch.setattr(life, "_hear_head", lambda head: bench.said.extend(life.learner.boundary(None, print)))
     await life._catch_up()
-    assert bench.said == []
+    assert life.learner.boundary(None, print) == []
     assert life._timeline == "1-b"
+
+
+async def test_no_heartbeat_reports_a_new_timeline_before_its_outcomes_are_settled(bench, monkeypatch):
+    """The synchronizer would count the merged tokens twice and report a ledger mismatch."""
+    await bench.catch_up(2, 2)
+    life, ledger = bench.life, bench.life.ledger
+    ledger.adopt(0, 2)
+    ledger.step(4)
+    ledger.send(0, ledger.snapshot(0))
+
+    async def snapshot():
+        merged = messages.Verdict(incarnation=US, fragment=0, base=2, applied=True, tokens=4)
+        return bench.view(3, 2, timeline="1-b", outcomes=[merged])
+
+    async def heartbeat():
+        bench.said.append((life.learner.timeline, ledger.report()["pending"][0]))
+
+    monkeypatch.setattr(life, "_snapshot", snapshot)
+    object.__setattr__(life._connection, "read_run", heartbeat)
+    await life._catch_up()
+    assert bench.said == [("1-b", 0)]
 
 
 async def test_a_version_that_is_older_than_ours_is_taken_under_a_new_timeline_only(bench: Bench) -> None:

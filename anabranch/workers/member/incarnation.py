@@ -269,9 +269,8 @@ class Incarnation:
 
     async def _take_state(self, snapshot: RunView) -> None:
         head, own = snapshot.head, snapshot.own
-        if self._timeline not in ("", head.timeline):
-            with suppress(MessageError):
-                await self._connection.read_run()  # a run that was put back may keep payloads on other nodes
+        restored = self._timeline not in ("", head.timeline)
+        # Await nothing until the outcomes are settled: a heartbeat would report the new timeline with old counts.
         self._hear_head(head)
         same, self._timeline = self._timeline == head.timeline, head.timeline
         self.learner.go_on_under(head.timeline)
@@ -280,6 +279,9 @@ class Incarnation:
             self._process.dismiss(own.leave)
         self.ledger.read(snapshot.broadcast, anew=not same)
         self._process.range_requests.caught_up(own.leases if own is not None else [], same_timeline=same)
+        if restored:
+            with suppress(MessageError):
+                await self._connection.read_run()  # a run that was put back may keep payloads on other nodes
         if snapshot.fragments:
             if self.record.layout is None and not self._born.is_set():
                 self._tasks.create_task(self._tell_of_birth(), name="client: look at the model's description")
