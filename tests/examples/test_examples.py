@@ -219,7 +219,7 @@ async def test_trainers_under_torchrun_with_adapters_are_one_worker(
         await run.settle()
         later = await asyncio.to_thread(anabranch.join, run.url, joiner, name="later")
         await asyncio.to_thread(later.close)
-        there = run.given_model()
+        there = global_model(run)
         for name, parameter in trainable(joiner):
             assert torch.equal(parameter.detach(), torch.from_numpy(there[name].copy())), name
         assert run.state.counts.get("ledger mismatches", 0) == 0

@@ -331,7 +331,7 @@ class World:
         far = 1000 + self._numbers
         victim = self.lives.get(name, life).incarnation
         junk: list[msg.Message | None] = [
-            said.model_copy(update={"base": far}),
+            said.model_copy(update={"base": said.base - 1, "parcel": 0} if said.base else {"base": far}),
             said.model_copy(update={"base": far, "timeline": "1-other"}),
             said.model_copy(update={"base_digest": b"?" * 32}),
             said.model_copy(update={"fragment": 99}),
