@@ -15,7 +15,7 @@ DEMO   := $(VENV)/.installed-demo # without linters, tests' tools and transforme
 # Every test starts processes: none of them should compile everything anew, whatever this shell says about it.
 export PYTHONDONTWRITEBYTECODE :=
 
-# Programs for tests that are not the system's (tests/tools.py): a server for all of them among these.
+# Programs for tests that are not the system's (tests/support/tools.py): a server for all of them among these.
 test test-slow test-oldest flaky: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
 .PHONY: help setup demo test test-slow test-all test-oldest audit flaky soak promises lint format bench bench-quality bench-peers simulate chaos serving-bench clean
@@ -42,22 +42,22 @@ demo: $(DEMO)  ## three unequal workers train one model on this machine for two 
 	$(BIN)/anabranch demo
 
 test: $(STAMP)  ## whether it works, with a real server, real processes and a real browser
-	$(BIN)/python -m tests.tools --install
+	$(BIN)/python -m tests.support.tools --install
 	$(BIN)/python -m pytest $(PYTEST) -m 'not slow and not soak'
 
 test-slow: $(STAMP)  ## what that leaves out: every command in the documents, long promises, the whole page
-	$(BIN)/python -m tests.tools --install --slow
+	$(BIN)/python -m tests.support.tools --install --slow
 	$(BIN)/python -m pytest $(PYTEST) -m 'slow and not soak'
 
 test-all: test test-slow  ## both
 
 test-oldest: $(STAMP) $(TOOLS)/bin/uv  ## what runs without other libraries, with the oldest releases that pyproject.toml allows
-	$(BIN)/python -m tests.tools --install
+	$(BIN)/python -m tests.support.tools --install
 	$(TOOLS)/bin/uv pip compile --quiet --no-header --resolution lowest-direct -o $(OLDEST).txt pyproject.toml
 	$(PYTHON) -m venv --clear $(OLDEST)
 	$(OLDEST)/bin/pip install --quiet -r $(OLDEST).txt $$(grep -E '^(torch|pyyaml|hypothesis|pytest.*)==' constraints.txt)
 	PYTHONPATH=$(CURDIR) $(OLDEST)/bin/python -m pytest $(PYTEST) -m 'not slow and not soak' \
-	  tests/queue tests/merge tests/orchestrator tests/fundamentals tests/security tests/test_cli.py tests/test_spec.py
+	  tests/queue tests/merge tests/orchestrator tests/fundamentals tests/security tests/cli/test_cli.py tests/test_spec.py
 
 audit: $(TOOLS)/bin/uv  ## known vulnerabilities of what constraints.txt pins; asks pypi.org, which a mirror rarely does for it
 	$(TOOLS)/bin/pip-audit --strict --disable-pip --no-deps -r constraints.txt
@@ -67,8 +67,8 @@ $(TOOLS)/bin/uv:
 	$(TOOLS)/bin/pip install --quiet uv pip-audit
 
 flaky: $(STAMP)  ## the suite RUNS times (10): in order, shuffled, on one core, beside a busy loop; writes a JSON, too
-	$(BIN)/python -m tests.tools --install --slow
-	$(BIN)/python -m tests.flaky --runs $(RUNS) --kinds $(KINDS) -- $(PYTEST)
+	$(BIN)/python -m tests.support.tools --install --slow
+	$(BIN)/python -m tests.support.flaky --runs $(RUNS) --kinds $(KINDS) -- $(PYTEST)
 
 soak: $(STAMP)  ## a month in the life of a run (10 to 15 minutes), and a table of what grew
 	$(BIN)/python -m pytest -q -s -m soak -o faulthandler_timeout=0 tests/promises/test_month.py
@@ -81,20 +81,20 @@ lint: $(STAMP)  ## ruff and strict type checking
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-bench: $(STAMP)  ## every promise of speed, as ratios; writes benchmarks/results/bench.json and docs/speed.md
+bench: $(STAMP)  ## every promise of speed, as ratios; writes docs/results/bench.json and docs/speed.md
 	$(BIN)/python -m benchmarks
 
 bench-quality: $(STAMP)  ## model quality beside one machine, DDP and FedAvg (DATA=folder; hours, resumable); writes docs/quality.md
 	$(BIN)/python -m benchmarks.quality $(if $(DATA),--data '$(DATA)') $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)')
 
 chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, beside barriers (15 minutes); writes docs/goodput.md
-	$(BIN)/python -m benchmarks.chaos
+	$(BIN)/python -m benchmarks.resilience.chaos
 
 simulate: $(STAMP)  ## goodput, bandwidth and uneven fleets beside the published figures; writes docs/goodput.md
-	$(BIN)/python -m benchmarks.goodput
+	$(BIN)/python -m benchmarks.resilience.goodput
 
 serving-bench: $(STAMP)  ## when to synchronize machines that also serve: all that is not measured yet, hours (SHORT=1: 20 minutes)
-	$(BIN)/python -m benchmarks.serving $(if $(SHORT),--short)
+	$(BIN)/python -m benchmarks.serving.policies $(if $(SHORT),--short)
 
 bench-peers: $(STAMP)  ## whole rounds beside torchft's and hivemind's, each installed into .peers/ first; writes docs/speed.md
 	$(BIN)/python -m benchmarks.peers

@@ -15,10 +15,10 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
+from anabranch._util.toml_files import TomlFile
+from anabranch._util.values import unquoted
 from anabranch.errors import SpecError
 from anabranch.spec import RunSpec, parse_spec
-from anabranch.toml_files import TomlFile
-from anabranch.values import unquoted
 
 log = logging.getLogger("anabranch")
 

@@ -28,7 +28,7 @@ from pydantic import (
 )
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
-from anabranch import values
+from anabranch._util import values
 from anabranch.errors import SpecError
 from anabranch.merge.names import COARSE, Codec, Rule
 

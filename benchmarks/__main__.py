@@ -1,6 +1,6 @@
 """Every promise of speed in one table, each a ratio of two things measured in the same run.
 
-python -m benchmarks                        # all, some fifteen minutes; benchmarks/results/bench.json, docs/speed.md
+python -m benchmarks                        # all, some fifteen minutes; docs/results/bench.json, docs/speed.md
 python -m benchmarks --only payload round   # some: their rows take the place of older ones there
 python -m benchmarks --quick                # everything with next to nothing to do: whether it runs, not how fast
 """
@@ -13,11 +13,12 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from benchmarks import fleet_speed, hand_over, machine, merge_speed, payload_speed, round_speed, slow_links, step_cost
-from benchmarks.rows import HEAD, Row, as_json, line, records
-from benchmarks.tables import rewrite
+from benchmarks.common import machine
+from benchmarks.common.rows import HEAD, Row, as_json, line, records
+from benchmarks.common.tables import rewrite
+from benchmarks.speed import fleet_speed, hand_over, merge_speed, payload_speed, round_speed, slow_links, step_cost
 
-RESULTS = Path(__file__).parent / "results" / "bench.json"
+RESULTS = Path(__file__).parents[1] / "docs" / "results" / "bench.json"
 PAGE = Path(__file__).parents[1] / "docs" / "speed.md"
 PARTS: dict[str, Callable[[bool], Iterator[Row]]] = {
     "merge": merge_speed.rows,

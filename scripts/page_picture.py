@@ -1,6 +1,6 @@
 """Draw README's picture anew: the page of a demo after a minute.
 
-python -m scripts.page_picture    # writes docs/page.png; needs a Chromium (python -m tests.tools --install)
+python -m scripts.page_picture    # writes docs/page.png; needs a Chromium (python -m tests.support.tools --install)
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.wait import wait_until
-from tests.web.browser import launched, opened
-from tests.workers.test_metrics import free_port
+from tests.support.browser import launched, opened
+from tests.support.network.ports import free_port
+from tests.support.wait import wait_until
 
 ROOT = Path(__file__).parents[1]
 MINUTES, AFTER_S = 1.5, 65

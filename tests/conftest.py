@@ -21,8 +21,8 @@ import pytest
 import redis
 from hypothesis import HealthCheck, settings
 
-from anabranch.queue.embedded import EmbeddedServer, ServerOptions
-from tests.leaks import changes, look
+from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
+from tests.support.leaks import changes, look
 
 gc.disable()  # until tests are collected: nothing of what is imported is garbage
 

@@ -20,25 +20,26 @@ from anabranch.merge.codecs import encode
 from anabranch.model import layout_for, merger_for
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.port import Batch, Core
-from anabranch.orchestrator.core.shown.diagnosis import phase
-from anabranch.orchestrator.core.shown.view import view
 from anabranch.orchestrator.core.state import State
-from anabranch.orchestrator.global_model import GlobalModel
+from anabranch.orchestrator.core.status.diagnosis import phase
+from anabranch.orchestrator.core.status.view import view
+from anabranch.orchestrator.model.global_model import GlobalModel
+from anabranch.orchestrator.model.version import Version
 from anabranch.orchestrator.reporting.tape import Tape
 from anabranch.orchestrator.storage.batch_writer import BatchWriter
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, take_snapshot
-from anabranch.orchestrator.version import Version
-from anabranch.queue import messages as msg
-from anabranch.queue.blobs import RedisBlobs, make_claim
-from anabranch.queue.keys import Keys
-from anabranch.queue.records import RunRecord
+from anabranch.queue.payloads.blobs import make_claim
+from anabranch.queue.protocol import messages as msg
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.protocol.records import RunRecord
 from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.member.adoption import adoption_of
 from anabranch.workers.member.synthetic import NumpyStore, SyntheticOptions
-from tests.harness import bench as real_bench
-from tests.orchestrator.bench import Bench, cycle, only, told
-from tests.orchestrator.served import Fleet
-from tests.wait import wait_until
+from tests.support.blobs import Blobs
+from tests.support.core.bench import Bench, cycle, only, told
+from tests.support.core.served import Fleet
+from tests.support.harness import bench as real_bench
+from tests.support.wait import wait_until
 
 BASE: dict[str, Any] = {
     "rounds": {"fragments": 2, "inner_steps": 4},
@@ -173,24 +174,6 @@ def ranges(spec: RunSpec) -> tuple[Any, ...]:
 
 
 # --- numbers and payloads ---------------------------------------------------------------------------------
-
-
-class Blobs(RedisBlobs):
-    """In memory; remembers how long payloads are to live."""
-
-    def __init__(self) -> None:
-        self.held: dict[str, memoryview] = {}
-        self.ttls: list[float] = []
-        self._redis, self._homes = None, {0: self}
-
-    async def put(self, owner: str, data: memoryview, codec: str, ttl_s: float) -> msg.Claim:
-        claim = make_claim(owner, data.cast("B"), codec)
-        self.held[claim.id] = data.cast("B")
-        self.ttls.append(ttl_s)
-        return claim
-
-    async def get(self, claim: msg.Claim, limit_bytes: int, keep_s: float = 60.0) -> memoryview:
-        return self.held[claim.id]
 
 
 def vault_of(spec: RunSpec) -> GlobalModel:

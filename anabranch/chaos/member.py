@@ -11,8 +11,8 @@ import sys
 
 import numpy as np
 
-from anabranch.loops import run_async
-from anabranch.queue.url import URL_VARIABLE, RunUrl
+from anabranch._util.loops import run_async
+from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticWorker, decay
 
 TOKENS = 64  # of a step

@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from anabranch._util.children import Child, end, start
 from anabranch.chaos.faults import OF_LINES, Fault, Kind
 from anabranch.chaos.relay import Relay
-from anabranch.children import Child, end, start
 from anabranch.commands.operate import status
 from anabranch.errors import AnabranchError
-from anabranch.queue.embedded import EmbeddedServer, ServerOptions
-from anabranch.queue.url import URL_VARIABLE, RunUrl
+from anabranch.queue.client.url import URL_VARIABLE, RunUrl
+from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
 
 STEP_S = 0.1  # of the fastest workers
 SPEEDS = (1.0, 0.5, 0.25)

@@ -17,7 +17,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from anabranch import locks, values
+from anabranch._util import locks, values
 from anabranch.errors import UsageError
 
 MANIFEST = "manifest.json"

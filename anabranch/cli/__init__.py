@@ -7,9 +7,9 @@ import os
 import sys
 
 from anabranch.cli import runs, workers, operators, access, models, studies  # isort: skip  # as `--help` lists them
+from anabranch._util.loops import fill_standard_descriptors, leaf
 from anabranch.cli import logs
 from anabranch.cli.common import app, is_debugging
-from anabranch.loops import fill_standard_descriptors, leaf
 
 __all__ = ["access", "app", "main", "models", "operators", "runs", "studies", "workers"]
 
@@ -26,7 +26,7 @@ def main() -> None:
 
         if is_debugging() or (said := one_line(leaf(error))) is None:
             raise
-        from anabranch.queue.url import without_passwords
+        from anabranch.queue.client.url import without_passwords
 
         _fail(without_passwords(said))
 

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from anabranch._util.loops import run_async
 from anabranch.cli.common import (
     AsJson,
     Url,
@@ -18,8 +19,7 @@ from anabranch.cli.common import (
     stored_url,
     where_and_what,
 )
-from anabranch.loops import run_async
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
 
 
 def _joining(text: str) -> RunUrl:

@@ -14,12 +14,12 @@ from urllib.parse import urlsplit
 
 import typer
 
-from anabranch import values
+from anabranch._util import values
 from anabranch._version import VERSION
 from anabranch.cli import logs
 from anabranch.cli.reading import Commands, Group
 from anabranch.errors import UsageError
-from anabranch.queue.url import URL_VARIABLE, RunUrl
+from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 
 HOME = Path("runs/run")  # where `up` keeps a run if nobody names another folder
 
@@ -144,7 +144,7 @@ def _options(
     ] = False,
     log_format: Annotated[logs.Format, typer.Option(help="json: an object a line, for log collectors")] = "text",
 ) -> None:
-    from anabranch.faults import arm_from_environment
+    from anabranch._util.faults import arm_from_environment
 
     logs.begin(log_format, debug=debug)
     arm_from_environment()

@@ -11,8 +11,8 @@ from typing import Annotated, Any, get_type_hints
 
 import typer
 
+from anabranch._util.values import folder
 from anabranch.orchestrator.options import LeadOptions, PageOptions
-from anabranch.values import folder
 
 PagePort = Annotated[int, typer.Option(help="port of the status page; 0 picks a free one", min=0, max=65535)]
 

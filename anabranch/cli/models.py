@@ -32,8 +32,8 @@ def sample(
     lora: Lora = None,
 ) -> None:
     """Let a checkpointed model write a few lines."""
-    from anabranch.commands.terminal import busy
-    from anabranch.workers.export.sample import sample_checkpoint
+    from anabranch.commands.output.terminal import busy
+    from anabranch.export.sample import sample_checkpoint
 
     options = task_options(model, None, lora)
     with busy(f"reading {where}, writing text"):
@@ -60,8 +60,8 @@ def export(
     max_shard_mb: Annotated[int, typer.Option(help="largest file, in 10⁶ bytes", min=1)] = 5000,
 ) -> None:
     """Write a checkpoint's model as a folder that other programs load."""
-    from anabranch.commands.terminal import busy
-    from anabranch.workers.export.model_folder import ExportOptions, export_checkpoint
+    from anabranch.commands.output.terminal import busy
+    from anabranch.export.model_folder import ExportOptions, export_checkpoint
 
     with busy(f"reading {where}, checking it, writing {out}"):
         written = export_checkpoint(where, out, ExportOptions(format_, config, max_shard_mb))

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from anabranch._util.loops import run_async
 from anabranch.cli.common import AsJson, Url, app, folder_of, run_url, running_url, typed_address, where_and_what
-from anabranch.commands.terminal import plain_console, print_line
+from anabranch.commands.output.terminal import plain_console, print_line
 from anabranch.errors import UsageError
-from anabranch.loops import run_async
-from anabranch.queue.actions import ACTIONS, Action
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.actions import ACTIONS, Action
 
 if TYPE_CHECKING:
     from anabranch.commands.doctor import Check
@@ -36,8 +36,8 @@ def status(
 ) -> None:
     """What the run is doing, and why. With --watch --json: an object a second."""
     from anabranch.commands.operate import status as read_status
-    from anabranch.commands.status_screen import print_status
-    from anabranch.orchestrator.core.shown.troubles import addressed
+    from anabranch.commands.output.status_screen import print_status
+    from anabranch.orchestrator.core.status.findings import addressed
 
     where, typed = running_url(url), typed_address(url)
     if watch:
@@ -57,10 +57,10 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
     from rich.live import Live
 
     from anabranch.commands.operate import status as read_status
-    from anabranch.commands.status_screen import status_screen
-    from anabranch.commands.wording import sentence, summary_line
+    from anabranch.commands.output.status_screen import status_screen
+    from anabranch.commands.output.wording import sentence, summary_line
     from anabranch.errors import ServerError
-    from anabranch.orchestrator.core.shown import troubles
+    from anabranch.orchestrator.core.status import findings as troubles
 
     console, shown, said = plain_console(), dict[str, Any](), list[str]()
     draws = console.is_terminal and not as_json
@@ -94,9 +94,9 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
 def workers(url: Url = "", as_json: AsJson = False) -> None:
     """Everybody in the run, those first who need attention, and who is gone and why."""
     from anabranch.commands.operate import status as read_status
-    from anabranch.commands.status_screen import gone_lines
-    from anabranch.commands.tables import members_table
-    from anabranch.orchestrator.core.shown.view import needs_attention
+    from anabranch.commands.output.status_screen import gone_lines
+    from anabranch.commands.output.tables import members_table
+    from anabranch.orchestrator.core.status.view import needs_attention
 
     shown = run_async(read_status(running_url(url)))
     members = sorted(shown.get("members", []), key=lambda member: (not needs_attention(member), member["name"]))
@@ -116,7 +116,7 @@ def workers(url: Url = "", as_json: AsJson = False) -> None:
 def runs(url: Url = "", as_json: AsJson = False) -> None:
     """What is on this server."""
     from anabranch.commands.operate import runs as read_runs
-    from anabranch.commands.tables import runs_table
+    from anabranch.commands.output.tables import runs_table
 
     found = run_async(read_runs(running_url(url)))
     if as_json:
@@ -215,8 +215,8 @@ def restore(
     force: Annotated[bool, typer.Option(help="also where the server holds a model of this run")] = False,
 ) -> None:
     """Put a checkpoint in the place of what the server holds of a run; continue it with `orchestrator`, or `up`."""
+    from anabranch.commands.output.terminal import busy
     from anabranch.commands.run_directory import has_begun
-    from anabranch.commands.terminal import busy
     from anabranch.commands.up import at_rest
     from anabranch.orchestrator.storage.restore import restore as put
 

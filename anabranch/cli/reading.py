@@ -13,9 +13,9 @@ import typer
 from typer.core import TyperGroup
 from typer.models import CommandFunctionType, ParameterInfo
 
+from anabranch._util.values import folder, with_unit
 from anabranch.cli.help_text import GroupedCommand
-from anabranch.queue.url import without_passwords
-from anabranch.values import folder, with_unit
+from anabranch.queue.client.url import without_passwords
 
 Command = Callable[..., Any]
 _Complaint: Any = typer.BadParameter.__base__  # of a parser that typer has of its own, or of click

@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from anabranch._util.loops import run_async
+from anabranch._util.values import folder
 from anabranch.cli import logs
 from anabranch.cli.common import HOME, AsJson, Overrides, SpecPath, Url, app, join_line, run_url, stored_url
 from anabranch.cli.errors import require
 from anabranch.cli.lead_flags import LeadFlags, PagePort, leads
+from anabranch.commands.output.terminal import plain_console
 from anabranch.commands.signals import set_on_signals
-from anabranch.commands.terminal import plain_console
 from anabranch.errors import ServerError
-from anabranch.loops import run_async
 from anabranch.orchestrator.options import MEMORY
-from anabranch.queue.url import URL_VARIABLE, RunUrl
+from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.spec import ID_PATTERN
-from anabranch.values import folder
 
 if TYPE_CHECKING:
     from anabranch.orchestrator.options import LeadOptions
@@ -56,14 +56,14 @@ def demo(
     """Train a small language model with three unequal workers on this machine, for two minutes."""
     require("torch")  # for the workers: by then everything else would run
     if model is not None or adapter:
-        from anabranch.commands.adapter_demo import MODEL, fetch
+        from anabranch.commands.demo.adapter import MODEL, fetch
 
         require("peft")
         model = str(folder(model)) if model is not None and folder(model).is_dir() else model or MODEL
         for line in fetch(model):
             typer.echo(line, err=as_json)
-    from anabranch.commands.demo import Demo, DemoOptions
-    from anabranch.commands.demo_display import DemoDisplay, print_summary
+    from anabranch.commands.demo.display import DemoDisplay, print_summary
+    from anabranch.commands.demo.run import Demo, DemoOptions
 
     logging.getLogger("anabranch").setLevel(logging.WARNING)
     where = directory or Path("runs") / time.strftime("demo-%Y%m%d-%H%M%S")
@@ -229,7 +229,7 @@ def merger(
     name: Annotated[str | None, typer.Option(help="what the leader's log calls it; made up by default")] = None,
 ) -> None:
     """Merge for whoever leads the run, beside others: for models that one machine cannot hold."""
-    from anabranch.orchestrator.mergers.process import MergerProcess
+    from anabranch.orchestrator.model.remote.process import MergerProcess
 
     where = run_url(url)
 

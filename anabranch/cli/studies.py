@@ -11,12 +11,12 @@ from typing import Annotated, Any, Literal
 
 import typer
 
+from anabranch._util.loops import run_async
+from anabranch._util.recordings import Comparison
 from anabranch.cli.common import AsJson, Overrides, SpecPath, Url, app, folder_of, running_url
 from anabranch.cli.reading import Commands
-from anabranch.commands.terminal import plain_console
+from anabranch.commands.output.terminal import plain_console
 from anabranch.errors import UsageError
-from anabranch.loops import run_async
-from anabranch.recordings import Comparison
 
 
 @app.command()
@@ -125,9 +125,9 @@ def hours(
     price_per_hour: Annotated[float, typer.Option(help="of each machine", min=0)] = 0.0,
 ) -> None:
     """Cost, requests, latency and synchronizations of machines that also serve, per worker and hour."""
-    from anabranch.commands.spreadsheets import write_rows
+    from anabranch._util.recordings import segments
+    from anabranch.commands.output.spreadsheets import write_rows
     from anabranch.orchestrator.replay.journal import FOLDER
-    from anabranch.recordings import segments
     from anabranch.simulate.loads import by_hour, read_loads
 
     rows = by_hour(read_loads(segments(run / FOLDER)), price_per_hour)
@@ -147,7 +147,7 @@ def tape(
 ) -> None:
     """What happened in a run and why, from its server or, longer ago, from a run directory."""
     from anabranch.commands.operate import tape as read_tape
-    from anabranch.commands.spreadsheets import write_events
+    from anabranch.commands.output.spreadsheets import write_events
     from anabranch.orchestrator.reporting.tape import ROUTINE, events_in, parts
 
     def show(event: dict[str, Any]) -> None:
@@ -187,7 +187,7 @@ def report(
     out: Annotated[Path, typer.Option(help="the file to write", metavar="FILE")] = Path("report.html"),
 ) -> None:
     """What became of a run as one HTML file that needs nothing else; several runs stand side by side."""
-    from anabranch.commands.terminal import busy
+    from anabranch.commands.output.terminal import busy
     from anabranch.report import collect, render
 
     with busy(f"reading {', '.join(runs)}"):
@@ -204,9 +204,9 @@ def decisions(
     run: Annotated[Path, typer.Argument(help="a run directory", metavar="RUN")], as_json: AsJson = False
 ) -> None:
     """Feed a run's journal to a fresh decision core and compare every decision and reason."""
+    from anabranch._util.recordings import segments
     from anabranch.orchestrator.replay.decisions import Replayed, replay_decisions
     from anabranch.orchestrator.replay.journal import FOLDER
-    from anabranch.recordings import segments
 
     def progress(path: Path, done: Replayed) -> None:
         if not as_json:
@@ -224,9 +224,9 @@ def what_if(
     as_json: AsJson = False,
 ) -> None:
     """Play a recorded run's machines again under other settings, beside its own."""
+    from anabranch._util.recordings import segments
     from anabranch.commands import simulate
     from anabranch.orchestrator.replay.journal import FOLDER
-    from anabranch.recordings import segments
 
     result, shown = simulate.what_if(segments(run / FOLDER), overrides or (), seed)
     if as_json:
@@ -245,7 +245,7 @@ def train(
 ) -> None:
     """Train all workers of a recorded run again, here and on the CPU, and compare the bits of what they sent."""
     from anabranch.orchestrator.replay.archive import Index, replay_merges
-    from anabranch.workers.retrain import Retrained, retrain
+    from anabranch.workers.replay.retrain import Retrained, retrain
 
     def progress(name: str, done: Retrained) -> None:
         if not as_json:

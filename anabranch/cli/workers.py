@@ -172,8 +172,8 @@ def worker(
     metrics_host: MetricsHost = "127.0.0.1",
 ) -> None:
     """Join a run and train."""
-    from anabranch.workers.member_options import MemberOptions
-    from anabranch.workers.run import run_worker
+    from anabranch.workers.process.member_options import MemberOptions
+    from anabranch.workers.process.run import run_worker
     from anabranch.workers.spot import watch
 
     source = _source(serving, pressure_file, serving_metrics, slo_s, yields)
@@ -211,8 +211,8 @@ def evaluator(
     drain_s: DrainS = 10.0,
 ) -> None:
     """Join a run without contributing: measure held-out loss of the global model."""
-    from anabranch.workers.member_options import MemberOptions
-    from anabranch.workers.run import run_evaluator
+    from anabranch.workers.process.member_options import MemberOptions
+    from anabranch.workers.process.run import run_evaluator
 
     options = MemberOptions(
         name, label, device, threads, every_s=every_s, task=task, prompt=prompt, samples=samples,
@@ -246,7 +246,7 @@ def task_options(
 
 def _ending(drain_s: float, on_notice: str | None = None) -> Any:
     """What the first signal asks a member for, from now on."""
-    from anabranch.workers.ending import Ending
+    from anabranch.workers.process.shutdown import Ending
 
     ending = Ending(drain_s, on_notice)
     call_on_signals(ending.ask)

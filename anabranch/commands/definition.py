@@ -7,9 +7,9 @@ from pathlib import Path
 
 from anabranch.commands.operate import operator
 from anabranch.errors import AnabranchError, ServerError, UrlError
-from anabranch.queue.keys import Keys
-from anabranch.queue.records import read_run
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.protocol.records import read_run
 from anabranch.settings import from_environment
 from anabranch.spec import RunSpec, parse_spec
 

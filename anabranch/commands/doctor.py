@@ -15,22 +15,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redis.exceptions import RedisError
 
-from anabranch import values
+from anabranch._util import values
+from anabranch._util.values import brief
 from anabranch.commands.operate import operator, status
 from anabranch.errors import AnabranchError, CommandRefused, UsageError
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.names import COARSE
 from anabranch.orchestrator.options import MB, LeadOptions
-from anabranch.queue.aof import rewritten_from
-from anabranch.queue.cluster import homes_over
-from anabranch.queue.connection import primaries_of, whole_cluster
-from anabranch.queue.fitness import answer, loading, unfit
-from anabranch.queue.keys import Keys
-from anabranch.queue.records import read_run
-from anabranch.queue.server_errors import PERMISSIONS, words
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.cluster import homes_over
+from anabranch.queue.client.connection import primaries_of, whole_cluster
+from anabranch.queue.client.preflight import answer, loading, unfit
+from anabranch.queue.client.server_errors import PERMISSIONS, words
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.protocol.records import read_run
+from anabranch.queue.server.aof import rewritten_from
 from anabranch.spec import RunSpec
-from anabranch.values import brief
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis

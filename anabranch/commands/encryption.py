@@ -1,4 +1,4 @@
-"""Keeps the process alive that encrypts what members of an `up` send and receive (`queue/tls_front.py`)."""
+"""Keeps the process alive that encrypts what members of an `up` send and receive (`queue/server/tls_front.py`)."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+from anabranch._util.loops import end_tasks
 from anabranch.errors import ServerError
-from anabranch.loops import end_tasks
-from anabranch.queue.embedded import MALLOC, watchdog_command
-from anabranch.queue.tls_front import certificate
+from anabranch.queue.server.embedded import MALLOC, watchdog_command
+from anabranch.queue.server.tls_front import certificate
 
 log = logging.getLogger("anabranch.server")
 
@@ -51,7 +51,7 @@ class Front:
 
     async def _start(self) -> None:
         places = [f"{port}:{server}" for port, server in zip(self.ports, self._servers, strict=True)]
-        command = [sys.executable, "-m", "anabranch.queue.tls_front", str(self._folder), self._host, *places]
+        command = [sys.executable, "-m", "anabranch.queue.server.tls_front", str(self._folder), self._host, *places]
         with (self._folder / LOG_NAME).open("wb") as errors:
             self._process = process = await asyncio.create_subprocess_exec(
                 *watchdog_command(command),

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 from anabranch.commands.operate import operator
 from anabranch.errors import ServerError, UsageError
-from anabranch.queue import access
-from anabranch.queue.connection import connect, plainly, url_of, whole_cluster
-from anabranch.queue.keys import Keys
-from anabranch.queue.payloads import ANSWER_S
-from anabranch.queue.records import read_run
-from anabranch.queue.url import Invitation, RunUrl
+from anabranch.queue.client import access
+from anabranch.queue.client.connection import connect, plainly, url_of, whole_cluster
+from anabranch.queue.client.url import Invitation, RunUrl
+from anabranch.queue.payloads.routing import ANSWER_S
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.protocol.records import read_run
 from anabranch.workers.member.registration import Identity
 
 if TYPE_CHECKING:

@@ -23,16 +23,22 @@ from anabranch.errors import (
     ServerError,
     UsageError,
 )
-from anabranch.orchestrator.core.shown import troubles
-from anabranch.orchestrator.core.shown.view import ledger_rows
+from anabranch.orchestrator.core.status import findings as troubles
+from anabranch.orchestrator.core.status.view import ledger_rows
 from anabranch.orchestrator.reporting.history import History
 from anabranch.orchestrator.reporting.tape import ROUTINE
-from anabranch.queue.connection import connect, plainly, url_of, whole_cluster
-from anabranch.queue.fitness import check_server
-from anabranch.queue.keys import PICTURE_FIELD, Keys
-from anabranch.queue.payloads import ANSWER_S
-from anabranch.queue.record_changes import NEW_PREFIX, latest
-from anabranch.queue.records import (
+from anabranch.queue.client.connection import connect, plainly, url_of, whole_cluster
+from anabranch.queue.client.preflight import check_server
+from anabranch.queue.client.retries import STALL
+from anabranch.queue.client.runs import Holding, heard_lately, holdings, remove_payloads, remove_run
+from anabranch.queue.client.scripts import FencedWriter
+from anabranch.queue.client.server_errors import words
+from anabranch.queue.client.streams import last_id, order, send_command, setting
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.payloads.routing import ANSWER_S
+from anabranch.queue.protocol.keys import PICTURE_FIELD, Keys
+from anabranch.queue.protocol.record_changes import NEW_PREFIX, latest
+from anabranch.queue.protocol.records import (
     RunRecord,
     look_back,
     no_such_run,
@@ -40,12 +46,6 @@ from anabranch.queue.records import (
     read_picture,
     read_run,
 )
-from anabranch.queue.retries import STALL
-from anabranch.queue.runs import Holding, heard_lately, holdings, remove_payloads, remove_run
-from anabranch.queue.scripts import FencedWriter
-from anabranch.queue.server_errors import words
-from anabranch.queue.streams import last_id, order, send_command, setting
-from anabranch.queue.url import RunUrl
 from anabranch.spec import RunSpec
 
 if TYPE_CHECKING:

@@ -12,11 +12,12 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from anabranch.commands.wording import quantity
+from anabranch._util.recordings import segments
+from anabranch._util.values import brief
+from anabranch.commands.output.wording import quantity
 from anabranch.errors import UsageError
 from anabranch.orchestrator.replay.journal import FOLDER
-from anabranch.queue.url import bytes_per_s
-from anabranch.recordings import segments
+from anabranch.queue.client.url import bytes_per_s
 from anabranch.settings import changed
 from anabranch.simulate.calibrate import calibrate
 from anabranch.simulate.estimate import UTILIZATION as UNFELT
@@ -27,7 +28,6 @@ from anabranch.simulate.published import CHIPS, UTILIZATION, bandwidth_table, go
 from anabranch.simulate.what_if import read_recording
 from anabranch.simulate.what_if import what_if as play_again
 from anabranch.spec import RunSpec
-from anabranch.values import brief
 
 SLOW_MERGE = 1.0  # cores that merging keeps busy
 HELPS = 50.0  # per cent of what work is worth on a fast network: less is said

@@ -14,23 +14,23 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from anabranch._util.loops import end_tasks
 from anabranch.commands.encryption import Front
 from anabranch.commands.operate import status
+from anabranch.commands.output.wording import report
 from anabranch.commands.run_directory import LOOPBACK, RunDirectory
-from anabranch.commands.wording import report
 from anabranch.errors import ServerError
-from anabranch.loops import end_tasks
 from anabranch.orchestrator.options import MEMORY, LeadOptions
 from anabranch.orchestrator.reporting.alerts import check_receiver, send_alerts
 from anabranch.orchestrator.reporting.trackers import fill, parse_sink
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.web.answers import picture
 from anabranch.orchestrator.web.app import serve_page
-from anabranch.queue import access
-from anabranch.queue.connection import connect
-from anabranch.queue.embedded import EmbeddedServer, ServerOptions, address_of, free_port
-from anabranch.queue.keys import Keys
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client import access
+from anabranch.queue.client.connection import connect
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions, address_of, free_port
 from anabranch.spec import RunSpec
 
 log = logging.getLogger("anabranch.run")

@@ -70,9 +70,10 @@ CANCELLED = 1e-6
 
 RADIAL_FROM = 16
 """Elements below which the radial rule averages, too. Of a scalar the direction is a sign: +0.1, +0.1, −1.0 would
-give +0.4, away from where the workers went on average. Measured (benchmarks/small_tensors.py): with one or two
-elements a radial merge points worse than the average, and up to one in seven points against it; its gain in direction
-grows until 16, where the average's norm has shrunk evenly, too (to within 15 %): that is what radial makes good."""
+give +0.4, away from where the workers went on average. Measured (benchmarks/quality/small_tensors.py): with one or
+two elements a radial merge points worse than the average, and up to one in seven points against it; its gain in
+direction grows until 16, where the average's norm has shrunk evenly, too (to within 15 %): that is what radial makes
+good."""
 
 LONGEST = 4.0
 """Medians that a delta may be long in an average. Honest ones are as long as the median, or as their weight."""

@@ -19,13 +19,13 @@ from anabranch.orchestrator.reporting.metrics import Metrics
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Tape
 from anabranch.orchestrator.storage.checkpoints import Checkpoints
-from anabranch.queue.blobs import RedisBlobs
-from anabranch.queue.connection import ServerLife, connect
-from anabranch.queue.keys import Keys
-from anabranch.queue.payloads import Payloads
-from anabranch.queue.retries import REPLY_S, Outages, persist
-from anabranch.queue.scripts import FencedWriter
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.connection import ServerLife, connect
+from anabranch.queue.client.retries import REPLY_S, Outages, persist
+from anabranch.queue.client.scripts import FencedWriter
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.payloads.blobs import RedisBlobs
+from anabranch.queue.payloads.routing import Payloads
+from anabranch.queue.protocol.keys import Keys
 from anabranch.spec import RunSpec
 
 if TYPE_CHECKING:

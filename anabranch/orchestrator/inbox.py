@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING
 
 from redis.exceptions import ResponseError
 
+from anabranch._util.faults import fail_at
 from anabranch.errors import CommandRefused, MessageError, ReplyTooLong, ServerUnfit
-from anabranch.faults import fail_at
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.events import Event, Heard, MemorySeen, Troubled, Unreadable
-from anabranch.queue import messages
-from anabranch.queue.connection import OUTAGE
-from anabranch.queue.fitness import crowded, look, unfit
-from anabranch.queue.keys import SYNCHRONIZER, Keys
-from anabranch.queue.retries import LONGEST_S, REPLY_S, STALL
-from anabranch.queue.server_errors import is_passing, refused
-from anabranch.queue.streams import Entry, StreamReader
+from anabranch.queue.client.connection import OUTAGE
+from anabranch.queue.client.preflight import crowded, look, unfit
+from anabranch.queue.client.retries import LONGEST_S, REPLY_S, STALL
+from anabranch.queue.client.server_errors import is_passing, refused
+from anabranch.queue.client.streams import Entry, StreamReader
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.keys import SYNCHRONIZER, Keys
 from anabranch.spec import ID_PATTERN
 
 if TYPE_CHECKING:

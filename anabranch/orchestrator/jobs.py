@@ -12,8 +12,8 @@ from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.events import Event, FetchFailed, InitFailed, InitReady, Merged, Offer
 from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Instruction, Merge
 from anabranch.orchestrator.core.state import State
-from anabranch.orchestrator.global_model import GlobalModel, Newborn, PartsUnread
-from anabranch.orchestrator.payload_homes import last_elsewhere
+from anabranch.orchestrator.housekeeping.payload_slots import last_elsewhere
+from anabranch.orchestrator.model.global_model import GlobalModel, Newborn, PartsUnread
 
 log = logging.getLogger("anabranch.synchronizer")
 

@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from anabranch._util.loops import end_tasks, leaf
 from anabranch.errors import (
     AnabranchError,
     CommandRefused,
@@ -30,11 +31,10 @@ from anabranch.errors import (
     ServerUnfit,
     UsageError,
 )
-from anabranch.loops import end_tasks, leaf
 from anabranch.orchestrator.clock import SteadyClock
 from anabranch.orchestrator.context import Context
-from anabranch.orchestrator.core.shown import troubles
-from anabranch.orchestrator.core.shown.troubles import Finding
+from anabranch.orchestrator.core.status import findings as troubles
+from anabranch.orchestrator.core.status.findings import Finding
 from anabranch.orchestrator.options import MB, LeadOptions
 from anabranch.orchestrator.replay.archive import Archive
 from anabranch.orchestrator.replay.journal import Journal
@@ -44,21 +44,21 @@ from anabranch.orchestrator.reporting.tape import Tape
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored
 from anabranch.orchestrator.storage.loading import load_run
 from anabranch.orchestrator.term import Term
-from anabranch.queue.connection import ServerLife, connect
-from anabranch.queue.fitness import check_server, look, unfit
-from anabranch.queue.keys import Keys, fragment_field
-from anabranch.queue.records import read_run
-from anabranch.queue.retries import REPLY_S, STALL, Outages, persist
-from anabranch.queue.scripts import FencedWriter, Holder
-from anabranch.queue.server_errors import NO_ANSWER
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.connection import ServerLife, connect
+from anabranch.queue.client.preflight import check_server, look, unfit
+from anabranch.queue.client.retries import REPLY_S, STALL, Outages, persist
+from anabranch.queue.client.scripts import FencedWriter, Holder
+from anabranch.queue.client.server_errors import NO_ANSWER
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.keys import Keys, fragment_field
+from anabranch.queue.protocol.records import read_run
 from anabranch.spec import RunSpec
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
     from anabranch.orchestrator.core.port import Core
-    from anabranch.orchestrator.global_model import GlobalModel
+    from anabranch.orchestrator.model.global_model import GlobalModel
 
 log = logging.getLogger("anabranch.synchronizer")
 

@@ -14,19 +14,20 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from anabranch._util.faults import fail_at
 from anabranch.errors import LeadershipLost, ServerChanged, ServerError
-from anabranch.faults import fail_at
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.events import Draining, Event, Heard, Redefined, Returned, Saved, Started
 from anabranch.orchestrator.core.port import Batch, Core
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.timers import Timers
-from anabranch.orchestrator.expiry import end_expired_invitations
+from anabranch.orchestrator.housekeeping.expiry import end_expired_invitations
+from anabranch.orchestrator.housekeeping.payload_quotas import PayloadShares
+from anabranch.orchestrator.housekeeping.payload_slots import PayloadHomes
 from anabranch.orchestrator.inbox import BLOCK_S, Inbox
 from anabranch.orchestrator.jobs import Jobs
-from anabranch.orchestrator.payload_homes import PayloadHomes
-from anabranch.orchestrator.payload_shares import PayloadShares
+from anabranch.orchestrator.model.version import Version
 from anabranch.orchestrator.replay.journal import JournaledCore
 from anabranch.orchestrator.reporting.tape import ROUTINE
 from anabranch.orchestrator.reporting.tape import Event as TapeEvent
@@ -34,10 +35,9 @@ from anabranch.orchestrator.storage.batch_writer import BatchWriter
 from anabranch.orchestrator.storage.checkpoint_schedule import CheckpointSchedule
 from anabranch.orchestrator.storage.checkpoints import Restored, Snapshot, take_snapshot
 from anabranch.orchestrator.storage.loading import MEMORY, Loaded, pack_stored
-from anabranch.orchestrator.version import Version
-from anabranch.queue import messages
-from anabranch.queue.retries import STALL
-from anabranch.queue.scripts import Transaction, WriteRefused, Written
+from anabranch.queue.client.retries import STALL
+from anabranch.queue.client.scripts import Transaction, WriteRefused, Written
+from anabranch.queue.protocol import messages
 
 log = logging.getLogger("anabranch.synchronizer")
 

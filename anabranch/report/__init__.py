@@ -9,18 +9,18 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
+from anabranch._util.loops import run_async
 from anabranch.checkpoints.reading import read_checkpoint
 from anabranch.commands.operate import curves, happened, status
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.loops import run_async
-from anabranch.orchestrator.core.shown.view import ledger_rows, view
+from anabranch.orchestrator.core.status.view import ledger_rows, view
 from anabranch.orchestrator.core.stored_state import saved_at
 from anabranch.orchestrator.reporting.history import RUN, History
 from anabranch.orchestrator.reporting.tape import ROUTINE, events_in
 from anabranch.orchestrator.storage.loading import state_of
 from anabranch.orchestrator.web.answers import to_json
-from anabranch.queue.messages import unpack
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.messages import unpack
 from anabranch.spec import parse_spec
 
 EVENTS_SHOWN = 300  # of each run, besides what happens in every round

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import aiohttp
 
-from anabranch.queue.messages import Load
+from anabranch._util.values import unquoted
+from anabranch.queue.protocol.messages import Load
 from anabranch.serving.pressure import Pressure
 from anabranch.serving.readings import Hook, Names, Source, names_of, read
-from anabranch.values import unquoted
 
 _INTERFACES = Path("/sys/class/net")
 _STALLED = Path("/proc/pressure/io")  # kernels since 4.20: docs.kernel.org/accounting/psi.html

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 
-from anabranch.queue.messages import Load
+from anabranch.queue.protocol.messages import Load
 from anabranch.serving.readings import Reading
 
 RECENT_S = 15.0  # late requests count for so long

@@ -17,10 +17,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from anabranch._util.toml_files import TomlFile
+from anabranch._util.values import folder
 from anabranch.errors import UsageError
 from anabranch.spec import explain
-from anabranch.toml_files import TomlFile
-from anabranch.values import folder
 
 Hook = Callable[[], float | None]  # pressure in [0, 1]; None: not known
 

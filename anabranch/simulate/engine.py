@@ -17,7 +17,7 @@ from anabranch.orchestrator.core.instructions import AT_ONCE, Instruction, NewTi
 from anabranch.orchestrator.core.port import Batch, Core
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.timers import Timers
-from anabranch.queue.messages import Message
+from anabranch.queue.protocol.messages import Message
 
 
 class World(Protocol):

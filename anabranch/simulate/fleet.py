@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from anabranch.merge.fragments import Layout, TensorSpec, plan_layout
-from anabranch.queue.messages import Load
+from anabranch.queue.protocol.messages import Load
 from anabranch.serving.pressure import Pressure
 from anabranch.simulate.inference_server import Request, Server, Speed
 from anabranch.simulate.world import LATENCY, Worker, World

@@ -11,7 +11,7 @@ from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Event, Heard
 from anabranch.orchestrator.core.port import Batch, Core
 from anabranch.orchestrator.replay.decisions import replay_decisions
-from anabranch.queue.messages import Progress
+from anabranch.queue.protocol.messages import Progress
 from anabranch.spec import RunSpec
 
 HOUR_S = 3600.0

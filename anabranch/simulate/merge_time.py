@@ -1,7 +1,7 @@
 """How long the synchronizer takes to merge a fragment, as a function of its tensors.
 
 The constants are fitted to `next_version` and the stored parts with the default codecs on one core of an AMD EPYC.
-`python -m benchmarks.merge_time` measures them again. The server's time to store a version is not included.
+`python -m benchmarks.speed.merge_time` measures them again. The server's time to store a version is not included.
 """
 
 from __future__ import annotations

@@ -23,18 +23,18 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, ConfigDict, Field, ValidationError
 
-from anabranch import values
+from anabranch._util import values
+from anabranch._util.toml_files import TomlFile
 from anabranch.errors import SpecError
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.model import merger_for
 from anabranch.orchestrator.core.rounds import inner_steps
-from anabranch.orchestrator.core.shown.goodput import goodput
-from anabranch.queue.url import bytes_per_s
+from anabranch.orchestrator.core.status.goodput import goodput
+from anabranch.queue.client.url import bytes_per_s
 from anabranch.simulate.fleet import Machine, play
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.simulate.world import MERGE_THREADS, World
 from anabranch.spec import RunSpec, Section, explain
-from anabranch.toml_files import TomlFile
 
 STEPS = 1500  # of the fastest machine: a day is played in so many at least, and then scaled
 CYCLES = 16  # of H steps, at least

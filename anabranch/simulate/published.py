@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from anabranch.orchestrator.core.shown.goodput import goodput
+from anabranch.orchestrator.core.status.goodput import goodput
 from anabranch.simulate.failures import Failures, Shares, elastic, rigid, together
 from anabranch.simulate.fleet import TOKENS, Machine, play
 from anabranch.simulate.world import World

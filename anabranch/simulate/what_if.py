@@ -18,10 +18,10 @@ from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Event, Heard, Merged
 from anabranch.orchestrator.core.instructions import Merge, Tell
 from anabranch.orchestrator.core.port import Batch, Core
-from anabranch.orchestrator.core.shown.goodput import goodput
 from anabranch.orchestrator.core.state import Member, State
+from anabranch.orchestrator.core.status.goodput import goodput
 from anabranch.orchestrator.replay.decisions import replay_decisions
-from anabranch.queue import messages
+from anabranch.queue.protocol import messages
 from anabranch.simulate.fleet import Machine, play
 from anabranch.spec import RunSpec
 

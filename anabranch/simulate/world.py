@@ -24,7 +24,7 @@ from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.events import Fetched, Heard, InitReady, Merged, Offer
 from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.state import State
-from anabranch.queue import messages
+from anabranch.queue.protocol import messages
 from anabranch.simulate.engine import Engine
 from anabranch.simulate.inference_server import Server
 from anabranch.simulate.merge_time import merge_seconds

@@ -10,9 +10,9 @@ from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import Any
 
-from anabranch.loops import run_async
+from anabranch._util.loops import run_async
 from anabranch.merge.fragments import Layout
-from anabranch.queue.records import RunRecord
+from anabranch.queue.protocol.records import RunRecord
 from anabranch.workers.member.adoption import ParameterStore
 from anabranch.workers.member.client import Client
 

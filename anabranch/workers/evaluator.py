@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 
 from anabranch.errors import UsageError
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
 from anabranch.workers.arguments import real, whole
-from anabranch.workers.island import Island
+from anabranch.workers.distributed.island import Island
 from anabranch.workers.model.tensors import is_sharded, trainable
 from anabranch.workers.session import Session
 from anabranch.workers.tasks.base import Batch, Task

@@ -8,9 +8,9 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
 from anabranch.serving.readings import Hook, Source
-from anabranch.workers.island import Island
+from anabranch.workers.distributed.island import Island
 from anabranch.workers.model.optimizer_copies import OnAdopt
 from anabranch.workers.participation import Participation
 from anabranch.workers.session import Session as Session
@@ -55,7 +55,7 @@ def join(
 
     Where torch.distributed is initialised with several processes (torchrun), these are one worker: every rank calls
     this, and then the session's methods, together. Their model may be sharded by `fully_shard` (FSDP2, HSDP). See
-    `anabranch.workers.island`.
+    `anabranch.workers.distributed.island`.
     """
     device = next((str(parameter.device) for parameter in model.parameters()), "")
     if dist.is_available() and dist.is_initialized() and (ranks := dist.get_world_size()) > 1:

@@ -10,12 +10,12 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.merge.fragments import Layout
+from anabranch.workers.data.datasets import Shards
 from anabranch.workers.member.adoption import ParameterStore
 from anabranch.workers.member.warm_start import StateStore
 from anabranch.workers.model.optimizer_copies import Adopter
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.notice import Notice
-from anabranch.workers.shards import Shards
 
 T = TypeVar("T")
 

@@ -26,17 +26,17 @@ from typing import Literal, Self, SupportsInt, TypeVar, cast
 import torch
 
 from anabranch.errors import AnabranchError, LayoutMismatch, MemberRefused, UsageError
+from anabranch.export.adapters import check_adapters
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.fragments import Layout
-from anabranch.queue.messages import LABEL_LIMIT, MOST_LOGGED, MOST_TOKENS
-from anabranch.queue.records import RunRecord
-from anabranch.queue.url import URL_VARIABLE, RunUrl
+from anabranch.queue.client.url import URL_VARIABLE, RunUrl
+from anabranch.queue.protocol.messages import LABEL_LIMIT, MOST_LOGGED, MOST_TOKENS
+from anabranch.queue.protocol.records import RunRecord
 from anabranch.serving.readings import Source
 from anabranch.workers.arguments import STEP_TOKENS, one_value, real, whole
 from anabranch.workers.background import EXTRA_S, Background
+from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data_order import derive_seed
-from anabranch.workers.diary import Diary
-from anabranch.workers.export.adapters import check_adapters
 from anabranch.workers.member.adoption import ParameterStore
 from anabranch.workers.member.client import LEAVE_S, Client, farewell_s
 from anabranch.workers.member.data_ranges import DataFeed
@@ -53,8 +53,8 @@ from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.model.unsynchronized import Watch
 from anabranch.workers.notice import Notice
 from anabranch.workers.participation import Companion
+from anabranch.workers.replay.trace import Diary
 from anabranch.workers.rests import Rests
-from anabranch.workers.shards import Shards
 
 log = logging.getLogger("anabranch.worker")
 

@@ -2,7 +2,7 @@
 
 Each has an environment of its own, made at the first run; all are timed in turns, on the same model.
 
-python -m benchmarks.peers    # some ten minutes; benchmarks/results/peers.json, a table in docs/speed.md
+python -m benchmarks.peers    # some ten minutes; docs/results/peers.json, a table in docs/speed.md
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from anabranch.merge.codecs import Codec, encoded_bytes
-from benchmarks import live, machine
-from benchmarks.round_speed import DOWN, LAYERS, MOST, WIDTH, round_of
-from benchmarks.rows import HEAD, Row, as_json, line, ratio, records
-from benchmarks.tables import rewrite
+from benchmarks.common import live, machine
+from benchmarks.common.rows import HEAD, Row, as_json, line, ratio, records
+from benchmarks.common.tables import rewrite
+from benchmarks.speed.round_speed import DOWN, LAYERS, MOST, WIDTH, round_of
 
 HERE = Path(__file__).parent
 ENVIRONMENTS = Path(__file__).parents[2] / ".peers"
-RESULTS = HERE.parent / "results" / "peers.json"
+RESULTS = HERE.parents[1] / "docs" / "results" / "peers.json"
 PAGE = HERE.parents[1] / "docs" / "speed.md"
 TURNS = 3
 SIZE = WIDTH * WIDTH * LAYERS  # parameters

@@ -16,11 +16,11 @@ import sys
 from pathlib import Path
 
 from anabranch.errors import SpecError
+from benchmarks.common.tables import rewrite
 from benchmarks.quality import results
 from benchmarks.quality.studies import STUDIES
 from benchmarks.quality.trials import METHODS, Trial, measure
 from benchmarks.quality.workloads import WORKLOADS, Folders
-from benchmarks.tables import rewrite
 
 PAGE = Path(__file__).parents[2] / "docs" / "quality.md"
 RESULTS = PAGE.parent / "results" / "quality.jsonl"

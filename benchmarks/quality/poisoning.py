@@ -9,7 +9,7 @@ import numpy as np
 from anabranch.merge._blocks import F32_MAX
 from anabranch.model import Float32
 from anabranch.orchestrator.core.events import Heard
-from anabranch.queue import messages
+from anabranch.queue.protocol import messages
 from anabranch.simulate.world import Worker, World
 
 BEGINS = 0.1  # of the run

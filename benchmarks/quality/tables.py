@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from statistics import fmean, median_low
 from typing import NamedTuple
 
+from benchmarks.common.tables import spread
 from benchmarks.quality.trials import Record, Trial
-from benchmarks.tables import spread
 
 SEEDS = (100, 101, 102)  # never used to choose a default
 Records = Mapping[str, Record]

@@ -25,7 +25,7 @@ import numpy as np
 import torch
 
 from anabranch.model import merger_for
-from anabranch.queue.messages import Load, Merged
+from anabranch.queue.protocol.messages import Load, Merged
 from anabranch.simulate import failures
 from anabranch.simulate.merge_time import merge_seconds
 from anabranch.simulate.world import World
@@ -33,7 +33,7 @@ from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.model.description import described
 from anabranch.workers.model.tensors import layout_of
 from anabranch.workers.model.torch_store import TorchStore
-from benchmarks import machine
+from benchmarks.common import machine
 from benchmarks.quality.poisoning import PoisonedWorld
 from benchmarks.quality.workloads import WORKLOADS, Folders, Workload
 

@@ -19,11 +19,11 @@ from typing import Any
 
 import torch
 
+from anabranch._util.loops import leaf
 from anabranch._version import VERSION
 from anabranch.errors import UsageError
-from anabranch.loops import leaf
-from anabranch.workers.fit import choose_device, describe
-from benchmarks.machine import cores, processor
+from anabranch.workers.process.fit import choose_device, describe
+from benchmarks.common.machine import cores, processor
 from gpu_check.common import FULL, QUICK, Bench, CheckFailed, Figures
 from gpu_check.live import check_island, check_two_workers, check_worker
 from gpu_check.local import check_codecs, check_stall

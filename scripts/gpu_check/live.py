@@ -13,17 +13,17 @@ from typing import Any
 
 import torch
 
-from anabranch.children import Child, start
-from anabranch.commands.demo import whole_tokens
+from anabranch._util.children import Child, start
+from anabranch._util.loops import run_async
+from anabranch.commands.demo.run import whole_tokens
 from anabranch.commands.operate import command
 from anabranch.commands.up import Up, bring_up, members_left
-from anabranch.loops import run_async
-from anabranch.orchestrator.core.shown.view import LEDGER
+from anabranch.orchestrator.core.status.view import LEDGER
 from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.web.answers import picture
-from anabranch.queue.url import URL_VARIABLE
+from anabranch.queue.client.url import URL_VARIABLE
 from anabranch.spec import RunSpec, parse_spec
-from anabranch.workers.fit import describe
+from anabranch.workers.process.fit import describe
 from gpu_check.common import Bench, CheckFailed, Figures, ratio
 
 ROOT = Path(__file__).parents[2]

@@ -12,7 +12,7 @@ import torch
 
 from anabranch.merge.codecs import Codec, decode, encode
 from anabranch.model import Float32
-from anabranch.queue.messages import Call, Verdict
+from anabranch.queue.protocol.messages import Call, Verdict
 from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.member.adoption import adoption_of
 from anabranch.workers.member.learner import Learner, NewVersion

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import __main__ as bench
-from benchmarks.rows import Row, line, ratio
+from benchmarks.common.rows import Row, line, ratio
 
 pytestmark = pytest.mark.slow
 

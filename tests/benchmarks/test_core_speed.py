@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import core_speed
+from benchmarks.speed import core_speed
 
 pytestmark = pytest.mark.slow
 

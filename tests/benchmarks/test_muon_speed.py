@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import muon_speed
+from benchmarks.speed import muon_speed
 
 pytestmark = pytest.mark.slow
 

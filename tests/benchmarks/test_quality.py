@@ -8,13 +8,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from benchmarks.common.tables import rewrite
 from benchmarks.quality import results, workloads
 from benchmarks.quality.__main__ import PAGE, RESULTS, parse_trial
 from benchmarks.quality.studies import STUDIES, UNEQUAL
 from benchmarks.quality.tables import Comparison, Gains, Row
 from benchmarks.quality.trials import Trial, measure
 from benchmarks.quality.workloads import WORKLOADS, Folders
-from benchmarks.tables import rewrite
 
 SHORT = Trial("gpt-small", steps=16)
 

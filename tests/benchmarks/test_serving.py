@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import serving
+from benchmarks.serving import policies as serving
 
 pytestmark = pytest.mark.slow
 

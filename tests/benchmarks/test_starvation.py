@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from anabranch.spec import RoundsSpec
-from benchmarks import starvation
+from benchmarks.quality import starvation
 
 pytestmark = pytest.mark.slow
 

@@ -23,10 +23,10 @@ from anabranch.chaos.faults import KINDS, LASTS_S, Fault, parse_kinds, plan
 from anabranch.chaos.report import chaos, describe, left_alone, summary, under_faults
 from anabranch.chaos.storm import Death, Options, Sample, Storm
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
 from anabranch.simulate.fleet import tiny_layout
 from anabranch.workers.member.synthetic import NumpyStore, Pace
-from tests.wait import wait_until
+from tests.support.wait import wait_until
 
 
 def test_the_same_seed_gives_the_same_faults() -> None:

@@ -17,7 +17,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from anabranch.checkpoints.place import MANIFEST, Folder, ObjectStore, Place, above, below, open_place
 from anabranch.errors import CheckpointError, UsageError
-from tests.saved import memory_url
+from tests.support.checkpoints import memory_url
 
 
 @pytest.fixture(params=["folder", "memory"])

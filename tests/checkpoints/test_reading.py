@@ -26,7 +26,7 @@ from anabranch.checkpoints.reading import (
 )
 from anabranch.errors import CheckpointError
 from anabranch.orchestrator.storage.checkpoints import Checkpoints
-from tests.saved import (
+from tests.support.checkpoints import (
     LAYOUT,
     SPEC,
     delete,

@@ -16,12 +16,12 @@ from typer.testing import CliRunner
 from anabranch.cli import app
 from anabranch.settings import load_spec
 from anabranch.spec import RoundsSpec
-from anabranch.workers.ending import Ending
-from anabranch.workers.member_options import MemberOptions
-from anabranch.workers.run import run_worker
-from tests.examples.test_examples import EXAMPLES, in_process, spec_of
-from tests.harness import bench
-from tests.wait import wait_until
+from anabranch.workers.process.member_options import MemberOptions
+from anabranch.workers.process.run import run_worker
+from anabranch.workers.process.shutdown import Ending
+from tests.support.harness import bench
+from tests.support.training.examples import EXAMPLES, in_process, spec_of
+from tests.support.wait import wait_until
 
 ROOT = EXAMPLES.parent
 TASKS = (ROOT / "docs" / "tasks.md").read_text()

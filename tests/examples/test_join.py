@@ -1,5 +1,5 @@
 """deploy/ and compose.yaml: services that systemd and Docker start. What docs/join.md tells to type is typed in
-tests/test_docs_run.py."""
+tests/docs/test_docs_run.py."""
 
 from __future__ import annotations
 

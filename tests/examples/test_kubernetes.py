@@ -17,10 +17,10 @@ from urllib.request import Request, urlopen
 import pytest
 import yaml
 
-from tests.tools import etcd_path, kube_apiserver_path, redis_server_path, require
-from tests.wait import PATIENCE_S, wait_until_sync
-from tests.workers.test_metrics import free_port
-from tests.zygote import Forked
+from tests.support.network.ports import free_port
+from tests.support.tools import etcd_path, kube_apiserver_path, redis_server_path, require
+from tests.support.wait import PATIENCE_S, wait_until_sync
+from tests.support.zygote import Forked
 
 FILES = sorted((Path(__file__).parents[2] / "deploy").glob("kubernetes*.yaml"))
 OBJECTS = {

@@ -6,7 +6,7 @@ import numpy as np
 
 from anabranch.merge.outer import OuterOptimizer
 from anabranch.workers.member.synthetic import Pace
-from tests.harness import PlainMembers, ScriptedStore, bench, make_spec, scripted
+from tests.support.harness import PlainMembers, ScriptedStore, bench, make_spec, scripted
 
 
 async def test_theta_moves_by_exactly_the_outer_step(run_url: str, run_name: str) -> None:
@@ -33,7 +33,7 @@ async def test_theta_moves_by_exactly_the_outer_step(run_url: str, run_name: str
 
 async def test_below_quorum_nothing_is_ever_merged(run_url: str, run_name: str) -> None:
     from anabranch.commands.operate import status
-    from tests.wait import wait_until
+    from tests.support.wait import wait_until
 
     spec = make_spec(run_name, rounds={"quorum": 2, "deadline_min_s": 0.5})
     async with bench(run_url, spec) as run:

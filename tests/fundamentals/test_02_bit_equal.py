@@ -10,8 +10,16 @@ from anabranch.merge.average import MergeRules, merge_fragment, token_weight
 from anabranch.merge.outer import OuterOptimizer
 from anabranch.model import Float32
 from anabranch.workers.member.synthetic import Pace, SyntheticOptions
-from tests.harness import PlainMembers, ScriptedStore, bench, make_spec, same_bits, scripted, send_everything_twice
-from tests.wait import wait_until
+from tests.support.harness import (
+    PlainMembers,
+    ScriptedStore,
+    bench,
+    make_spec,
+    same_bits,
+    scripted,
+    send_everything_twice,
+)
+from tests.support.wait import wait_until
 
 ROUNDS = 4
 WORKERS = ("ada", "bob")

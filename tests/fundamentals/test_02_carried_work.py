@@ -16,7 +16,7 @@ from anabranch.merge.outer import OuterOptimizer
 from anabranch.model import Float32
 from anabranch.spec import RunSpec
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticOptions
-from tests.harness import bench, make_spec, same_bits
+from tests.support.harness import bench, make_spec, same_bits
 
 ROUNDS = 20
 WORKERS = {"fast": 0.003, "slow": 0.03}  # seconds per step

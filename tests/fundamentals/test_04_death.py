@@ -11,8 +11,8 @@ from anabranch.orchestrator.clock import LONGEST_STEP_S
 from anabranch.orchestrator.core.rounds.eligibility import EXPIRY_HEARTBEATS
 from anabranch.orchestrator.core.state import Departed, Member
 from anabranch.workers.member.synthetic import Pace
-from tests.harness import Bench, bench, make_spec, process
-from tests.wait import wait_until
+from tests.support.harness import Bench, bench, make_spec, process
+from tests.support.wait import wait_until
 
 HEARTBEAT_S = 0.5
 

@@ -8,10 +8,10 @@ import sys
 import tomllib
 from pathlib import Path
 
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
-from tests.harness import make_spec
-from tests.wait import wait_until
+from tests.support.harness import make_spec
+from tests.support.wait import wait_until
 
 ROOT = Path(__file__).parents[2]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from anabranch.workers.member.synthetic import Pace
-from tests.harness import bench, make_spec
-from tests.wait import wait_until
+from tests.support.harness import bench, make_spec
+from tests.support.wait import wait_until
 
 
 async def test_a_stopped_run_goes_on_when_it_is_started_again(run_url: str, run_name: str, tmp_path: Path) -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from anabranch.workers.member.synthetic import Pace
-from tests.harness import Bench, bench, make_spec
-from tests.wait import wait_until
+from tests.support.harness import Bench, bench, make_spec
+from tests.support.wait import wait_until
 
 ROUNDS = {"fragments": 4, "inner_steps": 24, "grace_cap_s": 0.02, "grace_factor": 1.0}
 

@@ -10,12 +10,12 @@ import pytest
 from safetensors.numpy import save_file
 
 from anabranch.model import unflatten
-from anabranch.orchestrator.global_model import GlobalModel, Newborn
-from anabranch.queue import blobs
-from anabranch.queue.messages import Init
+from anabranch.orchestrator.model.global_model import GlobalModel, Newborn
+from anabranch.queue.payloads import blobs
+from anabranch.queue.protocol.messages import Init
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticOptions
-from tests.harness import bench, life_of, make_spec
-from tests.wait import wait_until
+from tests.support.harness import bench, life_of, make_spec
+from tests.support.wait import wait_until
 
 
 async def test_version_0_is_the_asked_workers_model(run_url: str, run_name: str) -> None:

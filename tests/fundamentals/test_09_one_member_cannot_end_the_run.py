@@ -13,14 +13,14 @@ from blake3 import blake3
 from safetensors.numpy import save_file
 
 from anabranch.model import unflatten
-from anabranch.orchestrator.global_model import GlobalModel
-from anabranch.queue import messages
-from anabranch.queue.blobs import RedisBlobs, make_claim
+from anabranch.orchestrator.model.global_model import GlobalModel
+from anabranch.queue.payloads.blobs import RedisBlobs, make_claim
+from anabranch.queue.protocol import messages
 from anabranch.workers.member.client import Client
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticOptions
-from tests.fundamentals.test_03_hostile import Attacker
-from tests.harness import Bench, bench, make_spec, send_everything_twice
-from tests.wait import wait_until
+from tests.support.attacker import Attacker
+from tests.support.harness import Bench, bench, make_spec, send_everything_twice
+from tests.support.wait import wait_until
 
 
 async def _goes_on(run: Bench) -> None:

@@ -13,11 +13,11 @@ import torch
 
 import anabranch
 from anabranch.commands.operate import status
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
-from tests.fundamentals.slow_link import slow_line
-from tests.harness import Bench, bench, make_spec
-from tests.wait import wait_until
+from tests.support.harness import Bench, bench, make_spec
+from tests.support.network.slow_link import slow_line
+from tests.support.wait import wait_until
 
 LONG_STEP = 4  # heartbeats: expiry comes after three
 # Three heartbeats are the longest any process of these tests may be kept waiting by a busy machine.

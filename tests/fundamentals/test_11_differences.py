@@ -7,8 +7,8 @@ from typing import Any
 
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
-from tests.harness import Bench, bench, make_spec
-from tests.wait import wait_until
+from tests.support.harness import Bench, bench, make_spec
+from tests.support.wait import wait_until
 
 SIZE = 2**14  # of each fragment
 

@@ -15,7 +15,7 @@ from anabranch.merge import _blocks
 from anabranch.merge.average import RADIAL_FROM, MergeRules, Rule, merge_fragment
 from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.merger import inspect
-from tests.merge import reference
+from tests.support import merge_reference as reference
 
 Vector = NDArray[np.float32]
 

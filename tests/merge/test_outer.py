@@ -15,7 +15,7 @@ from anabranch.merge.average import MergeRules
 from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.merger import Merger
 from anabranch.merge.outer import OuterOptimizer
-from tests.merge.reference import Nesterov
+from tests.support.merge_reference import Nesterov
 
 
 def vectors(seed: int, count: int, size: int) -> list[Float32]:

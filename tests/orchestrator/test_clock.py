@@ -19,7 +19,7 @@ from anabranch.orchestrator.core.rounds.eligibility import EXPIRY_HEARTBEATS
 from anabranch.orchestrator.core.timers import Timers
 from anabranch.orchestrator.inbox import Inbox
 from anabranch.orchestrator.term import STORE_EVERY_S, STORE_RAREST_S, Term, store_every
-from anabranch.queue.retries import Outages
+from anabranch.queue.client.retries import Outages
 from anabranch.spec import RunSpec
 
 
@@ -72,7 +72,7 @@ def test_it_stands_still_while_the_streams_cannot_be_read() -> None:
 async def test_only_reading_the_streams_holds_it_and_only_payloads_take_their_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("anabranch.queue.retries.FIRST_S", 0.0)
+    monkeypatch.setattr("anabranch.queue.client.retries.FIRST_S", 0.0)
     clock, heard, tries = SteadyClock(Source()), list[bool](), list[str]()
     context: Any = SimpleNamespace(clock=clock, outages=Outages(logging.getLogger("anabranch")))
 

@@ -17,10 +17,10 @@ from anabranch.orchestrator import inbox as module
 from anabranch.orchestrator.core.events import Heard, MemorySeen, Troubled, Unreadable
 from anabranch.orchestrator.inbox import Inbox, InboxReader, read_entry
 from anabranch.orchestrator.term import _log_event
-from anabranch.queue.keys import Keys
-from anabranch.queue.messages import TYPES, encode
-from anabranch.queue.streams import Entry
-from tests.queue.test_messages import FIELDS
+from anabranch.queue.client.streams import Entry
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.protocol.messages import TYPES, encode
+from tests.support.samples import FIELDS
 
 OF_MEMBERS = {
     "contribution", "decline", "farewell", "init", "range_request", "register", "state_offer", "state_request"

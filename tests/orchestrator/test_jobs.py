@@ -12,10 +12,10 @@ from anabranch.errors import BlobMissing, MalformedMessage, ServerError, Unusabl
 from anabranch.orchestrator import jobs
 from anabranch.orchestrator.core.events import FetchFailed, InitFailed, InitReady, Merged
 from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Merge
-from anabranch.orchestrator.global_model import Newborn, PartsUnread
 from anabranch.orchestrator.jobs import Jobs
-from anabranch.orchestrator.version import Version
-from tests.orchestrator.bench import Bench, claim
+from anabranch.orchestrator.model.global_model import Newborn, PartsUnread
+from anabranch.orchestrator.model.version import Version
+from tests.support.core.bench import Bench, claim
 
 
 class Stage:

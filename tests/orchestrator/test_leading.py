@@ -24,13 +24,13 @@ from anabranch.orchestrator.storage.loading import pack_stored, put_back
 from anabranch.orchestrator.storage.stored_run import Stored
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.term import Term
-from anabranch.queue import messages
-from anabranch.queue.records import RunRecord
-from anabranch.queue.scripts import Holder, WriteRefused, Written
-from anabranch.queue.url import RunUrl
-from tests.harness import make_spec
-from tests.orchestrator.bench import Bench, claim
-from tests.orchestrator.bench import make_spec as make_core_spec
+from anabranch.queue.client.scripts import Holder, WriteRefused, Written
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.records import RunRecord
+from tests.support.core.bench import Bench, claim
+from tests.support.core.bench import make_spec as make_core_spec
+from tests.support.harness import make_spec
 
 URL = RunUrl.parse("redis://127.0.0.1:0/0?run=mine")  # no port: nothing is reached
 

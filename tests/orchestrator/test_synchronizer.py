@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from anabranch._util.faults import POINTS, InjectedFault, armed
 from anabranch.commands.operate import tape
 from anabranch.errors import CheckpointError, SpecError, UnsuitableServer, UrlError
-from anabranch.faults import POINTS, InjectedFault, armed
 from anabranch.orchestrator import synchronizer as module
 from anabranch.orchestrator.core.port import Core
 from anabranch.orchestrator.core.state import State
@@ -26,17 +26,17 @@ from anabranch.orchestrator.reporting.tape import FILE_NAME
 from anabranch.orchestrator.storage.checkpoints import FOLDER, complete_checkpoints
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.web.answers import picture
-from anabranch.queue import messages
-from anabranch.queue.connection import connect
-from anabranch.queue.keys import Keys
-from anabranch.queue.scripts import FencedWriter, Transaction, Written
-from anabranch.queue.streams import send_command
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.connection import connect
+from anabranch.queue.client.scripts import FencedWriter, Transaction, Written
+from anabranch.queue.client.streams import send_command
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.keys import Keys
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.conftest import ServerFactory
-from tests.harness import Bench, bench, make_spec
-from tests.saved import LAYOUT, save_model
-from tests.wait import wait_until
+from tests.support.checkpoints import LAYOUT, save_model
+from tests.support.harness import Bench, bench, make_spec
+from tests.support.wait import wait_until
 
 ROOT = Path(__file__).parents[2]
 QUICK = Pace(step_s=0.003)

@@ -20,21 +20,21 @@ from typing import get_args
 import pytest
 from redis import Redis
 
-from anabranch.faults import POINTS
+from anabranch._util.faults import POINTS
 from anabranch.merge.names import Codec
 from anabranch.orchestrator.reporting.tape import FILE_NAME
-from anabranch.queue.scripts import FencedWriter, Transaction, Written
-from anabranch.queue.streams import send_command
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.scripts import FencedWriter, Transaction, Written
+from anabranch.queue.client.streams import send_command
+from anabranch.queue.client.url import RunUrl
 from anabranch.spec import RunSpec
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.conftest import ServerFactory
-from tests.harness import bench
-from tests.promises import lives
-from tests.promises.lives import Script, Stored, Zygote, scripted_spec, scripted_workers, stored_run
-from tests.promises.proxy import losing_proxy
-from tests.promises.results import progress, write_results
-from tests.wait import wait_until
+from tests.support.faults import lives
+from tests.support.faults.lives import Script, Stored, Zygote, scripted_spec, scripted_workers, stored_run
+from tests.support.faults.results import progress, write_results
+from tests.support.harness import bench
+from tests.support.network.proxy import losing_proxy
+from tests.support.wait import wait_until
 
 #: At which passage of a point a life may end, at most: some die at once, some after a few versions.
 PASSAGES = {

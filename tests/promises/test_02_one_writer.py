@@ -16,15 +16,24 @@ from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.port import Batch
 from anabranch.orchestrator.storage.batch_writer import BatchWriter
 from anabranch.orchestrator.synchronizer import Synchronizer
-from anabranch.queue import messages as msg
-from anabranch.queue.connection import connect
-from anabranch.queue.scripts import FencedWriter
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.connection import connect
+from anabranch.queue.client.scripts import FencedWriter
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol import messages as msg
 from anabranch.workers.member.synthetic import Pace
-from tests.harness import Bench, bench, make_spec
-from tests.promises import lives
-from tests.promises.lives import Life, Script, Stored, Zygote, scripted_spec, scripted_workers, stored_run, zygote
-from tests.wait import wait_until
+from tests.support.faults import lives
+from tests.support.faults.lives import (
+    Life,
+    Script,
+    Stored,
+    Zygote,
+    scripted_spec,
+    scripted_workers,
+    stored_run,
+    zygote,
+)
+from tests.support.harness import Bench, bench, make_spec
+from tests.support.wait import wait_until
 
 LEASE_S = 0.5
 STALLED_S = 4.0  # far beyond the lease and three heartbeats

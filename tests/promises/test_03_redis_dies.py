@@ -16,18 +16,18 @@ from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.web.answers import picture
 from anabranch.orchestrator.web.app import serve_page
-from anabranch.queue.embedded import EmbeddedServer
-from anabranch.queue.messages import Claim, Contribution, Message
-from anabranch.queue.scripts import chunk_keys
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.scripts import chunk_keys
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.messages import Claim, Contribution, Message
+from anabranch.queue.server.embedded import EmbeddedServer
 from anabranch.workers.member.incarnation import Incarnation
-from anabranch.workers.member.learner import NewVersion
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.conftest import ServerFactory
-from tests.harness import Bench, bench, each_life, make_spec
-from tests.promises import lives
-from tests.promises.lives import Script, Stored, Zygote, scripted_spec, scripted_workers, stored_run, zygote
-from tests.wait import wait_until
+from tests.support.faults import lives
+from tests.support.faults.lives import Script, Stored, Zygote, scripted_spec, scripted_workers, stored_run, zygote
+from tests.support.faults.recovery import Witness, check_books, several_more
+from tests.support.harness import Bench, bench, each_life, make_spec
+from tests.support.wait import wait_until
 
 QUICK = Pace(step_s=0.004)
 DEATHS = 3
@@ -88,28 +88,6 @@ async def check_nothing_lost(stored: Stored, workers: dict[str, SyntheticWorker]
 # --- some is lost -----------------------------------------------------------------------------------------
 
 
-class Witness:
-    """Remembers the bits of every version that members saw; the same name must never come back with others."""
-
-    def __init__(self) -> None:
-        self.seen: dict[tuple[str, int, int], bytes] = {}
-        self.broken: list[tuple[str, int, int]] = []
-
-    def watch(self, worker: SyntheticWorker) -> None:
-        def watched(life: Incarnation) -> None:
-            offer = life.learner.offer
-
-            def note(version: NewVersion) -> None:
-                name = (version.timeline, version.fragment, version.version)
-                if self.seen.setdefault(name, version.digest) != version.digest:
-                    self.broken.append(name)
-                offer(version)
-
-            life.learner.offer = note
-
-        each_life(worker.client, watched)
-
-
 def cut_short(server: EmbeddedServer, generator: random.Random) -> int:
     """What `everysec` may lose: the end of the append-only file, cut anywhere. Returns bytes cut."""
     [log] = (server.options.directory / "appendonlydir").glob("*.incr.aof")
@@ -153,37 +131,6 @@ async def test_with_everysec_lost_writes_are_made_good(
                 await check_books(run, set(workers))
     assert not witness.broken
     assert len({timeline for timeline, *_ in witness.seen}) >= DEATHS
-
-
-async def several_more(url: RunUrl, directory: Path | None = None) -> None:
-    """Wait until several versions more are stored."""
-    async with stored_run(url) as stored:
-        target = sum(await stored.versions()) + 4
-
-        async def reached() -> bool:
-            return sum(await stored.versions()) >= target
-
-        try:
-            await wait_until(reached, f"{target} versions are stored")
-        except AssertionError as error:
-            raise AssertionError(f"{error}\n{lives.last_words(directory) if directory else ''}") from None
-
-
-async def check_books(run: Bench, names: set[str]) -> None:
-    """Every worker takes part, its books agree, and those of former lives are closed without a rest."""
-
-    def settled() -> bool:
-        members = run.state.members.values()
-        return {m.name for m in members if m.live and m.last_round} == names == {m.name for m in members}
-
-    await wait_until(settled, "everybody takes part, former lives are closed")
-    await run.settle()
-
-    await wait_until(lambda: not any(any(m.imbalances.values()) for m in run.state.members.values()), "books agree")
-    assert run.state.counts.get("ledger mismatches", 0) == 0
-    for gone in run.state.departed:
-        rest = gone.processed - gone.applied - gone.rejected - gone.discarded - gone.lost
-        assert abs(rest) < 1e-6, gone
 
 
 # --- the outage itself ------------------------------------------------------------------------------------

@@ -14,15 +14,15 @@ from redis.asyncio import Redis
 from anabranch.commands.operate import tape
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.orchestrator.storage.restore import restore
-from anabranch.queue.connection import connect
-from anabranch.queue.embedded import EmbeddedServer
-from anabranch.queue.scripts import FencedWriter, Transaction, Written
-from anabranch.queue.streams import send_command
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.connection import connect
+from anabranch.queue.client.scripts import FencedWriter, Transaction, Written
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.server.embedded import EmbeddedServer
 from anabranch.workers.member.synthetic import Pace
 from tests.conftest import ServerFactory
-from tests.harness import Bench, bench, make_spec
-from tests.wait import wait_until
+from tests.support.faults.recovery import checkpointed
+from tests.support.harness import Bench, bench, make_spec
+from tests.support.wait import wait_until
 
 QUICK = Pace(step_s=0.003)
 
@@ -127,15 +127,6 @@ async def test_a_new_synchronizer_goes_on_from_the_newest_checkpoint(
         await again.reach(max(kept) + 2)
         await wait_until(lambda: any(d.name == "w" for d in again.state.departed), "its former life is closed")
         assert again.state.counts.get("ledger mismatches", 0) == 0
-
-
-async def checkpointed(run: Bench) -> None:
-    """A checkpoint of this moment, on command."""
-    checkpoints = run.synchronizer.checkpoints
-    assert checkpoints is not None
-    before = checkpoints.latest
-    await send_command(run.redis, run.keys, "checkpoint")
-    await wait_until(lambda: checkpoints.latest != before, "a checkpoint is written")
 
 
 async def emptied(url: str) -> None:

@@ -18,15 +18,25 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from anabranch._util.faults import armed
 from anabranch.checkpoints.place import FOLDER, MANIFEST
 from anabranch.checkpoints.reading import MOMENTUM, THETA, Restored, read_checkpoint
-from anabranch.faults import armed
 from anabranch.orchestrator.storage.checkpoints import Checkpoints
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
-from tests.harness import Bench, bench, forget_run, make_spec, process
-from tests.saved import delete, entries, flip, manifest_of, memory_url, names, read_bytes, save, write_bytes
-from tests.wait import wait_until
+from tests.support.checkpoints import (
+    delete,
+    entries,
+    flip,
+    manifest_of,
+    memory_url,
+    names,
+    read_bytes,
+    save,
+    write_bytes,
+)
+from tests.support.harness import Bench, bench, forget_run, make_spec, process
+from tests.support.wait import wait_until
 
 QUICK = Pace(step_s=0.003)
 

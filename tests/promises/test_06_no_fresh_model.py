@@ -21,12 +21,12 @@ import numpy as np
 from anabranch.merge.codecs import encode
 from anabranch.model import Float32
 from anabranch.orchestrator.reporting.tape import FILE_NAME
-from anabranch.queue import messages
-from anabranch.queue.blobs import RedisBlobs
+from anabranch.queue.payloads.blobs import RedisBlobs
+from anabranch.queue.protocol import messages
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticOptions
-from tests.harness import Bench, bench, make_spec
-from tests.wait import wait_until
-from tests.zygote import Forked
+from tests.support.harness import Bench, bench, make_spec
+from tests.support.wait import wait_until
+from tests.support.zygote import Forked
 
 ROOT = Path(__file__).parents[2]
 
@@ -34,7 +34,7 @@ ROOT = Path(__file__).parents[2]
 @contextmanager
 def stranger(run_url: str, name: str, seed: int) -> Iterator[subprocess.Popen[bytes]]:
     """A real worker process with random weights of its own, until the end of the block."""
-    command = [sys.executable, "-m", "tests.promises.stranger", run_url, name, str(seed)]
+    command = [sys.executable, "-m", "tests.support.faults.stranger", run_url, name, str(seed)]
     child = Forked(command, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
         yield child

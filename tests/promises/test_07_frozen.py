@@ -17,11 +17,11 @@ from urllib.parse import urlsplit, urlunsplit
 
 import pytest
 
-from anabranch.queue.streams import last_id, order
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.streams import last_id, order
+from anabranch.queue.client.url import RunUrl
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
-from tests.harness import Bench, bench, make_spec, process
-from tests.wait import wait_until
+from tests.support.harness import Bench, bench, make_spec, process
+from tests.support.wait import wait_until
 
 CONTRIBUTION = b"\xaccontribution"  # its message type, as msgpack writes it
 FROZEN_IN_ITS_THIRD = {"ANABRANCH_FAIL_AT": "worker after upload:3:stop"}
@@ -202,7 +202,7 @@ async def test_a_laptop_that_slept_takes_part_again(
 ) -> None:
     monkeypatch.setattr("anabranch.workers.member.connection.REPLY_S", 1.5)  # above the longest blocking read
     monkeypatch.setattr("anabranch.workers.member.outbox.REPLY_S", 1.5)
-    monkeypatch.setattr("anabranch.queue.blobs._CHUNK_S", 3.0)
+    monkeypatch.setattr("anabranch.queue.payloads.blobs._CHUNK_S", 3.0)
     spec = make_spec(
         run_name, rounds={"quorum": 1}, limits={"broadcast_length": 100}, workers={"heartbeat_s": heartbeat_s}
     )

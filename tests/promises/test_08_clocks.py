@@ -21,10 +21,10 @@ from typing import Any
 import pytest
 
 import anabranch
-from anabranch.queue.url import RunUrl
-from tests.harness import bench
-from tests.promises import lives
-from tests.promises.lives import Bits, Script, scripted_spec, stored_run
+from anabranch.queue.client.url import RunUrl
+from tests.support.faults import lives
+from tests.support.faults.lives import Bits, Script, scripted_spec, stored_run
+from tests.support.harness import bench
 
 LAST = 4  # the script's last version
 RIGHT, WRONG = (0.0, 0.0, 0.0), (-60.0, 60.0, -60.0)  # seconds off, of each worker
@@ -44,9 +44,9 @@ REMARKS = {
     ("cli/studies.py", "chaos"),  # the same
     ("cli/studies.py", "show"),  # an event's own time, as people read it
     ("commands/doctor.py", "_clock"),  # how far the server's is from it
-    ("queue/url.py", "ends"),  # when an invitation ends, as people read it; the server's clock ends it
+    ("queue/client/url.py", "ends"),  # when an invitation ends, as people read it; the server's clock ends it
     ("serving/observer.py", "read"),  # whether a file was written again; compared with itself only
-    ("workers/tokens.py", "_key"),  # whether a file is still the one that was tokenized, on this machine
+    ("workers/data/tokens.py", "_key"),  # whether a file is still the one that was tokenized, on this machine
 }
 WALL_CLOCKS = {
     "time": {"time", "time_ns", "localtime", "gmtime", "ctime", "asctime", "strftime", "clock_gettime"},
@@ -61,7 +61,7 @@ def member(url: str, name: str, off_s: float) -> Iterator[subprocess.Popen[bytes
     """A scripted worker process whose wall clock is so many seconds off."""
     path = os.pathsep.join([str(SKEW), str(lives.ROOT)])
     child = subprocess.Popen(
-        [sys.executable, "-m", "tests.promises.member", url, name, str(LAST)],
+        [sys.executable, "-m", "tests.support.faults.member", url, name, str(LAST)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         env={**os.environ, "PYTHONPATH": path, "ANABRANCH_TEST_CLOCK_S": str(off_s)},

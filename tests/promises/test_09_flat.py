@@ -17,15 +17,15 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.loops import run_async
-from anabranch.queue.url import RunUrl
+from anabranch._util.loops import run_async
+from anabranch.queue.client.url import RunUrl
 from anabranch.spec import RunSpec
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.conftest import ServerFactory
-from tests.harness import Bench, bench, make_spec
-from tests.promises.growth import Meter, grown
-from tests.promises.results import progress, write_results
-from tests.wait import wait_until
+from tests.support.faults.growth import Meter, grown
+from tests.support.faults.results import progress, write_results
+from tests.support.harness import Bench, bench, make_spec
+from tests.support.wait import wait_until
 
 RESIDENTS = 2  # workers that stay
 GUESTS_AT_ONCE = 3

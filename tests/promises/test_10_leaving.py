@@ -17,15 +17,15 @@ import pytest
 from redis.asyncio import Redis
 
 from anabranch.checkpoints.reading import read_checkpoint
-from anabranch.queue.connection import connect
-from anabranch.queue.keys import Keys
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.connection import connect
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.keys import Keys
 from anabranch.workers.member.synthetic import Pace
 from tests.conftest import ServerFactory
-from tests.harness import Bench, bench, make_spec, process, stored_core
-from tests.promises.long_step import LONG_S, QUICK_STEPS, TOKENS
-from tests.wait import PATIENCE_S, wait_until
-from tests.zygote import Forked
+from tests.support.faults.long_step import LONG_S, QUICK_STEPS, TOKENS
+from tests.support.harness import Bench, bench, make_spec, process, stored_core
+from tests.support.wait import PATIENCE_S, wait_until
+from tests.support.zygote import Forked
 
 FAREWELL = "no worker advances: what is in hand is merged"
 
@@ -111,7 +111,7 @@ async def test_below_the_quorum_farewell_contributions_wait_for_the_others(run_u
 
 @pytest.mark.slow
 async def test_a_step_that_is_longer_than_the_drain_is_dropped(run_url: str, run_name: str, tmp_path: Path) -> None:
-    task = {"name": "tests.promises.long_step:LongStep", "options": {"marker": str(tmp_path / "in it")}}
+    task = {"name": "tests.support.faults.long_step:LongStep", "options": {"marker": str(tmp_path / "in it")}}
     async with bench(run_url, make_spec(run_name, task=task, workers={"heartbeat_s": 5.0})) as run:
         with process("worker", run_url, "--name", "w", "--drain-s", "2") as worker:
             await wait_until((tmp_path / "in it").exists, "it is in its long step")

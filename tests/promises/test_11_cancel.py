@@ -20,10 +20,10 @@ import pytest
 import uvloop
 from redis.asyncio import Redis
 
-from anabranch.queue.connection import connect
-from anabranch.queue.retries import persist
-from anabranch.queue.streams import StreamReader
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.connection import connect
+from anabranch.queue.client.retries import persist
+from anabranch.queue.client.streams import StreamReader
+from anabranch.queue.client.url import RunUrl
 
 log = logging.getLogger("tests.cancel")
 

@@ -18,18 +18,18 @@ import pytest
 from anabranch._version import VERSION
 from anabranch.commands.operate import status
 from anabranch.errors import MalformedMessage
-from anabranch.queue import messages
-from anabranch.queue.connection import connect
-from anabranch.queue.keys import Keys
-from anabranch.queue.records import RunRecord, read_run
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.connection import connect
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.protocol.records import RunRecord, read_run
 from anabranch.spec import RunSpec
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
-from tests import harness
-from tests.harness import Bench, bench, process
-from tests.promises.lives import Stored, at_work, stored_run
-from tests.promises.previous import CURRENT, PREVIOUS, make_leaders_previous, make_previous, schema_of
-from tests.wait import PATIENCE_S, wait_until
+from tests.support import harness
+from tests.support.faults.lives import Stored, at_work, stored_run
+from tests.support.faults.previous import CURRENT, PREVIOUS, make_leaders_previous, make_previous, schema_of
+from tests.support.harness import Bench, bench, process
+from tests.support.wait import PATIENCE_S, wait_until
 
 #: What releases of each schema wrote, in hexadecimal, by type: they have to be read for ever after.
 WRITTEN: dict[int, dict[str, list[str]]] = {

@@ -21,18 +21,18 @@ from typing import Any
 
 import pytest
 
+from anabranch._util.shuffle import Indices, item_order
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.state import DataQueue
 from anabranch.orchestrator.storage.checkpoints import complete_checkpoints
-from anabranch.queue.records import read_tape
-from anabranch.queue.url import RunUrl
-from anabranch.shuffle import Indices, item_order
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.records import read_tape
 from anabranch.spec import RunSpec
 from anabranch.workers.member.synthetic import Pace, SharedItems, SyntheticWorker
-from tests.harness import Bench, bench, forget_run, make_spec, process
-from tests.promises.lives import ROOT, Stored, stored_run
-from tests.wait import PATIENCE_S, wait_until
-from tests.zygote import Forked
+from tests.support.faults.lives import ROOT, Stored, stored_run
+from tests.support.harness import Bench, bench, forget_run, make_spec, process
+from tests.support.wait import PATIENCE_S, wait_until
+from tests.support.zygote import Forked
 
 ITEMS, LENGTH, BATCH = 2_400, 60, 4
 AT_WORK = 3
@@ -41,7 +41,7 @@ KILLS = 6
 
 @contextmanager
 def eater(url: str, name: str, folder: Path, batch: int = BATCH) -> Iterator[subprocess.Popen[bytes]]:
-    command = [sys.executable, "-m", "tests.promises.eater", url, name, str(ITEMS), str(batch), str(folder)]
+    command = [sys.executable, "-m", "tests.support.faults.eater", url, name, str(ITEMS), str(batch), str(folder)]
     with (folder / f"{name}.log").open("wb") as log:
         child = Forked(command, cwd=ROOT, stdout=log, stderr=subprocess.STDOUT)
     try:

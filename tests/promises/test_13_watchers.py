@@ -20,22 +20,22 @@ from aiohttp import ClientError, ClientSession
 from playwright.async_api import Browser
 from prometheus_client.parser import text_string_to_metric_families
 
+from anabranch._util.loops import end_tasks
 from anabranch.commands.operate import status
-from anabranch.loops import end_tasks
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.web import app as page
 from anabranch.orchestrator.web.app import serve_page
-from anabranch.queue.connection import connect
-from anabranch.queue.keys import Keys
-from anabranch.queue.messages import pack
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.connection import connect
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.protocol.messages import pack
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.conftest import ServerFactory
-from tests.harness import bench, make_spec
-from tests.promises.results import progress, write_results
-from tests.wait import wait_until
-from tests.web.browser import launched, opened
-from tests.workers.test_metrics import free_port
+from tests.support.browser import launched, opened
+from tests.support.faults.results import progress, write_results
+from tests.support.harness import bench, make_spec
+from tests.support.network.ports import free_port
+from tests.support.wait import wait_until
 
 CLIENTS, SECONDS = 100, 60
 MEMBERS, EVENTS, OPENED = 500, 100_000, 5

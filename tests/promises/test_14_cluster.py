@@ -14,28 +14,29 @@ from pathlib import Path
 
 import pytest
 
+from anabranch._util.loops import INLINE_BYTES
 from anabranch.commands.doctor import examine
 from anabranch.commands.invitations import invitations
 from anabranch.commands.operate import remove, runs, status
 from anabranch.errors import ServerUnreachable, UnsuitableServer
-from anabranch.loops import INLINE_BYTES
-from anabranch.queue.cluster import homes_over
-from anabranch.queue.connection import at_home, connect, homes_of
-from anabranch.queue.embedded import EmbeddedServer
-from anabranch.queue.keys import Keys, home_of, payload_id
-from anabranch.queue.records import read_run
-from anabranch.queue.runs import lasting
-from anabranch.queue.scripts import chunk_keys
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.cluster import homes_over
+from anabranch.queue.client.connection import at_home, connect, homes_of
+from anabranch.queue.client.runs import lasting
+from anabranch.queue.client.scripts import chunk_keys
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.keys import Keys, home_of, payload_id
+from anabranch.queue.protocol.records import read_run
+from anabranch.queue.server.embedded import EmbeddedServer
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
-from tests.authority import Authority
-from tests.cluster import Cluster, Node, running_cluster
-from tests.harness import Bench, bench, make_spec, stored_claims
-from tests.promises import lives
-from tests.promises.lives import FEW, mergers, merges_again, scripted_training, shared_out
-from tests.promises.test_03_redis_dies import Witness, check_books, several_more
-from tests.security.runs import invited, training
-from tests.wait import wait_until
+from benchmarks.common.cluster import Cluster, Node
+from tests.support.faults import lives
+from tests.support.faults.lives import FEW, mergers, merges_again, scripted_training, shared_out
+from tests.support.faults.recovery import Witness, check_books, several_more
+from tests.support.harness import Bench, bench, make_spec, stored_claims
+from tests.support.network.authority import Authority
+from tests.support.network.secured_runs import invited, training
+from tests.support.network.tls_cluster import TlsCluster
+from tests.support.wait import wait_until
 
 ROUNDS = 3  # of each kind of trouble, in the long form
 MANY = 2 * INLINE_BYTES // 128  # a contribution of half of them has a connection for payloads
@@ -43,7 +44,7 @@ MANY = 2 * INLINE_BYTES // 128  # a contribution of half of them has a connectio
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+    with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
         yield cluster
 
 
@@ -161,7 +162,7 @@ async def test_payloads_lie_on_all_nodes(cluster: Cluster, run_name: str, tmp_pa
 def encrypted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Nodes that speak TLS only, and only with those who have a certificate."""
     folder = tmp_path_factory.mktemp("encrypted")
-    with running_cluster(folder, authority=Authority(folder)) as cluster:
+    with TlsCluster(Authority(folder), folder) as cluster:
         yield cluster
 
 

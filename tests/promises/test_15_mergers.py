@@ -7,7 +7,7 @@ merged, exactly once.
 from __future__ import annotations
 
 from anabranch.orchestrator.web.answers import picture
-from tests.promises.lives import mergers, merges_again, scripted_training, shared_out
+from tests.support.faults.lives import mergers, merges_again, scripted_training, shared_out
 
 
 def said(run):

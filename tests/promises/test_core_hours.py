@@ -14,10 +14,10 @@ from multiprocessing import get_context
 
 import pytest
 
-from tests.orchestrator.shrink import shortest
-from tests.orchestrator.test_core_properties import ADOPTIONS, START, random_plan
-from tests.orchestrator.world import Plan, World
-from tests.promises.results import progress, write_results
+from tests.support.core.scenarios import ADOPTIONS, START, random_plan
+from tests.support.core.shrink import shortest
+from tests.support.core.world import Plan, World
+from tests.support.faults.results import progress, write_results
 
 HOURS = "ANABRANCH_HOURS"  # simulated ones, in which somebody comes, dies, lies or fails over all the time
 DEFAULT_HOURS = 300.0

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.loops import run_async
-from anabranch.queue.embedded import EmbeddedServer
+from anabranch._util.loops import run_async
+from anabranch.queue.server.embedded import EmbeddedServer
 from tests.conftest import ServerFactory
-from tests.promises.growth import grown
-from tests.promises.month import ALLOWED, STILL_S, Month, begun, table
-from tests.promises.results import progress, write_results
+from tests.support.faults.growth import grown
+from tests.support.faults.month import ALLOWED, STILL_S, Month, begun, table
+from tests.support.faults.results import progress, write_results
 
 DAYS = 30
 

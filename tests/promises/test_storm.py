@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 
-from anabranch.queue.messages import OUTCOMES_KEPT, Contribution, Message
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.messages import OUTCOMES_KEPT, Contribution, Message
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.conftest import ServerFactory
-from tests.harness import bench, change_line, make_spec
-from tests.promises.lives import at_work, last_words, stored_run, zygote
-from tests.promises.plans import Plan
-from tests.promises.results import progress, write_results
-from tests.promises.storm import Storm, quiet_workers, storm
-from tests.promises.watch import orphans
-from tests.wait import wait_until
+from tests.support.faults.lives import at_work, last_words, stored_run, zygote
+from tests.support.faults.plans import Plan
+from tests.support.faults.results import progress, write_results
+from tests.support.faults.storm import Storm, quiet_workers, storm
+from tests.support.faults.watch import orphans
+from tests.support.harness import bench, change_line, make_spec
+from tests.support.wait import wait_until
 
 FAULTS = int(os.environ.get("ANABRANCH_STORM", "6"))
 USUAL_SEED = 7

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator
 import pytest
 from redis.asyncio import Redis
 
-from anabranch.queue.connection import connect
-from anabranch.queue.keys import Keys
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.connection import connect
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.keys import Keys
 
 
 @pytest.fixture

@@ -16,14 +16,14 @@ import pytest
 
 from anabranch.commands.definition import named
 from anabranch.commands.up import bring_up
-from anabranch.orchestrator.core.shown.view import view
+from anabranch.orchestrator.core.status.view import view
 from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.storage.restore import restore
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
 from anabranch.settings import load_spec
-from tests.harness import bench
-from tests.wait import PATIENCE_S, wait_until
-from tests.zygote import run
+from tests.support.harness import bench
+from tests.support.wait import PATIENCE_S, wait_until
+from tests.support.zygote import run
 
 
 class Release(NamedTuple):

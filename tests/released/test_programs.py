@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.examples.test_examples import TORCHRUN, example, output, spec_of
-from tests.harness import bench, process
-from tests.wait import wait_until
+from tests.support.harness import bench, process
+from tests.support.training.examples import TORCHRUN, example, output, spec_of
+from tests.support.wait import wait_until
 
 PROGRAMS = Path(__file__).with_name("programs")
 

@@ -14,15 +14,15 @@ import time
 import msgpack
 import pytest
 
-from anabranch.loops import run_async
-from anabranch.orchestrator.core.shown.view import ledger_rows, view
-from anabranch.queue import messages
-from anabranch.queue.url import RunUrl
+from anabranch._util.loops import run_async
+from anabranch.orchestrator.core.status.view import ledger_rows, view
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol import messages
 from anabranch.workers.member.synthetic import Pace
-from tests.harness import Bench, bench, make_spec
-from tests.promises.growth import resident_bytes
-from tests.promises.results import write_results
-from tests.wait import wait_until
+from tests.support.faults.growth import resident_bytes
+from tests.support.faults.results import write_results
+from tests.support.harness import Bench, bench, make_spec
+from tests.support.wait import wait_until
 
 NAME = "mallory"
 VALUES = [

@@ -19,12 +19,12 @@ from anabranch.commands.operate import status
 from anabranch.commands.run_directory import LOOPBACK, RunDirectory
 from anabranch.errors import ServerError, UrlError, WrongCertificate
 from anabranch.orchestrator.web.answers import health
-from anabranch.queue import tls_front
-from anabranch.queue.connection import OUTAGE
-from anabranch.queue.keys import Keys
-from anabranch.queue.url import RunUrl
-from tests.security.runs import connected, invited, open_run, training
-from tests.wait import wait_until
+from anabranch.queue.client.connection import OUTAGE
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.server import tls_front
+from tests.support.network.secured_runs import connected, invited, open_run, training
+from tests.support.wait import wait_until
 
 
 class Listener:

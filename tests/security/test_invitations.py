@@ -12,12 +12,12 @@ import redis as redis_py
 from anabranch.commands import invitations as module
 from anabranch.commands.invitations import invitations, revoke
 from anabranch.errors import CommandRefused, InvitationOver, UsageError
-from anabranch.queue.connection import connect
-from anabranch.queue.keys import Keys
-from anabranch.queue.url import Invitation, RunUrl
+from anabranch.queue.client.connection import connect
+from anabranch.queue.client.url import Invitation, RunUrl
+from anabranch.queue.protocol.keys import Keys
 from anabranch.workers.member.registration import name_for
-from tests.security.runs import connected, invited, open_run, training
-from tests.wait import wait_until
+from tests.support.network.secured_runs import connected, invited, open_run, training
+from tests.support.wait import wait_until
 
 KEYS = Keys("run")
 

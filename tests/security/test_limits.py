@@ -9,14 +9,15 @@ import pytest
 from redis.exceptions import ResponseError
 
 from anabranch.errors import InvitationOver, ReplyTooLong
-from anabranch.orchestrator import inbox, payload_shares
-from anabranch.queue.connection import OUTAGE, connect
-from anabranch.queue.keys import Keys
-from anabranch.queue.streams import StreamReader
-from anabranch.queue.url import RunUrl
-from tests.harness import bench, make_spec
-from tests.security.runs import connected, invited, open_run, training
-from tests.wait import PATIENCE_S, wait_until
+from anabranch.orchestrator import inbox
+from anabranch.orchestrator.housekeeping import payload_quotas
+from anabranch.queue.client.connection import OUTAGE, connect
+from anabranch.queue.client.streams import StreamReader
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.keys import Keys
+from tests.support.harness import bench, make_spec
+from tests.support.network.secured_runs import connected, invited, open_run, training
+from tests.support.wait import PATIENCE_S, wait_until
 
 LONG = 48 * 2**20
 
@@ -81,8 +82,8 @@ async def flood(redis, name, stop):
 
 
 async def test_who_fills_the_server_is_held_back_and_rounds_go_on(tmp_path, monkeypatch):
-    monkeypatch.setattr(payload_shares, "LEAST_BYTES", 10 * 2**20)
-    monkeypatch.setattr(payload_shares, "LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr(payload_quotas, "LEAST_BYTES", 10 * 2**20)
+    monkeypatch.setattr(payload_quotas, "LOOK_EVERY_S", 0.1)
     async with open_run(tmp_path / "run", payloads="") as running:
         guest, synchronizer, stop = await invited(running.url, "guest"), running.synchronizer, asyncio.Event()
         async with connected(running.url) as redis, connected(guest) as greedy, training(running.url, "honest"):
@@ -94,7 +95,7 @@ async def test_who_fills_the_server_is_held_back_and_rounds_go_on(tmp_path, monk
             with pytest.raises(InvitationOver):
                 await greedy.ping()
             reasons = [event["reason"] for event in synchronizer.tape.recent if event["kind"] == "trouble"]
-            assert len(reasons) >= payload_shares.PATIENCE
+            assert len(reasons) >= payload_quotas.PATIENCE
             assert all(reason.startswith("guest had ") for reason in reasons)
             assert any(reason.endswith("that was deleted, and the invitation has ended") for reason in reasons)
             before = [fragment.version for fragment in synchronizer.core.state.fragments]

@@ -1,4 +1,5 @@
-"""What members write stays text in a terminal. Pages: tests/web/test_page.py, spreadsheets: tests/test_report.py."""
+"""What members write stays text in a terminal. Pages: tests/orchestrator/web/test_page.py, spreadsheets:
+tests/report/test_report.py."""
 
 from __future__ import annotations
 
@@ -6,10 +7,10 @@ import io
 
 import pytest
 
-from anabranch.commands.status_screen import print_status, status_screen
-from anabranch.commands.terminal import plain_console
-from anabranch.orchestrator.core.shown.view import ledger_rows, view
-from tests.orchestrator.bench import Bench, make_spec
+from anabranch.commands.output.status_screen import print_status, status_screen
+from anabranch.commands.output.terminal import plain_console
+from anabranch.orchestrator.core.status.view import ledger_rows, view
+from tests.support.core.bench import Bench, make_spec
 
 #: A style that was never opened ends a program that reads it as one.
 TEXTS = ["[/x]", "[red]red[/red]", "[link=http://a.example]b[/link]", ":bug:", "\\[bold]"]

@@ -14,15 +14,15 @@ from anabranch.commands.doctor import examine
 from anabranch.commands.invitations import install_roles, invite, role_lines
 from anabranch.commands.operate import command, status
 from anabranch.errors import CommandRefused, ServerUnreachable
-from anabranch.queue.fitness import check_server
-from anabranch.queue.keys import Keys
-from anabranch.queue.url import RunUrl
-from tests.authority import Authority
-from tests.harness import bench, make_spec
-from tests.queue.test_wire import listens_or_ended
-from tests.security.runs import connected, training
-from tests.tools import redis_server_path, require
-from tests.wait import PATIENCE_S, wait_until, wait_until_sync
+from anabranch.queue.client.preflight import check_server
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.keys import Keys
+from tests.support.harness import bench, make_spec
+from tests.support.network.authority import Authority
+from tests.support.network.ports import listens_or_ended
+from tests.support.network.secured_runs import connected, training
+from tests.support.tools import redis_server_path, require
+from tests.support.wait import PATIENCE_S, wait_until, wait_until_sync
 
 SECRET = "secret"
 

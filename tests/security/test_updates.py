@@ -2,83 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
+from anabranch._util.recordings import segments
 from anabranch.errors import UnusablePayload
 from anabranch.merge.agreement import Course
 from anabranch.merge.average import MergeRules
 from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.merger import Merger, inspect
 from anabranch.merge.outer import OuterOptimizer
-from anabranch.orchestrator.core import events as ev
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.members.agreement import KNOWN, PAUSE
 from anabranch.orchestrator.core.rounds import credit
-from anabranch.orchestrator.core.shown.diagnosis import findings
-from anabranch.orchestrator.core.shown.view import view
-from anabranch.orchestrator.core.state import State
+from anabranch.orchestrator.core.status.diagnosis import findings
+from anabranch.orchestrator.core.status.view import view
 from anabranch.orchestrator.replay.decisions import replay_decisions
 from anabranch.orchestrator.replay.journal import FOLDER, Journal, JournaledCore
-from anabranch.queue.messages import Call, RangeRequest
-from anabranch.recordings import segments
-from anabranch.simulate.engine import Engine
+from anabranch.queue.protocol.messages import Call
 from anabranch.workers.member.synthetic import NumpyStore
-from tests.harness import bench as real_bench
-from tests.harness import make_spec as real_spec
-from tests.orchestrator.bench import TOKENS, Bench, cycle, make_spec, note, notes, one, only, told
-from tests.wait import wait_until
-
-HONEST = ("ann", "bob", "cid", "dot")
-LIAR = "mallory"
-MILLION = 10**6
-
-
-class Crew(Bench):
-    """Four honest workers and one more. Tests set what the synchronizer measures. `own` have their own data."""
-
-    def __init__(
-        self, make_core: Callable[[State], Any] | None = None, *, first_step_s: float = 0.125, own: Sequence[str] = ()
-    ) -> None:
-        self._make_core = make_core
-        self.lengths: dict[str, float] = {}
-        self.cosines: dict[str, float | None] = {}
-        super().__init__(make_spec(quorum=3))
-        for name in (*HONEST, LIAR):
-            self.join(name)
-            self.puppets[name].step_s = first_step_s
-            if name not in own:
-                self.ask_for_data(name)
-        self.steps(**dict.fromkeys(self.puppets, 1))
-
-    def ask_for_data(self, name: str, items: int = 6000) -> None:
-        incarnation = self.puppets[name].incarnation
-        self.say(name, RangeRequest(incarnation=incarnation, items=items, fingerprint="a" * 16, wanted=1, after=0))
-
-    def make_engine(self, state: State) -> Engine:
-        return Engine(state, self, self._make_core) if self._make_core else super().make_engine(state)
-
-    def fetched(self, offer: ev.Offer, length: float | None = None) -> list[do.Instruction]:
-        where = offer.message.incarnation, offer.sender, offer.entry
-        measured = self.lengths.get(offer.sender, 1.0) if length is None else length
-        return self.send(ev.Fetched(*where, measured, self.cosines.get(offer.sender, 0.2)))
-
-    def cycles(self, count: int) -> None:
-        for _ in range(count):
-            cycle(self)
-
-    def member(self, name: str = LIAR) -> Any:
-        return next(member for member in self.state.members.values() if member.name == name)
-
-    def weight(self) -> float:
-        """Of the liar in the last merge, in those of an honest one."""
-        parts = {offer.sender: weight for offer, weight in only(do.Merge, self.log)[-1].parts}
-        return parts[LIAR] / parts[HONEST[0]]
-
+from tests.support.core.bench import TOKENS, note, notes, only, told
+from tests.support.core.crew import HONEST, LIAR, MILLION, Crew, claim
+from tests.support.harness import bench as real_bench
+from tests.support.harness import make_spec as real_spec
+from tests.support.wait import wait_until
 
 # --- length -------------------------------------------------------------------------------------------------
 
@@ -185,16 +136,6 @@ FACTOR = 100  # limits.speed_factor
 
 
 # --- claims -------------------------------------------------------------------------------------------------
-
-
-def claim(crew: Crew, tokens: int, steps: int = 4) -> list[do.Instruction]:
-    """Everybody contributes to a fragment, the liar with these figures; it is merged."""
-    crew.steps(**dict.fromkeys((*HONEST, LIAR), 4))
-    puppet = crew.puppets[LIAR]
-    puppet.held[0] = puppet.pending[0] = tokens  # its heartbeats say the same
-    said = [i for name in HONEST for i in crew.contribute(name)]
-    said += crew.contribute(LIAR, tokens=tokens, steps=steps)
-    return crew.merge(one(do.Merge, said))
 
 
 def test_claimed_tokens_buy_neither_weight_nor_the_runs_clock() -> None:

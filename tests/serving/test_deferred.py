@@ -11,14 +11,14 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app
 from anabranch.errors import UsageError
-from anabranch.queue.streams import send_command
+from anabranch.queue.client.streams import send_command
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec
 from anabranch.workers.member.log_lines import MemberLog
 from anabranch.workers.session import Session
-from tests.harness import bench, make_spec
-from tests.wait import wait_until
-from tests.workers.test_session import joined, spec_of, tiny, train_step, train_until
+from tests.support.harness import bench, make_spec
+from tests.support.training.sessions import joined, spec_of, tiny, train_step, train_until
+from tests.support.wait import wait_until
 
 NEVER = {"policy": "fixed", "every_s": 1e6}
 

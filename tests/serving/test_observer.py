@@ -13,11 +13,11 @@ import pytest
 from aiohttp import web
 
 from anabranch.errors import UsageError
-from anabranch.queue.messages import Load
+from anabranch.queue.protocol.messages import Load
 from anabranch.serving import observer
 from anabranch.serving.readings import Hook, Source
-from tests.serving.test_readings import VLLM
-from tests.wait import wait_until
+from tests.support.samples import VLLM
+from tests.support.wait import wait_until
 
 
 @asynccontextmanager

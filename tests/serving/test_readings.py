@@ -10,28 +10,7 @@ from anabranch.errors import UsageError
 from anabranch.serving.observer import Disks, Lines
 from anabranch.serving.pressure import RECENT_S, Pressure
 from anabranch.serving.readings import PRESETS, Reading, names_of, read
-
-VLLM = """\
-# HELP vllm:num_requests_running Number of requests in model execution batches.
-# TYPE vllm:num_requests_running gauge
-vllm:num_requests_running{engine="0",model_name="m"} 8.0
-vllm:num_requests_running{engine="1",model_name="m"} 4.0
-# TYPE vllm:num_requests_waiting gauge
-vllm:num_requests_waiting{engine="0",model_name="m"} 3.0
-# TYPE vllm:kv_cache_usage_perc gauge
-vllm:kv_cache_usage_perc{engine="0",model_name="m"} 0.25
-vllm:kv_cache_usage_perc{engine="1",model_name="m"} 0.5
-# TYPE vllm:time_to_first_token_seconds histogram
-vllm:time_to_first_token_seconds_bucket{engine="0",le="0.5",model_name="m"} 70.0
-vllm:time_to_first_token_seconds_bucket{engine="0",le="1.0",model_name="m"} 90.0
-vllm:time_to_first_token_seconds_bucket{engine="0",le="+Inf",model_name="m"} 100.0
-vllm:time_to_first_token_seconds_count{engine="0",model_name="m"} 100.0
-vllm:time_to_first_token_seconds_sum{engine="0",model_name="m"} 42.0
-# TYPE vllm:e2e_request_latency_seconds histogram
-vllm:e2e_request_latency_seconds_bucket{engine="0",le="+Inf",model_name="m"} 90.0
-vllm:e2e_request_latency_seconds_count{engine="0",model_name="m"} 90.0
-vllm:e2e_request_latency_seconds_sum{engine="0",model_name="m"} 700.0
-"""
+from tests.support.samples import VLLM
 
 
 def test_vllm() -> None:

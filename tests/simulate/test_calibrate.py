@@ -11,18 +11,18 @@ from typing import Any
 import pyarrow.parquet as pq
 import pytest
 
-from anabranch.commands.spreadsheets import write_rows
+from anabranch.commands.output.spreadsheets import write_rows
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Heard
-from anabranch.queue.messages import Load, Progress
+from anabranch.queue.protocol.messages import Load, Progress
 from anabranch.simulate import calibrate as calibrating
 from anabranch.simulate import loads
 from anabranch.simulate.calibrate import calibrate
 from anabranch.simulate.fleet import Machine, Serves, play
 from anabranch.simulate.loads import Loads, Look, Watcher, by_hour
 from anabranch.spec import parse_spec
-from benchmarks.serving import SPEEDS
-from benchmarks.serving import load as requests_of
+from benchmarks.serving.policies import SPEEDS
+from benchmarks.serving.policies import load as requests_of
 
 HOUR_S = 3400.0
 

@@ -30,16 +30,16 @@ from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.reporting.tape import plain
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.term import Term
-from anabranch.queue import messages as msg
-from anabranch.queue.blobs import RedisBlobs, make_claim
-from anabranch.queue.connection import connect
-from anabranch.queue.keys import SYNCHRONIZER, Keys
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.connection import connect
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.payloads.blobs import RedisBlobs, make_claim
+from anabranch.queue.protocol import messages as msg
+from anabranch.queue.protocol.keys import SYNCHRONIZER, Keys
 from anabranch.simulate.engine import Engine
 from anabranch.spec import RunSpec
-from tests.harness import make_spec
-from tests.orchestrator.bench import Bench
-from tests.wait import wait_until
+from tests.support.core.bench import Bench
+from tests.support.harness import make_spec
+from tests.support.wait import wait_until
 
 SIZE = 10
 ZEROS = np.zeros(SIZE, np.float32)

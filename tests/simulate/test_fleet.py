@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from anabranch.commands import simulate
+from anabranch.commands.output.terminal import plain_console
 from anabranch.commands.simulate import sweep
-from anabranch.commands.terminal import plain_console
 from anabranch.errors import SpecError, UsageError
-from anabranch.orchestrator.core.shown.goodput import goodput
 from anabranch.orchestrator.core.state import DEPARTED_KEPT
+from anabranch.orchestrator.core.status.goodput import goodput
 from anabranch.simulate import plan
 from anabranch.simulate.fleet import Machine, play
 from anabranch.simulate.plan import Plan, play_day, read_plan

@@ -13,7 +13,7 @@ from anabranch.serving.readings import Reading
 from anabranch.simulate.calibrate import best_times
 from anabranch.simulate.fleet import Serves, _serve
 from anabranch.simulate.inference_server import Request, Server, Speed, read_trace
-from benchmarks.serving import SPEEDS, TRACES
+from benchmarks.serving.policies import SPEEDS, TRACES
 
 SPEED = Speed(base_s=0.01, each_s=0.01, chunk=100, slots=2)
 

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from anabranch._util.recordings import segments
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Saved
 from anabranch.orchestrator.core.state import Fragment, State
 from anabranch.orchestrator.replay.journal import FOLDER, Journal, JournaledCore
-from anabranch.recordings import segments
 from anabranch.settings import changed
 from anabranch.simulate import what_if as module
 from anabranch.simulate import world

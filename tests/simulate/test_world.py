@@ -16,7 +16,7 @@ from anabranch.orchestrator.core.instructions import Note
 from anabranch.simulate.world import World
 from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.member.synthetic import NumpyStore
-from tests.orchestrator.bench import Bench
+from tests.support.core.bench import Bench
 
 TOKENS = 10  # per step
 UNEQUAL = (1.0, 0.5, 0.25, 0.25)

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from anabranch.orchestrator.core import events as ev
 from anabranch.orchestrator.core import instructions as do
-from anabranch.queue import messages as msg
-from tests.orchestrator.bench import claim, digest, make_spec, one, restored
+from anabranch.queue.protocol import messages as msg
+from tests.support.core.bench import claim, digest, make_spec, one, restored
 from tests.transcripts.stage import Stage
 
 

@@ -9,10 +9,10 @@ from textwrap import fill, wrap
 from anabranch.orchestrator.core import events as ev
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.state import State
-from anabranch.queue import messages as msg
+from anabranch.queue.protocol import messages as msg
 from anabranch.simulate.engine import Engine
 from anabranch.spec import RunSpec
-from tests.orchestrator.bench import Bench, Puppet
+from tests.support.core.bench import Bench, Puppet
 from tests.transcripts.words import Line, event_line, instruction_line
 
 DIRECTORY = Path(__file__).parent

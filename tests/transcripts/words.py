@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from anabranch.orchestrator.core import events as ev
 from anabranch.orchestrator.core import instructions as do
-from anabranch.queue import messages as msg
+from anabranch.queue.protocol import messages as msg
 
 Name = Callable[[int], str]  # of an incarnation
 Line = tuple[str, str, str, str]  # who, whom, kind, what

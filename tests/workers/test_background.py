@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from anabranch.loops import run_async
+from anabranch._util.loops import run_async
 from anabranch.workers import background as module
 from anabranch.workers.background import Background
-from tests.wait import PATIENCE_S
+from tests.support.wait import PATIENCE_S
 
 
 class Closing(asyncio.SelectorEventLoop):

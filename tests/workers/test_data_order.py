@@ -14,7 +14,7 @@ from accelerate.utils import set_seed
 from torch.utils.data import DataLoader, DistributedSampler, SubsetRandomSampler
 
 from anabranch.workers.data_order import reseed
-from tests.workers.test_trainers import snippet
+from tests.support.training.snippets import snippet
 
 ROWS = list(range(64))
 

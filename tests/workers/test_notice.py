@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,10 +16,11 @@ import torch
 
 from anabranch.workers.notice import Notice
 from anabranch.workers.session import Session
-from tests.harness import bench, make_spec
-from tests.wait import PATIENCE_S, wait_until
-from tests.workers.test_session import joined
-from tests.zygote import Forked
+from tests.support.harness import bench, make_spec
+from tests.support.signals import left_by
+from tests.support.training.sessions import joined
+from tests.support.wait import PATIENCE_S, wait_until
+from tests.support.zygote import Forked
 
 LOOP = """
 import sys, time, torch, anabranch
@@ -86,15 +87,6 @@ def test_after_a_session_signals_mean_what_they_did(nobody: str) -> None:
     session.close()
     assert signal.SIG_DFL not in heeded
     assert [signal.getsignal(number) for number in ENDING] == [signal.SIG_DFL, signal.SIG_DFL]
-
-
-def left_by(number: signal.Signals, heard: Callable[[], bool]) -> int:
-    """What a fork of this process leaves that is sent the signal: minus its number if it ended it, 1 if it was
-    `heard`."""
-    if not (child := os.fork()):
-        signal.raise_signal(number)
-        os._exit(heard())
-    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
 @pytest.mark.usefixtures("_without_handlers")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from anabranch.queue.messages import Load
+from anabranch.queue.protocol.messages import Load
 from anabranch.workers import rests
 from anabranch.workers.member.heartbeat import Vitals
 from anabranch.workers.rests import Rests

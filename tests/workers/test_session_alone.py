@@ -13,16 +13,16 @@ import pytest
 import torch
 
 from anabranch.errors import MemberRefused, UsageError
-from anabranch.queue.records import RunRecord
+from anabranch.queue.protocol.records import RunRecord
 from anabranch.spec import parse_spec
 from anabranch.workers import session as session_module
+from anabranch.workers.data.datasets import TokenWindows
 from anabranch.workers.member.heartbeat import Vitals
 from anabranch.workers.member.ledger import Ledger, UnmergedWork
 from anabranch.workers.member.outgoing import Outgoing
 from anabranch.workers.participation import Companion
 from anabranch.workers.session import Session
-from anabranch.workers.shards import TokenWindows
-from tests.workers.test_session import tiny
+from tests.support.training.sessions import tiny
 
 
 class Alone:

@@ -13,9 +13,9 @@ import pytest
 
 from anabranch.errors import UsageError
 from anabranch.workers import spot
-from tests.harness import bench, make_spec
-from tests.wait import PATIENCE_S, wait_until
-from tests.zygote import Forked
+from tests.support.harness import bench, make_spec
+from tests.support.wait import PATIENCE_S, wait_until
+from tests.support.zygote import Forked
 
 TIME = "2026-12-23T08:22:00Z"
 AZURE = {"DocumentIncarnation": 2, "Events": [

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from anabranch.orchestrator.core.events import Saved
 from anabranch.orchestrator.core.instructions import Checkpoint, Ended, Instruction, Note, Tell
 from anabranch.orchestrator.core.state import State
-from anabranch.queue.messages import Stop
+from anabranch.queue.protocol.messages import Stop
 
 
 def stop(state: State, reason: str, command: str = "") -> Iterator[Instruction]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
-from anabranch.queue.messages import Claim, Contribution, Message
+from anabranch.queue.protocol.messages import Claim, Contribution, Message
 
 TimerName = Literal["round deadline", "grace", "sweep"]
 

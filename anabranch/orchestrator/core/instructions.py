@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 
 from anabranch.orchestrator.core.events import Offer, TimerName
 from anabranch.orchestrator.core.ledger import Column
-from anabranch.queue.messages import Init, Message
+from anabranch.queue.protocol.messages import Init, Message
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instru
 from anabranch.orchestrator.core.members import agreement, joining
 from anabranch.orchestrator.core.rounds import closing, judgement
 from anabranch.orchestrator.core.state import COMMANDS_KEPT, DROPPED_KEPT, State, keep
-from anabranch.queue.messages import Command, Leave, Pause, Resume, Setting
+from anabranch.queue.protocol.messages import Command, Leave, Pause, Resume, Setting
 from anabranch.spec import check_mutable
 
 NAMED = 12  # members, where a command names none

@@ -59,7 +59,7 @@ from anabranch.orchestrator.core.members import (
 )
 from anabranch.orchestrator.core.rounds import closing, inner_steps, judgement, opening, standstill
 from anabranch.orchestrator.core.state import State
-from anabranch.queue import messages
+from anabranch.queue.protocol import messages
 
 SWEEPS_PER_HEARTBEAT = 2
 

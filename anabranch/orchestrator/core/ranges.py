@@ -17,13 +17,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import lru_cache
 
+from anabranch._util.shuffle import Indices, range_order
 from anabranch.orchestrator.core import ending
 from anabranch.orchestrator.core.events import Heard
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note, Tell
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import DataQueue, LeasedRange, Member, State
-from anabranch.queue.messages import Farewell, Held, Lease, Leases, RangeRequest
-from anabranch.shuffle import Indices, range_order
+from anabranch.queue.protocol.messages import Farewell, Held, Lease, Leases, RangeRequest
 
 RANGES_WANTED = 512  # per epoch, unless `data.range_items` says how long one is
 READING = 1  # one more with each release in which the same files may be another dataset

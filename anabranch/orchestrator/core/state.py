@@ -16,7 +16,7 @@ from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.rounds.grace import Averages
 from anabranch.orchestrator.core.rounds.stages import TRANSITIONS, Stage
-from anabranch.queue.messages import OUTCOMES_KEPT, Contribution, Load, Outcome, Progress, Register, Verdict
+from anabranch.queue.protocol.messages import OUTCOMES_KEPT, Contribution, Load, Outcome, Progress, Register, Verdict
 from anabranch.spec import RoundsSpec, RunSpec
 
 ROUNDS_KEPT = 32  # per fragment: to tell `late` from `stale`
@@ -83,8 +83,8 @@ class DataQueue:
 
 @dataclass
 class Lately:
-    """What had become of a member's tokens at the ends of its last spans (`shown/goodput.py`), oldest first: applied,
-    rejected and discarded since it joined, parameter-weighted."""
+    """What had become of a member's tokens at the ends of its last spans (`status/goodput.py`), oldest first:
+    applied, rejected and discarded since it joined, parameter-weighted."""
 
     ends: list[list[float]] = field(default_factory=list)
     merges: int = 0  # of the run, when a span was looked for last

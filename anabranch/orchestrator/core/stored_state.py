@@ -7,7 +7,7 @@ Every field is stored unless it is named here with a reason. Two uses:
 - `image` and `from_image` keep everything, instants as they are: a core that is fed the same events afterwards
   decides the same, bit for bit. The journal begins with one.
 
-Both are the leader's own: members read messages instead (`shown/announcements.py`).
+Both are the leader's own: members read messages instead (`status/announcements.py`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pydantic import TypeAdapter
 from anabranch.errors import MalformedMessage, SpecError
 from anabranch.orchestrator.core.ledger import COLUMNS, Account, weighted
 from anabranch.orchestrator.core.state import DEPARTED_KEPT, OTHERS, Earlier, Member, State
-from anabranch.queue.messages import unpack
+from anabranch.queue.protocol.messages import unpack
 from anabranch.spec import RunSpec, parse_spec
 
 _DAMAGE = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError, SpecError)

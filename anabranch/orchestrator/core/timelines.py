@@ -23,7 +23,7 @@ from zlib import crc32
 from anabranch.orchestrator.core.instructions import Instruction, NewTimeline, Tell
 from anabranch.orchestrator.core.rounds.closing import abandon
 from anabranch.orchestrator.core.state import Member, State
-from anabranch.queue.messages import Born, Progress
+from anabranch.queue.protocol.messages import Born, Progress
 
 #: Numbers given out on the lost stretch must not come back for something else: counters jump over it. What was lost
 #: may have been a jump itself, so those of incarnations go each leader's own way.

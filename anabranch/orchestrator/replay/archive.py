@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgpack
 
+from anabranch._util.recordings import AGAIN_S, Comparison, Segments, read_frames, segments
 from anabranch.errors import UsageError
 from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import decode, encode
@@ -33,14 +34,13 @@ from anabranch.merge.names import Codec
 from anabranch.merge.next_version import VersionData, next_version
 from anabranch.merge.version_parts import Part, stored_parts
 from anabranch.model import Float32, merger_for
-from anabranch.queue.blobs import make_claim
-from anabranch.queue.keys import SYNCHRONIZER
-from anabranch.recordings import AGAIN_S, Comparison, Segments, read_frames, segments
+from anabranch.queue.payloads.blobs import make_claim
+from anabranch.queue.protocol.keys import SYNCHRONIZER
 from anabranch.spec import RunSpec, parse_spec
 
 if TYPE_CHECKING:
     from anabranch.orchestrator.core.instructions import Merge
-    from anabranch.orchestrator.version import Version
+    from anabranch.orchestrator.model.version import Version
 
 FOLDER = "archive"
 RUN, BASE, MERGED = range(3)
@@ -117,7 +117,8 @@ def _claims(version: Version) -> list[list[Any]]:
 
 @dataclass
 class Index:
-    """What an archive says: the last Θ of each fragment, and (for `workers/retrain.py`) what workers got and sent."""
+    """What an archive says: the last Θ of each fragment, and (for `workers/replay/retrain.py`) what workers got and
+    sent."""
 
     thetas: dict[int, Float32] = field(default_factory=dict)
     given: dict[bytes, tuple[str, Payload]] = field(default_factory=dict)

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from anabranch._util.recordings import Comparison, read_frames
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Event
 from anabranch.orchestrator.core.port import Batch, Core
 from anabranch.orchestrator.core.stored_state import from_image, image
 from anabranch.orchestrator.replay import journal
-from anabranch.recordings import Comparison, read_frames
 
 
 @dataclass

@@ -23,14 +23,14 @@ from zlib import crc32
 import msgpack
 from pydantic import TypeAdapter
 
+from anabranch._util.recordings import AGAIN_S, Segments
 from anabranch.orchestrator.core.events import Event, Heard
 from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Instruction, Merge, Tell
 from anabranch.orchestrator.core.port import Batch, Core
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.stored_state import image
 from anabranch.orchestrator.options import MB, LeadOptions
-from anabranch.queue import messages
-from anabranch.recordings import AGAIN_S, Segments
+from anabranch.queue.protocol import messages
 
 IMAGE, EVENT, TAKEN, STORED = range(4)
 

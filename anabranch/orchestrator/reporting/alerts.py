@@ -14,7 +14,7 @@ from typing import Any
 from aiohttp import ClientError, ClientResponseError, ClientSession, ClientTimeout
 
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.queue.retries import STALL
+from anabranch.queue.client.retries import STALL
 
 log = logging.getLogger("anabranch.synchronizer")
 

@@ -17,8 +17,8 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, gene
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from anabranch.orchestrator.core.shown.view import needs_attention
-from anabranch.queue.messages import Progress
+from anabranch.orchestrator.core.status.view import needs_attention
+from anabranch.queue.protocol.messages import Progress
 
 PREFIX = "anabranch_"
 MOST_MEMBERS = 256  # that have series of their own; those that need attention come first

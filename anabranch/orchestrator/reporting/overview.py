@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from anabranch.orchestrator.core.shown import troubles
-from anabranch.orchestrator.core.shown.troubles import Finding
-from anabranch.orchestrator.core.shown.view import view
 from anabranch.orchestrator.core.state import State
+from anabranch.orchestrator.core.status import findings as troubles
+from anabranch.orchestrator.core.status.findings import Finding
+from anabranch.orchestrator.core.status.view import view
 from anabranch.orchestrator.reporting.history import History
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Tape

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
-from anabranch.orchestrator.core.shown import troubles
-from anabranch.orchestrator.core.shown.troubles import Finding
+from anabranch.orchestrator.core.status import findings as troubles
+from anabranch.orchestrator.core.status.findings import Finding
 
 LATELY_S = 900.0
 MORE = 2  # full copies than replicas: each may have been attached just now, and one of them started again

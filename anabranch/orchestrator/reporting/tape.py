@@ -19,7 +19,7 @@ from pydantic import BaseModel
 
 from anabranch.orchestrator.core.instructions import Instruction, Note, Tell
 from anabranch.orchestrator.options import MB, LeadOptions
-from anabranch.queue.messages import Claim
+from anabranch.queue.protocol.messages import Claim
 
 log = logging.getLogger("anabranch.synchronizer")
 

@@ -17,8 +17,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Protocol
 
+from anabranch._util.loops import in_daemon_thread
 from anabranch.errors import UsageError
-from anabranch.loops import in_daemon_thread
 
 log = logging.getLogger("anabranch.synchronizer")
 

@@ -16,17 +16,21 @@ from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.ledger import COLUMNS
 from anabranch.orchestrator.core.port import Batch, Core
-from anabranch.orchestrator.core.shown import announcements, troubles
 from anabranch.orchestrator.core.state import State
-from anabranch.orchestrator.global_model import GlobalModel
+from anabranch.orchestrator.core.status import announcements
+from anabranch.orchestrator.core.status import findings as troubles
+from anabranch.orchestrator.model.global_model import GlobalModel
+from anabranch.orchestrator.model.version import LEADERS, MEMBERS, Version
 from anabranch.orchestrator.reporting.history import History
 from anabranch.orchestrator.reporting.overview import picture
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Event as TapeEvent
 from anabranch.orchestrator.reporting.tape import Tape, tape_event
-from anabranch.orchestrator.version import LEADERS, MEMBERS, Version
-from anabranch.queue import messages, records
-from anabranch.queue.keys import (
+from anabranch.queue.client.retries import Outages
+from anabranch.queue.client.scripts import Transaction
+from anabranch.queue.client.url import without_secret
+from anabranch.queue.protocol import messages, records
+from anabranch.queue.protocol.keys import (
     BROADCAST_FIELD,
     CORE_FIELD,
     HEAD_FIELD,
@@ -39,10 +43,7 @@ from anabranch.queue.keys import (
     member_field,
     own_field,
 )
-from anabranch.queue.record_changes import Records
-from anabranch.queue.retries import Outages
-from anabranch.queue.scripts import Transaction
-from anabranch.queue.url import without_secret
+from anabranch.queue.protocol.record_changes import Records
 
 
 class BatchWriter:

@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from anabranch.errors import CheckpointError, PayloadError, ServerError
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.events import Event, Saved
-from anabranch.orchestrator.global_model import GlobalModel
+from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.storage.checkpoints import Snapshot
 
 NO_PLACE = "this synchronizer has no place for one; give it --dir or --checkpoints"

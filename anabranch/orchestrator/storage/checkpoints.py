@@ -17,19 +17,19 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from anabranch._util.faults import fail_at
+from anabranch._util.loops import in_daemon_thread
 from anabranch._version import VERSION
 from anabranch.checkpoints import reading
 from anabranch.checkpoints.place import FOLDER, MANIFEST, Create, Folder, log, number_of, open_place
 from anabranch.checkpoints.reading import FORMAT, MOMENTUM, STATE, THETA, Restored
 from anabranch.checkpoints.tensors import HashedSink, begin_fragments, write_array
 from anabranch.errors import CheckpointError
-from anabranch.faults import fail_at
-from anabranch.loops import in_daemon_thread
 from anabranch.merge.fragments import Layout
 from anabranch.orchestrator.core.state import State
 
 if TYPE_CHECKING:
-    from anabranch.orchestrator.version import Version
+    from anabranch.orchestrator.model.version import Version
 
 __all__ = ["FOLDER", "Checkpoints", "Restored", "Snapshot", "complete_checkpoints", "take_snapshot"]
 

@@ -21,17 +21,17 @@ from anabranch.orchestrator.core import timelines
 from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.state import OTHERS, State
 from anabranch.orchestrator.core.stored_state import core_record, member_record, restore, saved_at
-from anabranch.orchestrator.global_model import GlobalModel, Upload
-from anabranch.orchestrator.mergers.distributed_model import DistributedModel
-from anabranch.orchestrator.mergers.roster import Roster
+from anabranch.orchestrator.model.global_model import GlobalModel, Upload
+from anabranch.orchestrator.model.remote.distributed_model import DistributedModel
+from anabranch.orchestrator.model.remote.roster import Roster
+from anabranch.orchestrator.model.version import Version
 from anabranch.orchestrator.reporting.history import History
 from anabranch.orchestrator.reporting.tape import Event
 from anabranch.orchestrator.storage.checkpoints import Restored
 from anabranch.orchestrator.storage.stored_run import Stored, check_same, load_tensors, make_room, read_stored
-from anabranch.orchestrator.version import Version
-from anabranch.queue.blobs import RedisBlobs
-from anabranch.queue.messages import SCHEMA, Claim, pack, unpack
-from anabranch.queue.records import RunRecord, read_tape
+from anabranch.queue.payloads.blobs import RedisBlobs
+from anabranch.queue.protocol.messages import SCHEMA, Claim, pack, unpack
+from anabranch.queue.protocol.records import RunRecord, read_tape
 from anabranch.spec import RunSpec, parse_spec
 
 log = logging.getLogger("anabranch.synchronizer")

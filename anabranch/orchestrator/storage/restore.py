@@ -6,24 +6,24 @@ import asyncio
 import secrets
 from contextlib import AsyncExitStack, suppress
 
+from anabranch._util.loops import end_tasks
 from anabranch.checkpoints.reading import read_checkpoint
 from anabranch.errors import UsageError
-from anabranch.loops import end_tasks
 from anabranch.orchestrator.core.events import Returned
 from anabranch.orchestrator.core.port import Core
-from anabranch.orchestrator.global_model import GlobalModel
+from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.reporting.tape import Tape
 from anabranch.orchestrator.storage.batch_writer import BatchWriter
 from anabranch.orchestrator.storage.loading import put_back
 from anabranch.orchestrator.storage.stored_run import make_room, read_stored
-from anabranch.queue.blobs import RedisBlobs
-from anabranch.queue.connection import connect, plainly
-from anabranch.queue.fitness import check_server
-from anabranch.queue.keys import Keys
-from anabranch.queue.records import read_tape
-from anabranch.queue.retries import STALL
-from anabranch.queue.scripts import FencedWriter
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.connection import connect, plainly
+from anabranch.queue.client.preflight import check_server
+from anabranch.queue.client.retries import STALL
+from anabranch.queue.client.scripts import FencedWriter
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.payloads.blobs import RedisBlobs
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.protocol.records import read_tape
 from anabranch.spec import parse_spec
 
 LEASE_S = 600.0  # nobody else may lead meanwhile; given back at the end

@@ -13,12 +13,12 @@ from anabranch.merge.version_parts import Part
 from anabranch.orchestrator.core.ledger import COLUMNS, Account
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.stored_state import restore
-from anabranch.orchestrator.global_model import GlobalModel
-from anabranch.orchestrator.version import LEADERS
-from anabranch.queue import messages, records
-from anabranch.queue.cluster import homes_over
-from anabranch.queue.connection import primaries_of, settle, settled_homes
-from anabranch.queue.keys import (
+from anabranch.orchestrator.model.global_model import GlobalModel
+from anabranch.orchestrator.model.version import LEADERS
+from anabranch.queue.client.cluster import homes_over
+from anabranch.queue.client.connection import primaries_of, settle, settled_homes
+from anabranch.queue.protocol import messages, records
+from anabranch.queue.protocol.keys import (
     CORE_FIELD,
     HEAD_FIELD,
     SERVER_FIELD,
@@ -27,14 +27,14 @@ from anabranch.queue.keys import (
     leaders_field,
     member_field,
 )
-from anabranch.queue.record_changes import latest
-from anabranch.queue.records import RunRecord, read_run
+from anabranch.queue.protocol.record_changes import latest
+from anabranch.queue.protocol.records import RunRecord, read_run
 from anabranch.spec import MUTABLE, RunSpec
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
-    from anabranch.queue.scripts import FencedWriter
+    from anabranch.queue.client.scripts import FencedWriter
 
 T = TypeVar("T")
 

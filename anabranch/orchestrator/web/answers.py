@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, Any
 
 from anabranch._version import VERSION
 from anabranch.errors import UsageError
-from anabranch.orchestrator.core.shown import diagnosis, troubles
-from anabranch.orchestrator.core.shown.view import ledger_rows, needs_attention
+from anabranch.orchestrator.core.status import diagnosis
+from anabranch.orchestrator.core.status import findings as troubles
+from anabranch.orchestrator.core.status.view import ledger_rows, needs_attention
 from anabranch.orchestrator.reporting import history, overview
 from anabranch.orchestrator.reporting.tape import ROUTINE
-from anabranch.queue.connection import connect
-from anabranch.queue.records import look_back, read_tape
+from anabranch.queue.client.connection import connect
+from anabranch.queue.protocol.records import look_back, read_tape
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis

@@ -27,12 +27,12 @@ from prometheus_client import CONTENT_TYPE_LATEST
 from anabranch.errors import CommandRefused, ServerError, UsageError
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.web import answers
-from anabranch.queue.actions import ACTIONS, Action, Takes
-from anabranch.queue.connection import connect
-from anabranch.queue.messages import LABEL_LIMIT
-from anabranch.queue.retries import STALL
-from anabranch.queue.server_errors import NO_ANSWER
-from anabranch.queue.streams import send_command, setting
+from anabranch.queue.client.connection import connect
+from anabranch.queue.client.retries import STALL
+from anabranch.queue.client.server_errors import NO_ANSWER
+from anabranch.queue.client.streams import send_command, setting
+from anabranch.queue.protocol.actions import ACTIONS, Action, Takes
+from anabranch.queue.protocol.messages import LABEL_LIMIT
 
 if TYPE_CHECKING:
     from anabranch.orchestrator.synchronizer import Synchronizer

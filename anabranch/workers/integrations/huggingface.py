@@ -22,8 +22,8 @@ training are of this worker's live model.
 With `fp16` or `bf16` parameters stay float32 and nothing changes. A model whose *parameters* are half precision
 rounds whatever it adopts, and small updates are lost: load it as float32.
 
-Under torchrun all ranks act as one worker (`anabranch.workers.island`), also with `fsdp=True` (FSDP2). Refused with
-`UsageError`: FSDP1 and DeepSpeed (they keep the parameters where a run cannot synchronize them),
+Under torchrun all ranks act as one worker (`anabranch.workers.distributed.island`), also with `fsdp=True` (FSDP2).
+Refused with `UsageError`: FSDP1 and DeepSpeed (they keep the parameters where a run cannot synchronize them),
 `torch.nn.DataParallel`, and `load_best_model_at_end`, after which the last contribution would lead back to an old
 model.
 """
@@ -38,7 +38,7 @@ import torch
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from anabranch.errors import UsageError
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
 from anabranch.workers import data_order
 from anabranch.workers.arguments import whole
 from anabranch.workers.integrations.membership import Membership

@@ -26,7 +26,7 @@ import torch
 from pytorch_lightning import Callback  # the package `lightning` has it, too
 
 from anabranch.errors import UsageError
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
 from anabranch.workers import data_order
 from anabranch.workers.arguments import whole
 from anabranch.workers.integrations.membership import Membership

@@ -10,8 +10,8 @@ from typing import Any, Self
 
 import torch
 
-from anabranch.queue.messages import DATASET_SIZE
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.messages import DATASET_SIZE
 from anabranch.workers.arguments import real
 from anabranch.workers.joining import join
 from anabranch.workers.member.final_model import FINAL_S

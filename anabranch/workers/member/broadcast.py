@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 
 from anabranch.errors import MessageError
-from anabranch.queue import messages
-from anabranch.queue.streams import StreamReader
+from anabranch.queue.client.streams import StreamReader
+from anabranch.queue.protocol import messages
 from anabranch.workers.member.connection import RunConnection
 
 log = logging.getLogger("anabranch.worker")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from anabranch.queue import messages
+from anabranch.queue.protocol import messages
 
 SPACING_FACTOR = 0.25  # of the moving average of time between calls
 LONG_STEP = 0.5  # of that time: a worker with shorter steps answers soon enough at its boundaries

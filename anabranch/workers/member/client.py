@@ -13,14 +13,14 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any
 
+from anabranch._util.loops import leaf, run_async
 from anabranch.errors import MalformedMessage, MemberRefused, ServerError
-from anabranch.loops import leaf, run_async
 from anabranch.merge.fragments import Layout
-from anabranch.queue import messages
-from anabranch.queue.fitness import check_server
-from anabranch.queue.records import RunRecord, no_such_run
-from anabranch.queue.retries import STALL
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.preflight import check_server
+from anabranch.queue.client.retries import STALL
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.records import RunRecord, no_such_run
 from anabranch.serving.readings import Source
 from anabranch.workers.member.adoption import ParameterStore
 from anabranch.workers.member.connection import RunConnection

@@ -11,15 +11,15 @@ from typing import Any, Self, TypeVar
 
 from redis.asyncio import Redis
 
-from anabranch.queue import messages
-from anabranch.queue.blobs import RedisBlobs
-from anabranch.queue.connection import connect
-from anabranch.queue.keys import Keys
-from anabranch.queue.payloads import Payloads
-from anabranch.queue.records import RunRecord, read_run
-from anabranch.queue.retries import REPLY_S, Outages, persist
-from anabranch.queue.streams import Entry, StreamReader, last_id
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.connection import connect
+from anabranch.queue.client.retries import REPLY_S, Outages, persist
+from anabranch.queue.client.streams import Entry, StreamReader, last_id
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.payloads.blobs import RedisBlobs
+from anabranch.queue.payloads.routing import Payloads
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.protocol.records import RunRecord, read_run
 
 log = logging.getLogger("anabranch.worker")
 

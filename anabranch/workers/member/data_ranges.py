@@ -17,10 +17,10 @@ from threading import Condition
 
 import numpy as np
 
+from anabranch._util.shuffle import Indices, item_order
 from anabranch.errors import UsageError
-from anabranch.queue import messages
-from anabranch.queue.messages import Lease
-from anabranch.shuffle import Indices, item_order
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.messages import Lease
 from anabranch.workers.member.ledger import Ledger
 
 MOST_AT_ONCE = 64  # as many as a request may ask for (`messages.RangeRequest`)

@@ -13,14 +13,14 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 
+from anabranch._util.loops import off_loop
 from anabranch.errors import BlobMissing, PayloadError
-from anabranch.loops import off_loop
 from anabranch.merge.codecs import Codec, codec_named, decode, encoded_bytes
 from anabranch.merge.fragments import Fragment
 from anabranch.merge.version_parts import follow
-from anabranch.queue.blobs import digest_of
-from anabranch.queue.messages import Claim
-from anabranch.queue.records import FragmentRecord
+from anabranch.queue.payloads.blobs import digest_of
+from anabranch.queue.protocol.messages import Claim
+from anabranch.queue.protocol.records import FragmentRecord
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.learner import NewVersion
 from anabranch.workers.member.transfers import Transfers

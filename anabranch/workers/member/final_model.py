@@ -19,14 +19,14 @@ from typing import Any, TypeVar
 
 from redis.exceptions import RedisError
 
+from anabranch._util.loops import leaf, run_async
 from anabranch.errors import BlobMissing, ServerError
-from anabranch.loops import leaf, run_async
 from anabranch.merge.codecs import codec_named, decode
 from anabranch.merge.fragments import Fragment, Layout
 from anabranch.merge.version_parts import LACK, complete, join
-from anabranch.queue.keys import fragment_field, leaders_field
-from anabranch.queue.messages import FragmentHead
-from anabranch.queue.records import read_record, read_run, read_view, unpack_claim
+from anabranch.queue.protocol.keys import fragment_field, leaders_field
+from anabranch.queue.protocol.messages import FragmentHead
+from anabranch.queue.protocol.records import read_record, read_run, read_view, unpack_claim
 from anabranch.workers.member.adoption import Float32
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.incarnation import Incarnation

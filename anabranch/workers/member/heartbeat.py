@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from anabranch.queue.messages import Load, Progress
-from anabranch.queue.records import no_such_run
+from anabranch.queue.protocol.messages import Load, Progress
+from anabranch.queue.protocol.records import no_such_run
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.learner import Learner
 from anabranch.workers.member.outgoing import finite

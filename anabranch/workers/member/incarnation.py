@@ -14,13 +14,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from anabranch._util.loops import in_daemon_thread
+from anabranch._util.values import brief
 from anabranch.errors import MalformedMessage, MessageError
-from anabranch.loops import in_daemon_thread
 from anabranch.merge.codecs import encode
 from anabranch.merge.fragments import Layout
-from anabranch.queue import messages
-from anabranch.queue.records import FragmentRecord, RunRecord, RunView, read_view
-from anabranch.values import brief
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.records import FragmentRecord, RunRecord, RunView, read_view
 from anabranch.workers.member.adoption import ParameterStore, adoption_of
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.data_ranges import RangeRequests

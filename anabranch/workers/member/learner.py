@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from threading import Lock
 
 from anabranch.merge.codecs import Codec
-from anabranch.queue import messages, records
+from anabranch.queue.protocol import messages, records
 from anabranch.workers.member.adoption import Adoption, Float32, ParameterStore
 from anabranch.workers.member.call_forecast import CallForecast
 from anabranch.workers.member.ledger import Ledger, UnmergedWork

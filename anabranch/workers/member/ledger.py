@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from threading import Lock
 from typing import Any, NamedTuple
 
-from anabranch.queue.messages import OUTCOMES_KEPT, Figures, Held, Lease, Outcome, Verdict
+from anabranch.queue.protocol.messages import OUTCOMES_KEPT, Figures, Held, Lease, Outcome, Verdict
 
 
 class _Sent(NamedTuple):

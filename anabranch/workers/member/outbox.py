@@ -12,12 +12,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from anabranch._util.faults import fail_at
+from anabranch._util.loops import off_loop
 from anabranch.errors import ServerError
-from anabranch.faults import fail_at
-from anabranch.loops import off_loop
-from anabranch.queue import messages
-from anabranch.queue.payloads import Payloads
-from anabranch.queue.retries import REPLY_S, STALL
+from anabranch.queue.client.retries import REPLY_S, STALL
+from anabranch.queue.payloads.routing import Payloads
+from anabranch.queue.protocol import messages
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.ledger import Ledger
 from anabranch.workers.member.outgoing import DeclinedCall, Outgoing

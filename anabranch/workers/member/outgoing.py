@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from threading import Lock
 
 from anabranch.merge.codecs import Codec, decode, encode
-from anabranch.queue import messages
+from anabranch.queue.protocol import messages
 from anabranch.workers.member.adoption import ComingDelta, Float32
 from anabranch.workers.member.ledger import UnmergedWork
 

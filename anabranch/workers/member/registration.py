@@ -14,10 +14,10 @@ from typing import Literal
 from anabranch._version import VERSION
 from anabranch.errors import LayoutMismatch, MalformedMessage, MemberRefused, UsageError
 from anabranch.merge.fragments import Layout
-from anabranch.queue import messages
-from anabranch.queue.keys import SYNCHRONIZER
-from anabranch.queue.records import RunRecord
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.keys import SYNCHRONIZER
+from anabranch.queue.protocol.records import RunRecord
 from anabranch.spec import ID_PATTERN
 from anabranch.workers.member.broadcast import Broadcast
 from anabranch.workers.member.connection import RunConnection

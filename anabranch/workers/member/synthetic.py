@@ -14,13 +14,13 @@ from typing import Any
 
 import numpy as np
 
+from anabranch._util.loops import end_tasks
+from anabranch._util.shuffle import Indices
 from anabranch.errors import SpecError
-from anabranch.loops import end_tasks
 from anabranch.merge.fragments import Layout
 from anabranch.model import Float32, layout_for
-from anabranch.queue.url import RunUrl
+from anabranch.queue.client.url import RunUrl
 from anabranch.serving.readings import Source
-from anabranch.shuffle import Indices
 from anabranch.spec import SYNTHETIC, RunSpec
 from anabranch.workers.member.client import LEAVE_S, Client
 from anabranch.workers.member.data_ranges import DataFeed

@@ -18,7 +18,7 @@ from typing import Protocol
 
 from anabranch.errors import MalformedMessage, PayloadError
 from anabranch.merge.fragments import Fragment
-from anabranch.queue import messages
+from anabranch.queue.protocol import messages
 from anabranch.workers.member.connection import RunConnection
 
 log = logging.getLogger("anabranch.worker")

@@ -11,9 +11,9 @@ from typing import Any, Protocol, Self, runtime_checkable
 import numpy as np
 import torch
 
+from anabranch.workers.data.datasets import Shards
+from anabranch.workers.data.datasets import TokenBatch as TokenBatch
 from anabranch.workers.muon import Muon
-from anabranch.workers.shards import Shards
-from anabranch.workers.shards import TokenBatch as TokenBatch
 from anabranch.workers.tasks.options import require
 
 

@@ -19,9 +19,9 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from anabranch.values import folder
-from anabranch.workers.data import MAX_BYTES, ByteCorpus, check_encoding, load_corpus
-from anabranch.workers.shards import TokenWindows, text_windows
+from anabranch._util.values import folder
+from anabranch.workers.data.corpus import MAX_BYTES, ByteCorpus, check_encoding, load_corpus
+from anabranch.workers.data.datasets import TokenWindows, text_windows
 from anabranch.workers.tasks.base import Recipe, TokenBatch, continued, generator_of
 from anabranch.workers.tasks.options import read_options, require
 

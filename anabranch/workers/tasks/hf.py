@@ -27,14 +27,14 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from anabranch._util.values import folder
 from anabranch.errors import SpecError, UsageError
-from anabranch.values import folder
-from anabranch.workers.conversations import AnswerBatch, Conversations, load_conversations
-from anabranch.workers.data import check_encoding, heldout_length, windows
-from anabranch.workers.shards import TokenWindows
+from anabranch.workers.data.conversations import AnswerBatch, Conversations, load_conversations
+from anabranch.workers.data.corpus import check_encoding, heldout_length, windows
+from anabranch.workers.data.datasets import TokenWindows
+from anabranch.workers.data.tokens import TokenCorpus, load_tokens
 from anabranch.workers.tasks.base import Recipe, TokenBatch, continued, generator_of
 from anabranch.workers.tasks.options import read_options, require
-from anabranch.workers.tokens import TokenCorpus, load_tokens
 
 log = logging.getLogger("anabranch.worker")
 

@@ -8,8 +8,8 @@ from typing import Any, TypeVar, get_type_hints
 
 from pydantic import ConfigDict, ValidationError, create_model
 
+from anabranch._util.values import with_unit
 from anabranch.errors import SpecError
-from anabranch.values import with_unit
 
 T = TypeVar("T")
 

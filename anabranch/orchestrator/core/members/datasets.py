@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import median_low
 
 from anabranch.orchestrator.core.state import Member, State
-from anabranch.queue.messages import DATASET_SIZE, MOST_TOKENS
+from anabranch.queue.protocol.messages import DATASET_SIZE, MOST_TOKENS
 
 SIZE_CAP = 100  # A dataset counts as at most this many times the median size.
 

@@ -32,7 +32,7 @@ from anabranch.orchestrator.core.instructions import Instruction, Note, Tell
 from anabranch.orchestrator.core.members.leaving import who
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.state import Member, Serving, State
-from anabranch.queue.messages import Load, Recall
+from anabranch.queue.protocol.messages import Load, Recall
 from anabranch.spec import ServingSpec
 
 PARTS, DECADES = 32, 5  # of the range of pressures: of equal ratio, since a server may be lightly loaded all day

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from anabranch._util.values import brief
 from anabranch.orchestrator.core.instructions import Instruction, Note
 from anabranch.orchestrator.core.members.leaving import who
 from anabranch.orchestrator.core.rounds import closing, eligibility
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.spec import RoundsSpec
-from anabranch.values import brief
 
 LATE = 0.5  # of the time between two rounds: a fragment that takes longer has others wait for it
 UNLIKE = 3.0  # times what the others need; and a distant worker is called again from this part of the limit on

@@ -10,9 +10,9 @@ from anabranch.orchestrator.core.ledger import imbalance
 from anabranch.orchestrator.core.members import deferral, joining, leaving
 from anabranch.orchestrator.core.rounds import credit, eligibility, opening, outcomes
 from anabranch.orchestrator.core.rounds.grace import average
-from anabranch.orchestrator.core.shown import goodput
 from anabranch.orchestrator.core.state import HELDOUT_KEPT, Member, State
-from anabranch.queue.messages import Progress
+from anabranch.orchestrator.core.status import goodput
+from anabranch.queue.protocol.messages import Progress
 
 CREDIBLE_FACTOR = 4.0  # between a claimed step time and the observed one: reports are coalesced, averages lag
 

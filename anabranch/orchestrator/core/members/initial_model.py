@@ -8,7 +8,7 @@ from anabranch.orchestrator.core.events import Heard, InitFailed, InitReady
 from anabranch.orchestrator.core.instructions import Birth, Consume, FetchInit, Instruction, Note, Tell
 from anabranch.orchestrator.core.members import joining, leaving
 from anabranch.orchestrator.core.state import Fragment, State
-from anabranch.queue.messages import Born, Init
+from anabranch.queue.protocol.messages import Born, Init
 
 
 def offered(state: State, event: Heard, said: Init) -> Iterator[Instruction]:

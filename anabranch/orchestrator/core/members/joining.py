@@ -10,7 +10,7 @@ from anabranch.orchestrator.core.instructions import Consume, ForgetInbox, Instr
 from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.members import leaving
 from anabranch.orchestrator.core.state import Departed, Joiner, Member, Standing, State
-from anabranch.queue import messages
+from anabranch.queue.protocol import messages
 
 BOOTSTRAPS = 8  # members that fetch the whole model at the same time: the others are there to train
 BOOTSTRAP_PARAMETERS = 50_000_000  # or more of them, if that is less together

@@ -13,7 +13,7 @@ from anabranch.orchestrator.core.instructions import Book, CloseBooks, Consume, 
 from anabranch.orchestrator.core.ledger import COLUMNS, imbalance, weighted
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.state import DROPPED_KEPT, Departed, Member, State
-from anabranch.queue import messages
+from anabranch.queue.protocol import messages
 
 
 def who(member: Member) -> dict[str, object]:

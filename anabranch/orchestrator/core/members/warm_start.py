@@ -12,7 +12,7 @@ from anabranch.orchestrator.core.events import Heard
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note, Tell
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import Member, State
-from anabranch.queue.messages import PeerState, SendState, StateOffer, StateRequest
+from anabranch.queue.protocol.messages import PeerState, SendState, StateOffer, StateRequest
 
 WARM_STEPS = 20  # a peer's optimizer has averages worth having after this many
 

@@ -12,7 +12,7 @@ from anabranch.orchestrator.core.rounds import credit, eligibility, outcomes, st
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.rounds.stages import OVER
 from anabranch.orchestrator.core.state import Closed, Round, State
-from anabranch.queue import messages
+from anabranch.queue.protocol import messages
 
 TRIES = 3  # rounds on one version in which others may still make up the quorum without whose work was refused
 

@@ -13,13 +13,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 
+from anabranch._util.values import brief
 from anabranch.merge.average import token_weight
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Instruction, Note
 from anabranch.orchestrator.core.members import datasets
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.state import Fragment, Member, State
-from anabranch.values import brief
 
 CROWD = 3
 SETTLED = 50  # steps of a worker: before that its learning rate may be warming up, and its Δ grow a hundredfold

@@ -11,13 +11,13 @@ import math
 from collections.abc import Iterator
 from itertools import pairwise
 
+from anabranch._util.values import brief
 from anabranch.orchestrator.core.instructions import Instruction, Tell
 from anabranch.orchestrator.core.members import distance
 from anabranch.orchestrator.core.rounds import credit, eligibility
 from anabranch.orchestrator.core.state import Member, State
-from anabranch.queue.messages import Setting
+from anabranch.queue.protocol.messages import Setting
 from anabranch.spec import RoundsSpec
-from anabranch.values import brief
 
 CHOICES = tuple(steps for power in range(3, 13) for steps in (2**power, 3 * 2 ** (power - 1)))  # 8, 12, 16, 24, …
 CYCLES = 4  # of versions, before H changes again: averages have to settle

@@ -9,7 +9,7 @@ from anabranch.orchestrator.core.events import Fetched, FetchFailed, Heard, Offe
 from anabranch.orchestrator.core.instructions import Consume, Drop, Fetch, Instruction, Note
 from anabranch.orchestrator.core.rounds import closing, credit, outcomes
 from anabranch.orchestrator.core.state import Fragment, Member, State
-from anabranch.queue.messages import Contribution, Decline
+from anabranch.queue.protocol.messages import Contribution, Decline
 
 
 def offered(state: State, event: Heard, said: Contribution) -> Iterator[Instruction]:

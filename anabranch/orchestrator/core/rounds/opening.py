@@ -10,7 +10,7 @@ from anabranch.orchestrator.core.rounds import closing, eligibility
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.rounds.stages import OVER
 from anabranch.orchestrator.core.state import ROUNDS_KEPT, Fragment, Member, Round, State, keep
-from anabranch.queue import messages
+from anabranch.queue.protocol import messages
 
 CROWD = 256  # members
 

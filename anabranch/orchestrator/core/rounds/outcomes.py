@@ -13,7 +13,15 @@ from anabranch.orchestrator.core.instructions import Book, Consume, Drop, Instru
 from anabranch.orchestrator.core.ledger import Column
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.state import Fragment, Member, Refusal, Round, State
-from anabranch.queue.messages import VERDICT_REASON_LIMIT, Closed, Contribution, Outcome, Resend, Verdict, Verdicts
+from anabranch.queue.protocol.messages import (
+    VERDICT_REASON_LIMIT,
+    Closed,
+    Contribution,
+    Outcome,
+    Resend,
+    Verdict,
+    Verdicts,
+)
 
 SET_ASIDE = "set aside: its work goes against the others'"
 

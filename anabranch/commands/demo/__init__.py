@@ -1,0 +1,1 @@
+"""`anabranch demo`: a complete run on one machine."""

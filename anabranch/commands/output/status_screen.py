@@ -1,0 +1,84 @@
+"""What `anabranch status` shows, once or all the time."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rich.console import Console, Group
+from rich.text import Text
+
+from anabranch.commands.output.tables import ledger_table, members_table, network_lines, serving_lines
+from anabranch.commands.output.terminal import plain_console, print_line
+from anabranch.commands.output.wording import loss_text, quantity, sentence
+from anabranch.orchestrator.core.status.view import needs_attention
+
+
+def print_status(console: Console, shown: dict[str, Any]) -> None:
+    """`anabranch status`."""
+    for standing in _standing(shown).split("\n"):
+        print_line(console, standing)
+    if "members" not in shown:
+        return
+    if (data := shown.get("data")) is not None:
+        epochs = f" of {data['epochs']}" if data["epochs"] else ""
+        console.print(
+            f"data: epoch {data['epoch']}{epochs}, {data['handed_out']} of {data['ranges']} ranges handed out, "
+            f"{data['leased']} in hand, {data['waiting']} to be redone, {data['done']} done",
+            highlight=False,
+        )
+    if here := [member for member in shown["members"] if not member["gone"]]:
+        console.print(members_table(here, console.width))
+    for line in [*network_lines(shown["members"]), *serving_lines(shown["members"]), *gone_lines(shown)]:
+        print_line(console, line)
+    console.print(ledger_table(shown["ledger"], console.width))
+    for event in shown.get("events", []):
+        console.print(f"  {event['kind']:<10} {event['reason']}", highlight=False)
+
+
+def _standing(shown: dict[str, Any]) -> Text:
+    """What it does, what is wrong, how fast it goes, what it waits for."""
+    first, *others = [sentence(finding) for finding in shown["findings"]] or [""]
+    if not first.startswith(shown["phase"]):  # it goes on in spite of that
+        first, others = shown["phase"], [line for line in (first, *others) if line]
+    text = Text.assemble("run ", (shown["run"], "bold"), f": {first}")
+    for line in others:
+        text.append("\n! ", style="yellow")
+        text.append(line)
+    if "members" not in shown:
+        return text
+    heldout = shown["heldout"][-1][1] if shown["heldout"] else None
+    pace = shown.get("pace") or {}
+    rounds = ", ".join(f"{count} {name}" for name, count in shown["rounds"].items())
+    text.append(
+        f"\ntokens merged {quantity(shown['tokens'])} ({quantity(pace.get('merged_per_s'))}/s), "
+        f"held-out loss {loss_text(heldout)}, rounds: {rounds}"
+    )
+    for item in shown["open"]:
+        text.append(f"\n  round {item['round']} of fragment {item['fragment']}: {item['waits_for'] or item['phase']}")
+    return text
+
+
+def gone_lines(shown: dict[str, Any], most: int = 5) -> list[str]:
+    """Who is not here any more and why, the newest first; nobody who has come back."""
+    here = {member["name"] for member in shown["members"] if not member["gone"]}
+    gone = {item["name"]: item["gone"] for item in [*shown["departed"], *shown["members"]] if item["gone"]}
+    said = [f"gone: {reason}" for name, reason in reversed(gone.items()) if name not in here]
+    return [*said[:most], *([f"gone: {len(said) - most} more"] if len(said) > most else [])]
+
+
+def status_screen(shown: dict[str, Any], width: int, height: int) -> Group:
+    """`anabranch status --watch`: what needs attention first, as much of it as fits."""
+    standing = _standing(shown)
+    parts: list[Any] = [standing]
+    if "members" in shown:
+        gone = gone_lines(shown)
+        taken = len(standing.wrap(plain_console(width=width), width)) + len(gone) + 3
+        members = sorted(
+            (m for m in shown["members"] if not m["gone"]), key=lambda m: (not needs_attention(m), m["name"])
+        )
+        room = max(1, height - taken)
+        parts.append(members_table(members[:room], width))
+        if len(members) > room:
+            parts.append(Text(f"and {len(members) - room} more: anabranch workers", style="dim"))
+        parts += [Text(line) for line in gone]
+    return Group(*parts)

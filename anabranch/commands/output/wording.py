@@ -1,0 +1,77 @@
+"""Figures and findings of a run in words, the same in the log and on a terminal."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import re
+import time
+from collections.abc import Callable
+from typing import Any
+
+from anabranch._util.values import brief
+
+log = logging.getLogger("anabranch.run")
+
+SUMMARY_EVERY_S = 15.0
+
+LOOK_S = 1.0
+NEWS_AFTER_S = 60.0  # a finding that was away for so long is said again
+
+
+def quantity(value: float | None) -> str:
+    """1234567 as 1.23M."""
+    if value is None:
+        return "–"
+    for limit, unit in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+        if abs(value) >= limit:
+            return f"{brief(value / limit, 3)}{unit}"
+    return f"{value:.0f}"
+
+
+def loss_text(value: float | None) -> str:
+    return "–" if value is None else f"{value:.3f}"
+
+
+def share_text(value: float | None) -> str:
+    return "–" if value is None else f"{value:.0%}"
+
+
+def sentence(finding: dict[str, str]) -> str:
+    """A finding of the diagnosis, as the log and `anabranch status` say it."""
+    return f"{finding['says']}; {finding['remedy']}"
+
+
+def summary_line(shown: dict[str, Any]) -> str:
+    """How a run stands, in one line."""
+    if not shown.get("fragments"):
+        return str(shown["phase"])
+    heldout, rounds = shown["heldout"], shown["rounds"]
+    parts = [
+        f"held-out loss {heldout[-1][1]:.3f}" if heldout else "",
+        f"{quantity(shown['tokens'])} tokens merged",
+        f"{rounds['all arrived'] + rounds['grace expired']} rounds",
+        f"{rounds['abandoned']} abandoned" if rounds["abandoned"] else "",
+        f"{shown['live']} live worker{'s' * (shown['live'] != 1)}",
+    ]
+    return f"{shown['phase']}: " + ", ".join(part for part in parts if part)
+
+
+async def report(picture: Callable[[], dict[str, Any]]) -> None:
+    """A line in the log for whatever phase a run comes to be in, now and then for how it stands, and one for each
+    finding that is new."""
+    phase, said_at, said = "", 0.0, ""
+    seen: dict[str, float] = {}  # what a finding is about, without its figures: when it was there last
+    while True:
+        shown, now = picture(), time.monotonic()
+        line = summary_line(shown)
+        if shown["phase"] != phase or (line != said and now - said_at >= SUMMARY_EVERY_S):
+            phase, said_at, said = shown["phase"], now, line
+            log.info("· %s", line)
+        for finding in shown.get("findings", ()):
+            about = re.sub(r"\b[\d.,]+%?", "", finding["says"])
+            if now - seen.get(about, -math.inf) > NEWS_AFTER_S:
+                log.log(logging.INFO if finding["tone"] == "quiet" else logging.WARNING, "%s", sentence(finding))
+            seen[about] = now
+        await asyncio.sleep(LOOK_S)

@@ -1,0 +1,1 @@
+"""Conversion of checkpoints to model folders, adapters and GGUF files."""

@@ -1,0 +1,71 @@
+"""LoRA adapters as llama.cpp and Ollama take them: one GGUF file, to be used with the base model's."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from anabranch.errors import UsageError
+from anabranch.export.adapters import scale_of
+from anabranch.model import Float32
+
+FILE = "adapter.gguf"
+LLAMAS = ("llama", "mistral")  # kinds of models that GGUF calls llama
+_LORA = re.compile(r"base_model\.model\.(.+)\.lora_([AB])\.weight")
+
+
+def write_gguf(path: Path, tensors: Mapping[str, Float32], described: Mapping[str, Any], base: Path) -> None:
+    """`tensors` and `described` as `adapters.adapter_of` gives them; `base`: the base model's folder.
+
+    `UsageError` for what GGUF has no name for."""
+    try:
+        import gguf
+    except ImportError:
+        raise UsageError("--format gguf needs gguf: pip install 'anabranch[gguf]'") from None
+    try:
+        config = json.loads((base / "config.json").read_text(encoding="utf-8"))
+    except (OSError, ValueError) as error:
+        raise UsageError(f"{base}/config.json, of the base model, cannot be read: {error}") from None
+    if config.get("model_type") not in LLAMAS:
+        raise UsageError(
+            f"--format gguf is for {' and '.join(LLAMAS)} models, and this one is {config.get('model_type')!r}: use "
+            "--format hf, and convert_lora_to_gguf.py of llama.cpp"
+        )
+    queries = config["num_attention_heads"]
+    turned = {"q_proj": queries, "k_proj": config.get("num_key_value_heads") or queries}  # null: as many
+    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config["num_hidden_layers"])
+    alpha = float(described["lora_alpha"])
+    writer = gguf.GGUFWriter(path, "llama")
+    writer.add_string("general.type", "adapter")
+    writer.add_string("adapter.type", "lora")
+    writer.add_float32("adapter.lora.alpha", alpha)
+    for name, array in tensors.items():
+        found = _LORA.fullmatch(name)
+        known = names.get_name(f"{found[1]}.weight", (".weight",)) if found is not None else None
+        if found is None or known is None:
+            raise UsageError(f"--format gguf: llama.cpp has no name for {name}: use --format hf")
+        value = array
+        if found[2] == "B":
+            rank = array.shape[1]
+            theirs = alpha / rank if alpha else 1.0  # llama.cpp knows no other scale
+            value = array * np.float32(scale_of(described, found[1], rank) / theirs)
+            if (heads := turned.get(found[1].rpartition(".")[2])) is not None:
+                value = _turned(value, heads)
+        weight = known if known.endswith(".weight") else f"{known}.weight"
+        writer.add_tensor(f"{weight}.lora_{found[2].lower()}", np.ascontiguousarray(value, np.float32))
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+
+
+def _turned(rows: Float32, heads: int) -> Float32:
+    """Rows of a query's or key's matrix in GGUF's order: there a head's two halves take turns."""
+    halves = rows.reshape(heads, 2, rows.shape[0] // heads // 2, *rows.shape[1:])
+    turned: Float32 = halves.swapaxes(1, 2).reshape(rows.shape)
+    return turned

@@ -1,0 +1,407 @@
+"""`anabranch export`: a checkpoint's model as a folder that others load, such as `from_pretrained` of transformers.
+
+A checkpoint's tensors have the names that the model gives them in memory. With transformers installed, names and
+shapes are compared with the architecture that the config names before anything is written, and tensors get the names
+that `save_pretrained` would give them: some models keep in one what is published in several.
+
+Where a run trained only LoRA adapters, what comes out is a folder for PEFT (`export/adapters.py`).
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import secrets
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from anabranch._util import values
+from anabranch.checkpoints.reading import Restored, read_checkpoint
+from anabranch.checkpoints.tensors import write_tensors
+from anabranch.errors import CheckpointError, UsageError
+from anabranch.export.adapters import ADAPTER_CONFIG, ADAPTER_WEIGHTS, adapter_of, is_adapter
+from anabranch.export.gguf_adapter import FILE, write_gguf
+from anabranch.export.merged_adapter import write_merged
+from anabranch.model import unflatten
+
+log = logging.getLogger("anabranch.export")
+
+Format = Literal["hf", "safetensors", "gguf", "merged"]
+CONFIG = "config.json"
+INDEX = "model.safetensors.index.json"
+WEIGHTS = "model.safetensors"
+BESIDE_CONFIG = (  # what `save_pretrained` of a model, tokenizer or processor writes beside config.json
+    "generation_config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json",
+    "added_tokens.json", "vocab.json", "vocab.txt", "merges.txt", "tokenizer.model", "spiece.model",
+    "chat_template.jinja", "chat_template.json", "preprocessor_config.json", "processor_config.json",
+)  # fmt: skip
+WITH_WEIGHTS = (CONFIG, INDEX, "*.safetensors")
+
+Tensors = dict[str, NDArray[Any]]  # float32, and int64 where something is counted
+
+
+@dataclass(frozen=True)
+class ExportOptions:
+    """`config`: a config.json or a folder that has one; None: as the run kept it, or that of `task.options.model`."""
+
+    format: Format = "hf"
+    config: Path | None = None
+    max_shard_mb: int = 5000  # 10⁶ bytes, as transformers counts
+
+
+def export_checkpoint(where: str | Path, out: Path, options: ExportOptions | None = None) -> list[str]:
+    """Export the checkpoint (or a run directory's newest one) to the new folder `out`; the names of its files.
+
+    `out` appears complete or not at all. UsageError for what cannot be asked for, CheckpointError for a checkpoint
+    that is damaged or of another architecture; both before anything is written.
+    """
+    options = options or ExportOptions()
+    if options.format == "safetensors" and options.config is not None:
+        raise UsageError("--config belongs to --format hf; --format safetensors writes tensors only")
+    _check_empty(out)
+    restored = read_checkpoint(where, momenta=False)
+    tensors: Tensors = dict(unflatten(restored.layout, restored.thetas))
+    for tensor in restored.layout.tensors:
+        if tensor.kind == "counter":
+            tensors[tensor.name] = tensors[tensor.name].astype(np.int64)
+    if options.format != "safetensors" and (is_adapter(tensors) or restored.description.get("adapters")):
+        return _export_adapter(restored, tensors, out, options)
+    if options.format in ("gguf", "merged"):
+        otherwise = "--format hf" + (", and convert_hf_to_gguf.py of llama.cpp" if options.format == "gguf" else "")
+        raise UsageError(
+            f"--format {options.format} is for adapters, and {restored.location} holds a whole model: use {otherwise}"
+        )
+    config, beside = None, None
+    if options.format == "hf":
+        config, folder = _read_config(options.config) if options.config is not None else _config_of_run(restored)
+        tensors = _fitting(tensors, config, restored, folder)
+        beside = folder if options.config is None or options.config.is_dir() else None
+        if folder is None and (beside := _from_hub(restored, BESIDE_CONFIG)) is None and (names := _names(restored)):
+            log.warning("no tokenizer comes along: %s is not on this machine; name it with --config", names[0])
+    with _appearing(out) as temporary:
+        _write_shards(temporary, tensors, options.max_shard_mb * 1_000_000)
+        if config is not None:
+            _write_json(temporary / CONFIG, _described(config))
+        for name in BESIDE_CONFIG:
+            if beside is not None and (beside / name).is_file():
+                shutil.copyfile(beside / name, temporary / name)
+    return sorted(path.name for path in out.iterdir())
+
+
+def _export_adapter(restored: Restored, tensors: Tensors, out: Path, options: ExportOptions) -> list[str]:
+    """Adapters as a folder for PEFT, for llama.cpp, or added to the model that they belong to."""
+    task, kept = restored.manifest["spec"].get("task", {}), restored.description.get("adapters")
+    weights, described = adapter_of(tensors, task, options.config, kept)
+    base = described["base_model_name_or_path"]
+    with _appearing(out) as temporary:
+        if options.format == "gguf":
+            write_gguf(temporary / FILE, weights, described, _local(base))
+            return [FILE]
+        folder = temporary / "adapter" if options.format == "merged" else temporary
+        folder.mkdir(exist_ok=True)
+        _write_shard(folder / ADAPTER_WEIGHTS, weights)
+        _write_json(folder / ADAPTER_CONFIG, described)
+        if options.format == "merged":
+            architecture = restored.description.get("architecture") or {}
+            write_merged(temporary, folder, base, architecture, options.max_shard_mb)
+            shutil.rmtree(folder)
+    return sorted(path.name for path in out.iterdir())
+
+
+def _local(model: str | None) -> Path:
+    """The folder of a base model, which may be the one that the hub's cache keeps."""
+    if model is None:
+        raise UsageError("nothing says which base model these adapters belong to: name its folder with --config")
+    if Path(model).is_dir():
+        return Path(model)
+    from huggingface_hub import hf_hub_download
+
+    try:
+        return Path(hf_hub_download(model, CONFIG)).parent
+    except Exception as error:  # of the network, of the hub, of the name
+        raise UsageError(
+            f"{model}, the base model, is no folder on this machine: name it with --config. The hub: {error!s:.200}"
+        ) from None
+
+
+# --- config ---------------------------------------------------------------------------------------------------
+
+
+def _config_of_run(restored: Restored) -> tuple[dict[str, Any], Path | None]:
+    """The config as the run kept it, and the model's folder, if the run's task or its first worker named one that is
+    on this machine."""
+    task = restored.manifest["spec"].get("task", {})
+    named = task.get("options", {}).get("model")
+    places = [values.folder(name) for name in _names(restored)]
+    folder = next((place for place in places if (place / CONFIG).is_file()), None)
+    if isinstance(architecture := restored.description.get("architecture"), dict):
+        # Training keeps no past keys and values. Who writes text without them computes all of it for each token.
+        return {key: value for key, value in architecture.items() if key != "use_cache"}, folder
+    if folder is not None:
+        return _read_config(folder)
+    otherwise = "or use --format safetensors, which needs none"
+    if named is not None:
+        raise UsageError(
+            f"task.options.model = {named!r} is no folder with a {CONFIG} on this machine; name one with --config, "
+            f"{otherwise}"
+        )
+    if task.get("name") == "gpt":
+        raise UsageError(
+            f"{restored.location} holds the built-in byte-level GPT, which is no transformers architecture: "
+            "use --format safetensors"
+        )
+    raise UsageError(
+        f"{restored.location} does not say which architecture its model has (task.options.model); name its {CONFIG} "
+        f"with --config, {otherwise}"
+    )
+
+
+def _names(restored: Restored) -> list[str]:
+    """What the run's task and its first worker called the model: a folder, which may be on another machine, or its
+    name on the hub."""
+    named = restored.manifest["spec"].get("task", {}).get("options", {}).get("model")
+    return [name for name in (named, restored.description.get("name")) if isinstance(name, str) and name]
+
+
+def _from_hub(restored: Restored, files: Sequence[str]) -> Path | None:
+    """A folder with these files of the base model, if it has a name on the hub."""
+    for name in _names(restored):
+        with suppress(Exception):  # of the network, of the hub, of the name
+            from huggingface_hub import snapshot_download
+
+            return Path(snapshot_download(name, allow_patterns=list(files)))
+    return None
+
+
+def _read_config(source: Path) -> tuple[dict[str, Any], Path]:
+    """The config, and the folder that it is in."""
+    folder = source if source.is_dir() else source.parent
+    path = source / CONFIG if source.is_dir() else source
+    try:
+        config = json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError) as error:
+        raise UsageError(f"--config {source}: {path.name} cannot be read: {error}") from None
+    if not isinstance(config, dict) or not isinstance(config.get("model_type"), str):
+        raise UsageError(f"--config {source}: {path.name} has no `model_type`; it is not one of a transformers model")
+    return config, folder
+
+
+def _described(config: Mapping[str, Any]) -> dict[str, Any]:
+    """The config with the dtype that is written, as `save_pretrained` does: loading must not round."""
+    described = {key: value for key, value in config.items() if key != "torch_dtype"}
+    return {**described, "torch_dtype" if "torch_dtype" in config else "dtype": "float32"}
+
+
+# --- the architecture -----------------------------------------------------------------------------------------
+
+
+def _fitting(tensors: Tensors, config: Mapping[str, Any], restored: Restored, folder: Path | None) -> Tensors:
+    """`tensors` without the second copies of tied ones, compared with the architecture if transformers is there.
+
+    What the run did not train (frozen layers, buffers) comes from the weights beside the config, if there are any.
+    """
+    if (model := _architecture(config)) is None:
+        log.warning("transformers is not installed: names and shapes are not compared with the architecture")
+        return tensors
+    groups, buffers = _tensors_of(model)
+    location = restored.location
+    known = {name for names, _ in groups for name in names} | buffers.keys()
+    if unexpected := [name for name in tensors if name not in known]:
+        raise CheckpointError(
+            f"{location} has the tensor {unexpected[0]!r} (one of {len(unexpected)}), which {_named(config)} does "
+            "not have; --config must describe the model that was trained"
+        )
+    for name in buffers.keys() & tensors.keys():
+        _check_shape(name, buffers[name], tensors, location)
+    needed = [names for names, shape in groups if 0 not in shape]
+    if folder is None and any(not tensors.keys() & set(names) for names in needed):
+        folder = _from_hub(restored, WITH_WEIGHTS)
+    tensors = _completed(tensors, needed, list(buffers), folder, model)
+    dropped = set[str]()
+    for names, shape in groups:
+        if 0 in shape:  # nothing of it was trained, and loading it needs nothing
+            continue
+        dropped |= _check_group([name for name in names if name in tensors], names, shape, tensors, location)
+    return _as_saved({name: array for name, array in tensors.items() if name not in dropped}, model)
+
+
+def _as_saved(tensors: Tensors, model: Any) -> Tensors:
+    """Under the names that models are published with, which other programs know."""
+    import torch
+
+    try:
+        from transformers.core_model_loading import revert_weight_conversion
+    except ImportError:  # before transformers 5: as in memory
+        return tensors
+    found = revert_weight_conversion(model, {name: torch.from_numpy(array) for name, array in tensors.items()})
+    return {name: tensor.contiguous().numpy() for name, tensor in found.items()}
+
+
+def _check_group(
+    present: list[str], names: list[str], shape: tuple[int, ...], tensors: Tensors, location: str
+) -> set[str]:
+    """One parameter of the architecture under all its names (several: tied); which of them not to write."""
+    if not present:
+        also = f" (tied with {', '.join(names[1:])})" if names[1:] else ""
+        tied = "" if names[1:] else ", if it is tied to another, a config that says tie_word_embeddings: true"
+        raise CheckpointError(
+            f"{location} lacks the tensor {names[0]!r}{also} of the architecture; name with --config, if it was "
+            f"frozen, the folder of the base model with its safetensors{tied}"
+        )
+    for name in present:
+        _check_shape(name, shape, tensors, location)
+        if not np.array_equal(tensors[name].view(np.uint32), tensors[present[0]].view(np.uint32)):
+            raise CheckpointError(
+                f"{location}: {present[0]} and {name} differ, but the config ties them: it must say "
+                "tie_word_embeddings: false"
+            )
+    return set(present[1:])
+
+
+def _check_shape(name: str, shape: tuple[int, ...], tensors: Tensors, location: str) -> None:
+    if tensors[name].shape != shape:
+        raise CheckpointError(f"{location}: {name} has shape {tensors[name].shape}, the architecture's has {shape}")
+
+
+def _completed(
+    tensors: Tensors, groups: list[list[str]], buffers: list[str], folder: Path | None, model: Any
+) -> Tensors:
+    """With what the run lacks and the base model has, in float32 or int64."""
+    lacking = {name for names in groups if not any(n in tensors for n in names) for name in names}
+    wanted = lacking | {name for name in buffers if name not in tensors}
+    files = sorted(folder.glob("*.safetensors")) if folder is not None else []
+    if not wanted or folder is None or not files:
+        return tensors
+    from safetensors import safe_open
+
+    found: Tensors = {}
+    for path in files:
+        try:
+            with safe_open(path, "pt") as file:
+                held = {name: file.get_tensor(name) for name in file.keys() if name in wanted}  # noqa: SIM118
+                found |= {n: (t.float() if t.is_floating_point() else t.long()).numpy() for n, t in held.items()}
+        except Exception as error:
+            raise UsageError(f"{path} cannot be read: {error}") from None
+    if any(not {*tensors, *found} & set(names) for names in groups):  # published under names that transformers knows
+        loaded = type(model).from_pretrained(folder, dtype="float32").state_dict()
+        found = {name: loaded[name].numpy() for name in wanted & loaded.keys()}
+    if found:
+        log.info("%d tensors that the run did not train (%s …) are those of %s", len(found), min(found), folder)
+    return {**tensors, **found}
+
+
+def _architecture(config: Mapping[str, Any]) -> Any:
+    """The model without its values; None without transformers."""
+    try:
+        import torch
+        import transformers
+    except ImportError:
+        return None
+    version = f"transformers {transformers.__version__}"
+    otherwise = "install a version that does, or use --format safetensors"
+    if config["model_type"] not in transformers.CONFIG_MAPPING:
+        raise UsageError(f"{version} does not know model_type {config['model_type']!r}: {otherwise}")
+    architecture = next(iter(config.get("architectures") or ()), None)
+    kind = getattr(transformers, architecture or "AutoModelForCausalLM", None)
+    if kind is None:
+        raise UsageError(f"{version} does not know {architecture} (the config's `architectures`): {otherwise}")
+    make = kind if architecture else kind.from_config
+    try:
+        with torch.device("meta"):  # shapes without memory
+            return make(transformers.CONFIG_MAPPING[config["model_type"]].from_dict(dict(config)))
+    except Exception as error:  # whatever a config can make of an architecture
+        raise UsageError(f"--config: {version} cannot build {_named(config)} from it: {error}") from error
+
+
+def _tensors_of(model: Any) -> tuple[list[tuple[list[str], tuple[int, ...]]], dict[str, tuple[int, ...]]]:
+    """Each parameter's names (several: tied; the one that is saved first) and shape, and buffers that are saved."""
+    groups: dict[int, tuple[list[str], tuple[int, ...]]] = {}
+    for name, parameter in model.named_parameters(remove_duplicate=False):
+        groups.setdefault(id(parameter), ([], tuple(parameter.shape)))[0].append(name)
+    saved = model.state_dict().keys()
+    return list(groups.values()), {n: tuple(b.shape) for n, b in model.named_buffers() if n in saved}
+
+
+def _named(config: Mapping[str, Any]) -> str:
+    return str(next(iter(config.get("architectures") or ()), config["model_type"]))
+
+
+# --- writing --------------------------------------------------------------------------------------------------
+
+
+def _check_empty(out: Path) -> None:
+    if out.exists() and (not out.is_dir() or any(out.iterdir())):
+        raise UsageError(f"{out} is there already and is not an empty folder; name a new one")
+
+
+@contextmanager
+def _appearing(out: Path) -> Iterator[Path]:
+    """A temporary folder that becomes `out` at the end of the block, unless it fails.
+
+    An empty folder that is there is filled, not replaced: it may be a link, a disk of its own (a container's volume),
+    or where somebody's shell is."""
+    out, is_there = out.absolute(), out.is_dir()
+    place = out if is_there else out.parent
+    place.mkdir(parents=True, exist_ok=True)
+    temporary = place / f".{out.name}.{secrets.token_hex(4)}.partial"
+    temporary.mkdir()
+    try:
+        yield temporary
+        if is_there:
+            for path in sorted(temporary.iterdir(), key=lambda path: path.suffix == ".json"):  # configs last
+                path.rename(out / path.name)
+            temporary.rmdir()
+        else:
+            temporary.rename(out)
+    except BaseException:
+        shutil.rmtree(temporary, ignore_errors=True)
+        raise
+
+
+def _write_shards(folder: Path, tensors: Tensors, limit: int) -> None:
+    """One file, or numbered ones of at most `limit` bytes (a larger tensor has one of its own) and their index."""
+    shards = _split(tensors, limit)
+    if len(shards) == 1:
+        _write_shard(folder / WEIGHTS, tensors)
+        return
+    weight_map: dict[str, str] = {}
+    for number, shard in enumerate(shards, start=1):
+        file = f"model-{number:05d}-of-{len(shards):05d}.safetensors"
+        _write_shard(folder / file, shard)
+        weight_map |= dict.fromkeys(shard, file)
+    total = sum(array.nbytes for array in tensors.values())
+    _write_json(folder / INDEX, {"metadata": {"total_size": total}, "weight_map": weight_map})
+
+
+def _split(tensors: Tensors, limit: int) -> list[Tensors]:
+    shards: list[Tensors] = [{}]
+    filled = 0
+    for name, array in tensors.items():
+        if shards[-1] and filled + array.nbytes > limit:
+            shards.append({})
+            filled = 0
+        shards[-1][name] = array
+        filled += array.nbytes
+    return shards
+
+
+def _write_shard(path: Path, tensors: Tensors) -> None:
+    with path.open("wb") as file:
+        write_tensors(file, tensors, {"format": "pt"})  # transformers insists on it
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def _write_json(path: Path, value: object) -> None:
+    with path.open("w", encoding="utf-8") as file:
+        file.write(json.dumps(value, indent=2) + "\n")
+        file.flush()
+        os.fsync(file.fileno())

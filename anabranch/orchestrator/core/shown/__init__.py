@@ -1,1 +1,0 @@
-"""What the core shows of a run: to people, and to members that were away."""

@@ -1,0 +1,226 @@
+"""What the status page, `/api/status` and `anabranch status` show: one pure function of the core's state.
+
+Page, command line and log cannot disagree, because all of them show what the core itself decides from.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from anabranch.orchestrator.core.ledger import weighted
+from anabranch.orchestrator.core.members import deferral, distance
+from anabranch.orchestrator.core.rounds import eligibility
+from anabranch.orchestrator.core.state import Departed, Earlier, Member, Round, State
+from anabranch.orchestrator.core.status import diagnosis, goodput
+
+_PHASES = {"overtime": "grace", "short": "collecting"}  # of a round, in fewer words
+
+LEDGER = ("processed", "applied", "rejected", "discarded", "lost", "pending")
+CLOSED = ("all arrived", "grace expired", "abandoned")
+_FINE = ("live", "deferred", "waits for a merge", "out of data", "joining", "leaving", "left")
+
+
+def view(state: State, now: float) -> dict[str, Any]:
+    """A JSON-able picture of the run. Durations in seconds, tokens parameter-weighted."""
+    longest_s = eligibility.longest_step_s(state, now)
+    members = sorted(state.members.values(), key=lambda m: (m.role, m.name, m.incarnation))
+    return {
+        "run": state.spec.name,
+        "phase": diagnosis.phase(state, now),
+        "findings": [finding.plain() for finding in diagnosis.findings(state, now)],
+        "timeline": state.timeline,
+        "tokens": state.tokens,
+        "parameters": sum(state.sizes),
+        "trains": _trains(state),
+        "settings": _settings(state),
+        "rounds": {name: state.counts.get(name, 0) for name in CLOSED},
+        "refused": {k: v for k, v in sorted(state.counts.items()) if k not in CLOSED},
+        "open": [_round(state, r, now) for _, r in sorted(state.rounds.items())],
+        "fragments": [{"version": f.version, "in_hand": len(f.in_hand), "size": f.size} for f in state.fragments],
+        "averages": _averages(state),
+        "members": [_member(state, m, now, longest_s) for m in members],
+        "departed": [_departed(d) for d in state.departed],
+        "earlier": [{"name": name, "role": "worker", **_earlier(e)} for name, e in sorted(state.earlier.items())],
+        "live": sum(m.live and m.is_worker for m in members),
+        "participating": len(diagnosis.participating(state)),
+        "heldout": [list(point) for point in state.heldout],
+        "data": _data(state),
+        "goodput": goodput.goodput(state),
+        "memory": state.memory,
+        "bytes_sent": state.bytes_sent,
+    }
+
+
+def quorum_line(state: State, round_: Round) -> str | None:
+    """`quorum 1/2` while a round is below its quorum, else None."""
+    arrived = len(eligibility.counting(state.fragments[round_.fragment], state))
+    quorum = eligibility.quorum_of(round_, state)
+    return f"quorum {arrived}/{quorum}" if arrived < quorum else None
+
+
+def _trains(state: State) -> str:
+    """Which model on which data, as far as the definition names them."""
+    task = state.spec.task
+    if not any(member.register.task for member in state.members.values()):  # in a loop of its own
+        return ""
+    named = [str(value) for key in ("model", "data") if (value := task.options.get(key)) is not None]
+    return ", ".join([task.name, *named])
+
+
+def _settings(state: State) -> dict[str, Any]:
+    spec = state.spec
+    rounds = state.pacing.model_dump(
+        include={"quorum", "inner_steps", "adaptive", "fragments", "in_flight", "grace_factor", "grace_cap_s"}
+    )
+    workers = spec.workers.model_dump(include={"heartbeat_s", "codec", "adoption"})
+    merge = spec.merge.model_dump(include={"outer_lr", "outer_momentum"})
+    return {**rounds, **workers, **merge, "task": spec.task.name}
+
+
+def _averages(state: State) -> dict[str, Any]:
+    return {**vars(state.averages), "slack_s": state.averages.slack_s(state.pacing)}
+
+
+def _round(state: State, round_: Round, now: float) -> dict[str, Any]:
+    fragment = state.fragments[round_.fragment]
+    age = now - round_.opened_at
+    grace_left = None
+    if round_.stage in ("grace", "overtime") and round_.quorum_at is not None and round_.grace_s is not None:
+        grace_left = max(0.0, round_.quorum_at + round_.grace_s - now)
+    return {
+        "round": round_.number,
+        "fragment": round_.fragment,
+        "base": round_.base,
+        "age_s": age,
+        "called": [state.members[i].name for i in sorted(round_.called) if i in state.members],
+        "arrived": [state.members[i].name for i in sorted(fragment.in_hand) if i in state.members],
+        "missing": [m.name for m in eligibility.missing(round_, state)],
+        "quorum": eligibility.quorum_of(round_, state),
+        "phase": _PHASES.get(round_.stage, round_.stage),
+        "waits_for": quorum_line(state, round_),
+        "grace_s": round_.grace_s,
+        "grace_left_s": grace_left,
+        "deadline_left_s": max(0.0, round_.deadline_s - age),
+    }
+
+
+def _member(state: State, member: Member, now: float, longest_s: float) -> dict[str, Any]:
+    sizes = state.sizes
+    said = member.report
+    behind = [f.version - v for f, v in zip(state.fragments, member.adopted, strict=False)]
+    return {
+        "incarnation": member.incarnation,
+        "name": member.name,
+        "label": member.register.label,
+        "role": member.role,
+        "device": member.register.device,
+        "condition": eligibility.condition(member, state, now, longest_s),
+        "gone": member.gone,
+        "seen_s": now - member.seen_at,
+        "steps": member.steps,
+        "step_s": member.step_s,
+        "loss": member.loss,
+        "lately": goodput.shares(member),
+        "complaint": diagnosis.complaint(member, state),
+        "heldout_loss": said.heldout_loss if said is not None and not member.is_worker else None,
+        "last_round": member.last_round,
+        "behind": max(behind, default=0),
+        **books(member, sizes),
+        "bytes_sent": said.bytes_sent if said is not None else 0,
+        "memory_bytes": said.memory_bytes if said is not None else 0,
+        "logged": said.logged if said is not None else {},
+        "leases": len(member.leases),
+        "network": distance.explain(member),
+        "serving": _serving(state, member),
+    }
+
+
+def books(member: Member, sizes: Sequence[int]) -> dict[str, float]:
+    """A member's part of the ledger. It adds up at any time: pending is what has no outcome yet, whether the member
+    has heard of the last ones or not, or is gone."""
+    account, wrong = member.account, [member.imbalances.get(index, 0) for index in range(len(sizes))]
+    discarded = [known[1] for known in member.known]
+    decided = [account.settled(index) + gone + wrong[index] for index, gone in enumerate(discarded)]
+    processed = [max(known[0], total) for known, total in zip(member.known, decided, strict=True)]
+    return {
+        "processed": weighted(processed, sizes),
+        **account.weighted(sizes),
+        "discarded": weighted(discarded, sizes),
+        "pending": weighted([all_ - total for all_, total in zip(processed, decided, strict=True)], sizes),
+        "unexplained": weighted([abs(difference) for difference in wrong], sizes),
+    }
+
+
+def _serving(state: State, member: Member) -> dict[str, Any] | None:
+    """Of a worker whose machine also serves requests; None of any other."""
+    if (serving := member.serving) is None or (load := member.load) is None:
+        return None
+    return {
+        "pressure": load.pressure,
+        "expected": serving.expected,
+        "saved_up": serving.credit,
+        "period_s": deferral.period_s(state),
+        "says": deferral.explain(member, state),
+        "watched_s": serving.age_s,
+        "synchronizations": serving.synchronizations,
+        "synchronizing_s": serving.took_s,
+        "deferrals": serving.deferrals,
+        "requests": load.requests,
+        "late": load.late,
+        "latency_s": load.latency_s / load.requests if load.requests else None,
+        "requests_meanwhile": serving.requests,
+        "late_meanwhile": serving.late,
+    }
+
+
+def _data(state: State) -> dict[str, Any] | None:
+    """The data queue, in items; None as long as nobody asked for a range."""
+    if (data := state.data) is None:
+        return None
+    leased = [lease for member in state.members.values() for lease in member.leases.values()]
+    return {
+        "epoch": data.epoch + 1,
+        "epochs": state.spec.data.epochs,
+        "items": data.items,
+        "ranges": data.ranges,
+        "handed_out": data.next,
+        "leased": len(leased),
+        "waiting": len(data.returned),
+        "done": data.done,
+        "redone_items": data.redone,
+        "unfinished": {str(epoch + 1): left for epoch, left in sorted(data.left.items())},
+    }
+
+
+def _departed(departed: Departed) -> dict[str, Any]:
+    extra = {"condition": "left" if departed.left else "gone", "pending": 0.0}
+    return {**vars(departed), **extra, "unexplained": _unexplained(departed)}
+
+
+def _earlier(earlier: Earlier) -> dict[str, float]:
+    """Their part of the ledger."""
+    figures = {column: getattr(earlier, column, 0.0) for column in LEDGER}
+    return {**figures, "unexplained": _unexplained(earlier)}
+
+
+def _unexplained(gone: Departed | Earlier) -> float:
+    return abs(gone.processed - gone.applied - gone.rejected - gone.discarded - gone.lost)
+
+
+def needs_attention(member: Mapping[str, Any]) -> bool:
+    """Of a member as the picture has it: whether somebody should look at it."""
+    return member["condition"] not in _FINE or member["complaint"] is not None
+
+
+def ledger_rows(picture: dict[str, Any]) -> list[dict[str, Any]]:
+    """Per worker name, all its incarnations added up: the table people read. Every row adds up, except for what is
+    `unexplained`."""
+    rows: dict[str, dict[str, Any]] = {}
+    columns = (*LEDGER, "unexplained")
+    for item in [*picture["members"], *picture["departed"], *picture.get("earlier", ())]:  # an older leader has none
+        if item["role"] == "worker":
+            row = rows.setdefault(item["name"], {"name": item["name"], **dict.fromkeys(columns, 0.0)})
+            for column in columns:
+                row[column] += item.get(column, 0.0)
+    return [rows[name] for name in sorted(rows)]

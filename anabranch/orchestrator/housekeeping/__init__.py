@@ -1,0 +1,1 @@
+"""Periodic cleanup on the server: payload expiry, quotas and expired invitations."""

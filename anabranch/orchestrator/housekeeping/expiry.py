@@ -1,0 +1,38 @@
+"""Ends invitations that have expired, on the run's server and on the one for payloads."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+
+from anabranch.errors import ServerError
+from anabranch.orchestrator.context import Context
+from anabranch.queue.client.access import end_expired
+from anabranch.queue.client.connection import at_home, homes_of
+from anabranch.queue.client.retries import REPLY_S, STALL
+
+log = logging.getLogger("anabranch.synchronizer")
+
+LOOK_EVERY_S = 2.0
+
+
+async def end_expired_invitations(context: Context) -> None:
+    """Without end, or until it turns out that this server does not let us."""
+    run, second = context.keys.run, context.open_second("expiry")
+    others = [at_home(context.redis, home) for home in homes_of(context.redis)]  # each node has users of its own
+    others += [second] if second is not None else []
+    while True:
+        try:
+            over = await context.persist(partial(end_expired, context.redis, run), "look at invitations")
+        except ServerError as error:
+            log.info("invitations end by `anabranch revoke` alone: %s", str(error).partition(": use one")[0])
+            return
+        for invitation in over:
+            log.info("the invitation of %s has expired", invitation.name)
+        for other in others:
+            with suppress(ServerError, *STALL):  # it may be down, and has nothing but payloads
+                async with asyncio.timeout(REPLY_S):
+                    await end_expired(other, run)
+        await asyncio.sleep(LOOK_EVERY_S)

@@ -1,0 +1,91 @@
+"""Holds back a member who fills the server, instead of everybody.
+
+No round opens on a full server. So once one is half full it is counted who has how much there, and whoever has more
+than any honest member needs loses it. Who does it again and again loses the invitation, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from anabranch.errors import ServerError
+from anabranch.orchestrator.context import Context
+from anabranch.orchestrator.core.events import Event, Troubled
+from anabranch.queue.client.access import end, invited
+from anabranch.queue.client.connection import at_home, homes_of
+from anabranch.queue.client.retries import REPLY_S, STALL
+from anabranch.queue.client.runs import held_by_members, unlink
+
+if TYPE_CHECKING:
+    from redis.asyncio import Redis
+
+log = logging.getLogger("anabranch.synchronizer")
+
+LOOK_EVERY_S = 1.0
+CROWDED = 0.5  # of the server's memory, from where on it is counted
+#: What is always allowed, and for each parameter of the model: an optimizer's state for a peer takes 8 bytes, version
+#: 0 and a contribution 4 each, and some contributions may wait for their outcome.
+LEAST_BYTES, BYTES_PER_PARAMETER = 64 * 2**20, 32
+PATIENCE = 3  # times in a minute or so
+FORGIVEN_S = 60.0
+
+
+class PayloadShares:
+    """`parameters`: of the model, 0 while there is none."""
+
+    def __init__(self, context: Context, events: asyncio.Queue[Event], parameters: Callable[[], int]) -> None:
+        self._context = context
+        self._events = events
+        self._parameters = parameters
+        self._times = Counter[str]()
+        second = context.open_second("shares")
+        self._servers = [context.redis] if second is None else [context.redis, second]
+        self._servers += [at_home(context.redis, home) for home in homes_of(context.redis)]
+
+    async def watch(self) -> None:
+        looks = 0
+        while True:
+            for redis in self._servers:
+                with suppress(ServerError, *STALL):  # other tasks say what is wrong with it
+                    async with asyncio.timeout(REPLY_S):
+                        await self._look(redis)
+            looks += 1
+            if looks * LOOK_EVERY_S >= FORGIVEN_S:
+                looks = 0
+                self._times.clear()
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    async def _look(self, redis: Redis) -> None:
+        parameters = self._parameters()
+        if not parameters or _full(await redis.info("memory")) < CROWDED:
+            return
+        allowed = LEAST_BYTES + BYTES_PER_PARAMETER * parameters
+        for name, held in (await held_by_members(redis, self._context.keys)).items():
+            if held.size <= allowed:
+                continue
+            await unlink(redis, held.names)
+            self._times[name] += 1
+            says = f"{name} had {held.size / 1e6:,.0f} MB on the server, a member's share is {allowed / 1e6:,.0f} MB"
+            ended = self._times[name] >= PATIENCE and await self._end(name)
+            self._events.put_nowait(Troubled(f"{says}: that was deleted{', and the invitation has ended' * ended}"))
+
+    async def _end(self, name: str) -> bool:
+        """Whether there was an invitation to end; who has the run's password can only be deleted after."""
+        found = False
+        for redis in self._servers:
+            theirs = [one for one in await invited(redis, self._context.keys.run) if one.name == name]
+            await end(redis, theirs)
+            found = found or bool(theirs)
+        return found
+
+
+def _full(info: dict[str, Any]) -> float:
+    """Share of the server's limit; without one, of its machine's memory."""
+    used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
+    limit = int(info.get("maxmemory", 0)) or int(info.get("total_system_memory", 0))
+    return used / limit if limit else 0.0

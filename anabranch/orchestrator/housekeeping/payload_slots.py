@@ -1,0 +1,224 @@
+"""Looks after payloads that lie in other slots of a cluster than the run, where no transaction reaches them.
+
+What holds here, whoever dies when:
+
+* What `state` names has no end, and was on a replica, if there is one, before `state` named it (`last_elsewhere`).
+* What it named before gets an end only once no fail-over of the run's node can bring that state back.
+* What has no end and no name gets one. A leader that was killed leaves such payloads, as does a node that was away.
+* A node that comes back without some is given them again, from this process's memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from anabranch.errors import AnabranchError, CommandRefused
+from anabranch.orchestrator.context import Context
+from anabranch.orchestrator.core.rounds.opening import FULL, ROOM
+from anabranch.orchestrator.model.global_model import GlobalModel
+from anabranch.queue.client.connection import at_home, at_once, homes_of, node_of
+from anabranch.queue.client.retries import REPLY_S, STALL
+from anabranch.queue.client.runs import lasting
+from anabranch.queue.client.scripts import Released, WriteRefused, chunk_keys
+from anabranch.queue.protocol.keys import home_of
+
+if TYPE_CHECKING:
+    from anabranch.orchestrator.model.version import Version
+    from anabranch.queue.protocol.messages import Claim
+
+log = logging.getLogger("anabranch.synchronizer")
+
+LOOK_EVERY_S, QUIET_S = 0.5, 1.5  # together with a stored picture's age less than 3 s, within which trouble is said
+KEEP_EVERY_S, SWEEP_EVERY_S = 60.0, 600.0
+ORPHAN_S = 600.0  # until what has no name is gone
+LAG_S = 10  # a replica that says nothing for longer is not waited for: memory would fill up
+DISK_S = 2.0  # a server without a replica may lose that much when it is started again (`appendfsync everysec`)
+
+
+async def last_elsewhere(context: Context, model: GlobalModel, version: Version) -> None:
+    """Take the end off those payloads of a merged version that lie in other slots, before a commit names them: the
+    leader must not wait for their nodes while it decides."""
+    claims = [claim for part, claim in version.claims.items() if part != "difference" and home_of(claim.id)]
+    while claims:
+        try:
+            await context.persist(lambda: _keep_all(context, claims), "keep the model")
+            return
+        except WriteRefused as error:
+            log.warning("%s: uploading again", error)
+            await context.persist(partial(model.upload_again, version), "upload", bounded=False)
+
+
+async def _keep_all(context: Context, claims: Sequence[Claim]) -> None:
+    await asyncio.gather(*map(context.writer.keep, claims))
+
+
+class PayloadHomes:
+    """For one term of leading. `replaced`: what `state` still names until the term's first write."""
+
+    def __init__(self, context: Context, model: GlobalModel, replaced: Sequence[Claim]) -> None:
+        self._context = context
+        self._model = model
+        self._replaced = replaced
+        self._homes = homes_of(context.redis)
+        self._lives = dict[int, str]()  # of the servers that have them
+        self._full = dict[int, float]()  # share of their memory that is taken
+        self._certain = -math.inf  # what was written to the run by then stays written
+
+    @property
+    def fullest(self) -> float:
+        return max(self._full.values(), default=0.0)
+
+    def begin(self) -> None:
+        if self._homes:
+            self._context.spawn(self._watch_run(), "look whether writes are safe")
+        for home in self._homes:
+            self._context.spawn(self._watch(home), "watch a node with payloads")
+            self._context.spawn(self._look_after(home), "look after payloads")
+
+    async def part(self) -> None:
+        """Nobody may come after this term: let what it released run out, late enough for whoever does."""
+        released = [Released(one.claim, max(one.ttl_s, ORPHAN_S), one.since) for one in self._context.writer.released]
+        for home in self._homes:
+            with suppress(AnabranchError, *STALL):
+                await self._release(home, [one for one in released if home_of(one.claim.id) == home])
+
+    # --- looking --------------------------------------------------------------------------------------------
+
+    async def _watch_run(self) -> None:
+        """Find out up to when nothing that was written to the run's own node can be lost any more."""
+        offset, since = math.inf, time.monotonic()
+        while True:
+            began = time.monotonic()
+            with suppress(AnabranchError, *STALL):  # other tasks say what is wrong
+                async with asyncio.timeout(REPLY_S):
+                    info = await _info(self._context.redis)
+                replicas = [int(one["offset"]) for one in info.values() if _may_take_over(one)]
+                if not replicas or min(replicas) >= offset:
+                    self._certain = since if replicas else since - DISK_S
+                    offset = math.inf
+                if offset == math.inf:
+                    offset, since = int(info.get("master_repl_offset", 0)), began
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    async def _watch(self, home: int) -> None:
+        """Say when the node that has these payloads does not answer, or is full."""
+        redis, outages, node = at_home(self._context.redis, home), self._context.outages, ""
+        silent, full = f"payloads in {{{self._context.keys.run}/{home:04x}}}", f"memory for {home:04x}"
+        try:
+            while True:
+                try:
+                    async with asyncio.timeout(QUIET_S):
+                        info = await _info(redis)
+                except (AnabranchError, *STALL):
+                    where = node or "a node of the cluster"
+                    says = f"{where} does not answer: what needs the payloads there waits for it"
+                    outages.note(silent, says, is_reason=True)
+                else:
+                    outages.note(silent, None)
+                    node, self._lives[home] = node_of(redis), str(info.get("run_id", ""))
+                    has_replica, alone = int(info.get("connected_slaves", 1)) > 0, self._context.writer.alone
+                    (alone.discard if has_replica else alone.add)(home)
+                    share = self._full[home] = _share(info)
+                    if share >= FULL:
+                        outages.note(full, f"{node} is {FULL:.0%} full or more: no round opens; raise its maxmemory")
+                    elif share < ROOM:
+                        outages.note(full, None)
+                await asyncio.sleep(LOOK_EVERY_S)
+        finally:  # the next term looks itself
+            outages.forget(silent)
+            outages.forget(full)
+
+    # --- looking after --------------------------------------------------------------------------------------
+
+    async def _look_after(self, home: int) -> None:
+        life, keep_at, sweep_at = "", 0.0, 0.0
+        while True:
+            now, lives = time.monotonic(), self._lives.get(home)
+            with suppress(AnabranchError, *STALL):  # `_watch` says what is wrong
+                if lives is not None and (lives != life or now >= keep_at):
+                    await self._keep(home)
+                    life, keep_at = lives, now + KEEP_EVERY_S
+                released = [one for one in self._context.writer.released if home_of(one.claim.id) == home]
+                await self._release(home, [one for one in released if one.since < self._certain])
+                if now >= sweep_at:
+                    await self._sweep(home)
+                    sweep_at = now + SWEEP_EVERY_S
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    async def _release(self, home: int, released: Sequence[Released]) -> None:
+        """Let them run out; they stay on the list until that is done."""
+        if not released:
+            return
+        keys, redis = self._context.keys, at_home(self._context.redis, home)
+        ends = [(name, int(one.ttl_s * 1000)) for one in released for name in chunk_keys(keys, one.claim)]
+        async with asyncio.timeout(REPLY_S):
+            await at_once(redis, [("PEXPIRE", name, ms) if ms else ("UNLINK", name) for name, ms in ends])
+        done = {one.claim.id for one in released}
+        self._context.writer.released = [one for one in self._context.writer.released if one.claim.id not in done]
+        self._context.writer.lasting -= done
+
+    def _named(self) -> Iterable[Claim]:
+        """By what is stored, and by what may be at any moment."""
+        model = self._model
+        newborn = model.newborn.versions if model.newborn is not None else []
+        for version in (*model.versions, *model.prepared.values(), *newborn):
+            yield from version.claims.values()
+
+    async def _keep(self, home: int) -> None:
+        """Have what is named stay, and upload what this server does not have."""
+        writer = self._context.writer
+        for version in [*self._model.versions, *self._model.prepared.values()]:
+            for part, claim in version.claims.items():
+                if home_of(claim.id) != home or part == "difference":
+                    continue
+                try:
+                    await self._bounded(claim)
+                except WriteRefused as error:
+                    log.warning("%s after a fail-over: uploading again", error)
+                    await self._model.upload_again(version, only=(part,))
+                    await self._bounded(claim)
+                if all(claim.id != named.id for named in self._named()):  # another took its place meanwhile
+                    ttl_s = self._model.spec.limits.superseded_ttl_s  # somebody may be fetching it
+                    writer.released.append(Released(claim, ttl_s, time.monotonic()))
+
+    async def _bounded(self, claim: Claim) -> None:
+        async with asyncio.timeout(REPLY_S):
+            await self._context.writer.keep(claim)
+
+    async def _sweep(self, home: int) -> None:
+        """Give what has neither end nor name an end. If we were frozen there may be a successor with payloads of its
+        own: so we look who leads after we have seen a payload, and before we say that it has no name."""
+        context, redis = self._context, at_home(self._context.redis, home)
+        async for names in lasting(redis, context.keys.at(home)):
+            if await context.redis.get(context.keys.epoch) != context.writer.token.encode():
+                return
+            claims = [*self._named(), *self._replaced, *(one.claim for one in context.writer.released)]
+            named = {key.encode() for claim in claims for key in chunk_keys(context.keys, claim)}
+            if orphans := [name for name in names if name not in named]:
+                await at_once(redis, [("PEXPIRE", name, int(ORPHAN_S * 1000)) for name in orphans])
+
+
+async def _info(redis: Any) -> dict[str, Any]:
+    """{} where it is not permitted."""
+    try:
+        return dict(await redis.info("server", "memory", "replication"))
+    except CommandRefused:
+        return {}
+
+
+def _may_take_over(said: Any) -> bool:
+    """Whether that is what INFO says of a replica that has its data, and answers."""
+    return isinstance(said, dict) and said.get("state") == "online" and int(said.get("lag", 0)) <= LAG_S
+
+
+def _share(info: dict[str, Any]) -> float:
+    limit = int(info.get("maxmemory", 0))
+    used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
+    return used / limit if limit else 0.0

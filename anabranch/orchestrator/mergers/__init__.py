@@ -1,1 +1,0 @@
-"""Merging on several machines: the leader decides, and other processes have the tensors."""

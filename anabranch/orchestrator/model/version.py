@@ -1,0 +1,40 @@
+"""One version of a fragment, as the synchronizer holds it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from anabranch.merge.version_parts import Part
+from anabranch.model import Float32
+from anabranch.queue.protocol import messages
+
+MEMBERS: tuple[Part, ...] = ("theta", "difference")  # what they fetch
+LEADERS: tuple[Part, ...] = ("rest", "momentum")  # not read during training
+
+
+@dataclass
+class Version:
+    """One fragment's tensors and where their bytes are. `momentum` None: zeros, or not needed."""
+
+    theta: Float32  # [size]; [0] where only its payloads are known
+    momentum: Float32 | None
+    claims: dict[Part, messages.Claim] = field(default_factory=dict)
+    exact: int = 0  # elements at the end that are never rounded
+    given: memoryview | None = None  # what members hold of it, if differences led there; else Θ, rounded
+
+    @classmethod
+    def stored(cls, claims: dict[Part, messages.Claim], exact: int) -> Version:
+        """Known by its payloads alone: its tensors are elsewhere."""
+        return cls(np.empty(0, np.float32), None, claims, exact)
+
+    @property
+    def is_here(self) -> bool:
+        """Whether this process has the tensors."""
+        return self.theta.size > 0
+
+    @property
+    def theta_claim(self) -> messages.Claim:
+        """What members are told of."""
+        return self.claims["theta"]

@@ -1,0 +1,1 @@
+"""The Redis client: connections, retries, streams, Lua scripts and access control."""

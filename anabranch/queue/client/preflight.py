@@ -1,0 +1,113 @@
+"""Whether a server answers, and is fit to hold a run: its version, its memory's policy, its clients."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Any
+
+from redis.asyncio import Redis
+from redis.exceptions import AuthenticationError, RedisError
+
+from anabranch.errors import CommandRefused, ServerUnreachable, UnsuitableServer
+from anabranch.queue.client.connection import CONNECT_S, was_reached
+from anabranch.queue.client.server_errors import out_of_reach
+from anabranch.queue.client.url import RunUrl
+
+log = logging.getLogger("anabranch.server")
+
+SAID_AFTER_S, SAID_AGAIN_S = 2.5, 10.0  # of a server that is waited for
+
+_LOADS = "takes connections and does not answer, as a server that loads its data"
+
+OLDEST_REDIS = (7, 0)
+
+
+async def check_server(redis: Redis, url: RunUrl, *, patient: bool = False) -> dict[str, Any]:
+    """Read INFO (managed servers block CONFIG) and refuse a server that is too old or may evict keys.
+
+    Whether it is cannot be told where INFO is not permitted: then {}. `patient`: wait for one that is still loading
+    its data, and say so.
+    """
+    try:
+        info = await answer(redis, url, patient=patient)
+        while patient and int(info.get("loading", 0)):
+            log.info("waiting for %s: %s", url.redacted, loading(info))
+            await asyncio.sleep(min(SAID_AGAIN_S, max(1.0, float(info.get("loading_eta_seconds", 1)))))
+            info = await answer(redis, url, patient=patient)
+    except CommandRefused as error:
+        if error.code != "NOPERM":
+            raise
+        return {}
+    except AuthenticationError as error:
+        raise ServerUnreachable(f"{url.redacted}: {error}; put user:password@ before the host") from None
+    except (RedisError, OSError) as error:
+        what = out_of_reach(error, f"no answer in {CONNECT_S:.0f} s")
+        raise ServerUnreachable(f"{url.redacted}: {what}") from None
+    judge_server(info, url.redacted)
+    return info
+
+
+async def answer(redis: Redis, url: RunUrl, *, patient: bool = False) -> dict[str, Any]:
+    """What INFO says. A server that is loading its data takes connections at once and may answer much later."""
+    loop = asyncio.get_running_loop()
+    began, wait_s = loop.time(), SAID_AFTER_S
+    asking = asyncio.ensure_future(redis.info())
+    try:
+        while not (await asyncio.wait({asking}, timeout=wait_s))[0]:
+            waited_s, reached = loop.time() - began, was_reached(redis)
+            silent = f"{url.redacted} " + (_LOADS if reached else "does not answer")
+            limited = not patient or not reached
+            if limited and waited_s >= CONNECT_S:
+                raise ServerUnreachable(f"{silent}: look at its log, or try again later") if reached else TimeoutError
+            log.info("waiting: %s (for %.0f s)", silent, waited_s)
+            wait_s = CONNECT_S - waited_s if limited else SAID_AGAIN_S
+        return asking.result()
+    finally:
+        asking.cancel()
+        await asyncio.gather(asking, return_exceptions=True)
+
+
+def loading(info: dict[str, Any]) -> str:
+    """How far a server is that loads its data."""
+    done, left_s = float(info.get("loading_loaded_perc", 0)), float(info.get("loading_eta_seconds", 0))
+    return f"it is still loading its data, {done:.0f} % so far, about {left_s:.0f} s left"
+
+
+async def look(redis: Redis) -> dict[str, Any]:
+    """What INFO says about version, memory, clients and replicas; {} if it is not permitted."""
+    try:
+        info: dict[str, Any] = await redis.info("server", "memory", "clients", "stats", "replication")
+    except CommandRefused as error:
+        if error.code != "NOPERM":
+            raise
+        return {}
+    return info
+
+
+def judge_server(info: dict[str, Any], where: str) -> None:
+    """Raise `UnsuitableServer` unless INFO describes Redis ≥ 7.0 or any Valkey, with `noeviction`."""
+    if (reason := unfit(info)) is not None:
+        raise UnsuitableServer(f"{where}: {reason}")
+
+
+def unfit(info: dict[str, Any]) -> str | None:
+    """Why the server that INFO describes must not hold a run, and what to set; None if it may."""
+    version = str(info.get("redis_version", "0"))
+    numbers = tuple(int(part) for part in version.split(".")[:2] if part.isdecimal())
+    if "valkey_version" not in info and numbers < OLDEST_REDIS:
+        return f"Redis {version} is too old; use Redis 7.0 or newer, or Valkey"
+    policy = str(info.get("maxmemory_policy", "noeviction"))
+    limited = int(info.get("maxmemory", 0)) > 0
+    if policy != "noeviction" and (limited or policy.startswith("allkeys")):
+        return (
+            f"maxmemory-policy is {policy}, which may delete the model; "
+            "set it to noeviction (CONFIG SET maxmemory-policy noeviction, or in your provider's console)"
+        )
+    return None
+
+
+def crowded(info: dict[str, Any]) -> str | None:
+    """That the server takes no more clients; None if it does."""
+    connected, most = int(info.get("connected_clients", 0)), int(info.get("maxclients", 0))
+    return f"the server takes no more clients (maxclients {most})" if 0 < most <= connected else None

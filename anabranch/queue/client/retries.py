@@ -1,0 +1,140 @@
+"""Repeating a command through outages: backoff with jitter, one log line per change of state."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import TypeVar
+
+from redis.exceptions import ResponseError
+
+from anabranch.queue.client.connection import OUTAGE
+from anabranch.queue.client.server_errors import is_passing, words
+
+FIRST_S, LONGEST_S = 0.05, 2.0
+REPLY_S = 15.0  # a server that has not answered by then is out; blocking reads ask for far less
+SILENT_S = 2.3  # without an answer is said, and waited on: a slow network is no outage
+#: What may be worth waiting for; of a `ResponseError` only those that `is_passing`.
+STALL = (*OUTAGE, ResponseError)
+
+T = TypeVar("T")
+
+
+class Outages:
+    """What one process cannot do at the moment. Many tasks meet the same outage; the log says it once."""
+
+    def __init__(self, log: logging.Logger) -> None:
+        self._log = log
+        self._failing: dict[object, str] = {}
+        self._noted: dict[str, str] = {}
+        self._reasons = set[str]()  # which of these are why something fails
+
+    def __bool__(self) -> bool:
+        return bool(self._failing)
+
+    @property
+    def why(self) -> str | None:
+        """What the trouble is, in one sentence; None while there is none."""
+        reasons = [trouble for what, trouble in self._noted.items() if what in self._reasons]
+        return next(iter([*reasons, *self._failing.values(), *self._noted.values()]), None)
+
+    @property
+    def noted(self) -> str | None:
+        """What was found to be wrong while the server itself answers."""
+        return next(iter(self._noted.values()), None)
+
+    def note(self, what: str, trouble: str | None, *, is_reason: bool = False) -> None:
+        """Note trouble that was found without a command that failed; None: there is none. `is_reason`: commands that
+        fail meanwhile most likely do because of it, and it says more than they."""
+        if is_reason:
+            self._reasons.add(what)
+        if trouble is None:
+            if self._noted.pop(what, None) is not None:
+                self._log.info("%s: well again", what)
+        elif self._noted.get(what) != trouble:
+            self._log.warning("%s", trouble)
+            self._noted[what] = trouble
+
+    def begin(self, who: object, what: str, error: BaseException, waited_s: float | None) -> None:
+        if not self._failing:
+            silent = "no answer" if waited_s is None else f"no answer in {waited_s:g} s"  # None: of a payload
+            said = str(error).rstrip(".") or silent
+            self._log.warning("cannot %s: %s; trying again", what, said)
+        self._failing[who] = words(error)
+
+    @contextmanager
+    def waiting(self, who: object, what: str) -> Iterator[None]:
+        """Say within three seconds that the server does not answer what is awaited in this block."""
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def look_again() -> None:
+            """A process that was stopped itself finds the answer now, before the next turn."""
+            nonlocal timer
+            timer = loop.call_later(SILENT_S / 10, self.begin, who, what, TimeoutError(), SILENT_S)
+
+        timer = loop.call_later(SILENT_S, look_again)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+    def end(self, who: object, what: str) -> None:
+        if who in self._failing:
+            self._failing.pop(who)
+            if not self._failing:
+                self._log.info("can %s again", what)
+
+    def forget(self, who: object) -> None:
+        """Forget the trouble of a task that was cancelled or failed in another way, or what was noted by name."""
+        self._failing.pop(who, None)
+        if isinstance(who, str):
+            self._noted.pop(who, None)
+
+
+async def persist(
+    action: Callable[[], Awaitable[T]],
+    what: str,
+    log: logging.Logger,
+    *,
+    timeout_s: float | None = REPLY_S,
+    on_state: Callable[[bool], None] | None = None,
+    outages: Outages | None = None,
+    longest_s: float = math.inf,
+) -> T:
+    """Await `action()` until it gives a result. `on_state(True)` after one, `on_state(False)` after a stall.
+
+    `outages` is shared by the tasks of a process, so that an outage is logged once. `longest_s`: between two tries
+    (give or take a half), where that has to be less than `LONGEST_S`.
+
+    `timeout_s` bounds each try (None: the action bounds itself). It is asyncio's timeout, not redis-py's
+    `socket_timeout`: that one sends through `asyncio.wait_for`, which on Python 3.11 loses a cancellation that
+    arrives in the same turn of the loop as its result, and then a loop of commands never ends.
+    """
+    known = outages if outages is not None else Outages(log)
+    who, delay = object(), FIRST_S
+    try:
+        while True:
+            try:
+                with known.waiting(who, what) if timeout_s is not None else nullcontext():
+                    async with asyncio.timeout(timeout_s):
+                        result = await action()
+            except STALL as error:
+                if isinstance(error, ResponseError) and not is_passing(error):
+                    raise
+                known.begin(who, what, error, timeout_s)
+                if on_state is not None:
+                    on_state(False)
+                await asyncio.sleep(delay * random.uniform(0.5, 1.5))
+                delay = min(delay * 2, LONGEST_S, longest_s)
+            else:
+                known.end(who, what)
+                if on_state is not None:
+                    on_state(True)
+                return result
+    finally:
+        known.forget(who)

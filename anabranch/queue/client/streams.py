@@ -1,0 +1,183 @@
+"""Reading streams with cursors of our own (no consumer group: a commit deletes what it consumed), and putting an
+operator's commands on the control stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+import secrets
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from pydantic import ValidationError
+
+from anabranch.errors import ReplyTooLong, UsageError
+from anabranch.queue.client.scripts import load_script
+from anabranch.queue.protocol import messages
+from anabranch.spec import AUTO
+
+if TYPE_CHECKING:
+    from redis.asyncio import Redis
+
+    from anabranch.queue.protocol.keys import Keys
+    from anabranch.spec import RunSpec
+
+START = b"0-0"
+_COUNT = 256  # entries per stream and read: bounds what one reply can hold
+_LONGEST_BYTES = 2 * messages.ENVELOPE_LIMIT  # of an entry; what is above the limit says so itself
+_AT_ONCE_BYTES = 4 * 2**20  # read sparingly
+
+
+@dataclass(frozen=True)
+class Entry:
+    """One stream entry."""
+
+    stream: str
+    id: bytes
+    fields: dict[bytes, bytes]
+    too_long: int = 0  # bytes that it has, and that nobody read
+
+
+class _Allowance:
+    """How many entries of one stream may be read now: so many a second, and what was not used for some seconds."""
+
+    SAVED_S = 10.0
+
+    def __init__(self, per_s: float) -> None:
+        self._per_s, self._left, self._at = per_s, self.SAVED_S * per_s, time.monotonic()
+
+    def any_left(self) -> bool:
+        now = time.monotonic()
+        self._left = min(self.SAVED_S * self._per_s, self._left + (now - self._at) * self._per_s)
+        self._at = now
+        return self._left > 0
+
+    def take(self) -> None:
+        self._left -= 1
+
+    def is_whole(self) -> bool:
+        return self.any_left() and self._left >= self.SAVED_S * self._per_s
+
+
+class StreamReader:
+    """Several streams read together, each from its own cursor.
+
+    Reads may overlap (a blocking one and a drain): an entry at or before the cursor is dropped, so each is
+    handed out once.
+    """
+
+    def __init__(self, most_per_s: float = math.inf) -> None:
+        """`most_per_s`: entries of one stream. Who writes more is read later, and the others as ever."""
+        self._cursors: dict[str, bytes] = {}
+        self._most_per_s = most_per_s
+        self._allowances: dict[str, _Allowance] = {}
+
+    @property
+    def streams(self) -> frozenset[str]:
+        return frozenset(self._cursors)
+
+    def follow(self, stream: str, after: bytes = START) -> None:
+        """Add a stream; its entries after `after` will be read. A stream already followed keeps its cursor."""
+        self._cursors.setdefault(stream, after)
+        if self._most_per_s < math.inf and stream not in self._allowances:
+            # Who leaves and comes back has no other one than before.
+            self._allowances = {s: a for s, a in self._allowances.items() if s in self._cursors or not a.is_whole()}
+            self._allowances[stream] = _Allowance(self._most_per_s)
+
+    def rewind(self, stream: str, after: bytes) -> None:
+        self._cursors[stream] = after
+
+    def forget(self, stream: str) -> None:
+        self._cursors.pop(stream, None)
+
+    async def forget_damaged(self, redis: Redis) -> list[str]:
+        """Forget streams whose key is something else by now; one of those fails the read of all."""
+        followed = list(self._cursors)  # others come meanwhile
+        damaged = [stream for stream in followed if await redis.type(stream) not in (b"stream", b"none")]
+        for stream in damaged:
+            self.forget(stream)
+        return damaged
+
+    async def read(self, redis: Redis, block_ms: int | None) -> list[Entry]:
+        """New entries of all streams; waits up to `block_ms` for the first (None: not at all)."""
+        resting = {stream for stream in self._cursors if not self._may_read(stream)}
+        cursors: dict[Any, Any] = {stream: at for stream, at in self._cursors.items() if stream not in resting}
+        if not cursors:
+            await asyncio.sleep((block_ms or 0) / 1000 if resting else 0)
+            return []
+        try:
+            reply: Any = await redis.xread(cursors, count=_COUNT, block=block_ms)
+        except ReplyTooLong:
+            return await self._read_sparingly(redis, [stream for stream in cursors if stream in self._cursors])
+        entries: list[Entry] = []
+        for raw_stream, items in reply or []:
+            stream = raw_stream.decode()
+            entries += [Entry(stream, entry, fields or {}) for entry, fields in items if self._is_next(stream, entry)]
+        return entries
+
+    def _may_read(self, stream: str) -> bool:
+        allowance = self._allowances.get(stream)
+        return allowance is None or allowance.any_left()
+
+    async def _read_sparingly(self, redis: Redis, streams: list[str]) -> list[Entry]:
+        """The same, a little at a time, and of entries that are longer than a message may be only how long."""
+        random.shuffle(streams)  # nobody is always the last
+        script = redis.register_script(load_script("read_sparingly"))
+        cursors = [self._cursors[stream] for stream in streams]
+        reply: Any = await script(keys=streams, args=[_LONGEST_BYTES, _AT_ONCE_BYTES, *cursors])
+        entries: list[Entry] = []
+        for index, entry, size, flat in reply:
+            if self._is_next(stream := streams[index - 1], entry):
+                fields = dict(zip(flat[::2], flat[1::2], strict=True))
+                entries.append(Entry(stream, entry, fields, 0 if flat else size))
+        return entries
+
+    def _is_next(self, stream: str, entry: bytes) -> bool:
+        """Whether it is after the cursor, which then moves there."""
+        cursor = self._cursors.get(stream)
+        if cursor is None or order(entry) <= order(cursor):
+            return False
+        self._cursors[stream] = entry
+        if (allowance := self._allowances.get(stream)) is not None:
+            allowance.take()
+        return True
+
+
+def order(entry_id: bytes) -> tuple[int, int]:
+    """A sortable form of a stream id."""
+    milliseconds, _, sequence = entry_id.partition(b"-")
+    return int(milliseconds), int(sequence or 0)
+
+
+async def last_id(redis: Redis, stream: str) -> bytes:
+    """Id of a stream's last entry, `START` if it has none: note it first, then read state, then follow."""
+    items: Any = await redis.xrevrange(stream, count=1)
+    return bytes(items[0][0]) if items else START
+
+
+def setting(spec: RunSpec, key: str, value: Any) -> tuple[str, Any]:
+    """Key and value of a `set`, as a message can say them; `SpecError` if the run would refuse them."""
+    spec.changed(key, value)
+    if key == "rounds.adaptive":  # no message has a truth value, and this one follows from what H is set to
+        return "rounds.inner_steps", AUTO if value else spec.rounds.inner_steps
+    return key, value
+
+
+async def send_command(
+    redis: Redis, keys: Keys, action: str, *, key: str = "", value: Any = None, by: str = ""
+) -> str:
+    """Put an operator's command on the control stream; its id, which events on the tape carry that follow from it.
+    `UsageError` for what no message can say."""
+    identity = secrets.token_hex(8)
+    try:
+        command = messages.Command.model_validate(
+            {"id": identity, "action": action, "key": key, "value": value, "by": by}
+        )
+    except ValidationError:
+        said = f"{action} {key} = {value!r:.60}"
+        raise UsageError(f"{said}: a number, a text or a list of numbers is expected") from None
+    await redis.xadd(keys.control, {"m": messages.encode(command, keys.run)})
+    return identity

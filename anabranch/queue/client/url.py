@@ -1,0 +1,276 @@
+"""The run URL: where the server is and which run on it."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import time
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit, urlunsplit
+
+from anabranch._util import values
+from anabranch.errors import UrlError
+from anabranch.queue.protocol.keys import SYNCHRONIZER
+from anabranch.spec import ID_ALLOWED, ID_PATTERN
+
+_FORM = "redis[s]://[user:password@]host[:port]/DB?run=NAME or unix:///path/to.sock?db=0&run=NAME"
+_PORT = 6379
+URL_VARIABLE = "ANABRANCH_URL"  # the run to join where nobody names one
+_LIMITS = ("max_upload", "max_download")
+_OWN_CERTIFICATE = ("ssl_certfile", "ssl_keyfile")  # of a client, where the server asks for one
+_OPTIONS = frozenset({"run", "db", "cert", "ssl_ca_certs", "ssl_cert_reqs", *_OWN_CERTIFICATE, *_LIMITS})
+_PASSWORD = re.compile(r"(\w://[^\s:/@'\"]*:)[^\s]*@")
+_OPTION = re.compile(r"(?<=[?&])([^=&]*)=[^&]*")
+_START = re.compile(r"[a-z]+:/*|", re.IGNORECASE)  # a scheme, also one that is misspelt or missing
+_SEVERAL = re.compile(r"(rediss?://(?:[^/?#]*@)?[^/?#,@]+),([^/?#@]*)(?=[/?#]|$)")  # a password may have a comma, too
+
+Address = tuple[str, int]
+
+
+@dataclass(frozen=True)
+class RunUrl:
+    """A parsed run URL. `server` is what redis-py takes; `run` is the run's name. `max_upload` and `max_download` are
+    what payloads may take of this machine's line, as `20Mbit`; empty: all of it. `cert`: SHA-256 of the one
+    certificate that the server may show; empty: as `ssl_…` says. `others`: further nodes of a cluster, as
+    `host:port,…`, for when the one in `server` is down."""
+
+    server: str
+    run: str
+    max_upload: str = ""
+    max_download: str = ""
+    cert: str = ""
+    others: str = ""
+
+    @classmethod
+    def parse(cls, text: str) -> RunUrl:
+        """Parse `text`; `UrlError` says what is wrong with it (never repeating a password)."""
+        text = values.unquoted(text)
+        if not text:
+            raise UrlError(f"no run URL: give {_FORM}, or set {URL_VARIABLE}")
+        if (several := _SEVERAL.match(text)) is not None:
+            for other in several[2].split(","):
+                _check_other(other, text)
+            first = cls.parse(several[1] + text[several.end() :])
+            return replace(first, others=several[2])
+        try:
+            parts = urlsplit(text)
+        except ValueError as error:  # an unclosed [ of an IPv6 address
+            raise UrlError(f"{_redact(text)!r}: {error}; expected {_FORM}") from None
+        if parts.scheme not in {"redis", "rediss", "unix"}:
+            raise UrlError(
+                f"{_redact(text)!r}: scheme {parts.scheme!r} is not redis, rediss or unix; expected {_FORM}"
+            )
+        if "@" in parts.query + parts.fragment or ("@" in parts.path and parts.scheme != "unix"):
+            raise UrlError(f"{_redact(text)!r}: write / as %2F, ? as %3F and # as %23 in a password")
+        if parts.fragment:
+            raise UrlError(f"{_redact(text)!r}: nothing may follow a #; a run's name is {ID_ALLOWED}")
+        pairs = parse_qsl(parts.query, keep_blank_values=True)
+        options = dict(pairs)
+        if twice := next((name for name, _ in pairs if sum(name == other for other, _ in pairs) > 1), None):
+            raise UrlError(f"{_redact(text)!r}: {twice} is there twice")
+        if unknown := sorted(set(options) - _OPTIONS):
+            place = (
+                "; a password stands before the host, as in redis://:PASSWORD@host" if "pass" in unknown[0] else ""
+            )
+            raise UrlError(
+                f"{_redact(text)!r}: unknown option {unknown[0]!r}; allowed: {', '.join(sorted(_OPTIONS))}{place}"
+            )
+        limits = [options.pop(name, "") for name in _LIMITS]
+        for name, limit in zip(_LIMITS, limits, strict=True):
+            _check_rate(name, limit)
+        options |= {name: str(values.folder(path)) for name, path in options.items() if path.startswith("~")}
+        run = options.pop("run", "run")
+        if not re.fullmatch(ID_PATTERN, run):
+            raise UrlError(f"run={run!r}: a run's name is {ID_ALLOWED}")
+        limits.append(cert := options.pop("cert", "").lower())
+        if cert and not (parts.scheme == "rediss" and re.fullmatch("[0-9a-f]{64}", cert)):
+            raise UrlError(f"cert={cert!r}: 64 hexadecimal digits, in a URL with rediss://; copy the whole line")
+        if parts.scheme == "unix":
+            if not parts.path:
+                raise UrlError(f"{_redact(text)!r}: no socket path; expected {_FORM}")
+            options.setdefault("db", "0")
+            # urlunsplit would drop the empty authority
+            return cls(f"unix://{parts.netloc}{parts.path}?{urlencode(options)}", run, *limits)
+        _check_network(parts.hostname, parts.path, text)
+        path = parts.path if parts.path not in {"", "/"} else "/0"
+        return cls(urlunsplit((parts.scheme, parts.netloc, path, urlencode(options), "")), run, *limits)
+
+    def __str__(self) -> str:
+        """The URL a person can paste on another machine (with its password)."""
+        limits = "".join(f"&{name}={quote(value)}" for name in _LIMITS if (value := getattr(self, name)))
+        cert = f"&cert={self.cert}" if self.cert else ""
+        server = self.server
+        if self.others:
+            parts = urlsplit(server)
+            server = urlunsplit(parts._replace(netloc=f"{parts.netloc},{self.others}"))
+        return f"{server}{'&' if '?' in server else '?'}run={quote(self.run)}{limits}{cert}"
+
+    @property
+    def hosts(self) -> tuple[Address, ...]:
+        """Where the server, or a node of a cluster, is said to listen; empty for a socket in the file system."""
+        if self.server.startswith("unix:"):
+            return ()
+        places = [urlsplit(place) for place in (self.server, *(f"//{other}" for other in self.others.split(",")))]
+        return tuple((place.hostname, place.port or _PORT) for place in places if place.hostname)
+
+    def at(self, node: Address) -> RunUrl:
+        """The same for one node of a cluster."""
+        parts, host = urlsplit(self.server), f"[{node[0]}]" if ":" in node[0] else node[0]
+        user, at, _ = parts.netloc.rpartition("@")
+        return replace(self, server=urlunsplit(parts._replace(netloc=f"{user}{at}{host}:{node[1]}")), others="")
+
+    @property
+    def invitation(self) -> Invitation | None:
+        """What this URL invites to; None: it is no invitation."""
+        found = Invitation.of_user(unquote(urlsplit(self.server).username or ""))
+        return found if found is not None and found.run == self.run else None
+
+    def with_user(self, user: str, password: str) -> RunUrl:
+        """The same place for somebody else."""
+        parts = urlsplit(self.server)
+        place = f"{quote(user)}:{quote(password, safe='')}@{parts.netloc.rpartition('@')[2]}"
+        if parts.scheme == "unix":  # urlunsplit would drop an empty authority
+            return replace(self, server=f"unix://{place}{parts.path}?{parts.query}")
+        return replace(self, server=urlunsplit(parts._replace(netloc=place)))
+
+    def without_certificate(self) -> RunUrl:
+        """Without the client's own certificate: somebody else has another one."""
+        parts = urlsplit(self.server)
+        kept = urlencode([item for item in parse_qsl(parts.query) if item[0] not in _OWN_CERTIFICATE])
+        return self if kept == parts.query else replace(self, server=urlunsplit(parts._replace(query=kept)))
+
+    def limited(self, max_upload: str | None, max_download: str | None) -> RunUrl:
+        """With other limits where one is given. Raises `UrlError` for one that is no rate."""
+        given = {name: value for name, value in zip(_LIMITS, (max_upload, max_download), strict=True) if value}
+        for name, value in given.items():
+            _check_rate(name, value)
+        return replace(self, **given)
+
+    def beside(self, address: str) -> RunUrl:
+        """The same run on a second server: a URL, or another port of this one's machine, with the same password.
+        Whoever is invited has the same user on both."""
+        parts = urlsplit(self.server)
+        if not address.isdecimal():
+            other = RunUrl.parse(address)
+            other = replace(self, server=other.server, cert=other.cert, others=other.others)
+            if self.invitation is None or "@" in urlsplit(other.server).netloc:
+                return other
+            return other.with_user(unquote(parts.username or ""), unquote(parts.password or ""))
+        if not parts.hostname:
+            raise UrlError(f"{address}: a port needs a host, and {self.redacted} has none; give a whole URL")
+        place = re.sub(r"(:\d+)?$", f":{address}", parts.netloc, count=1)
+        return replace(self, server=urlunsplit(parts._replace(netloc=place)), others="")
+
+    @property
+    def redacted(self) -> str:
+        """The URL without its password, for logs and pages."""
+        return _redact(str(self))
+
+    @property
+    def pasteable(self) -> str:
+        """The URL as an argument in advice; `URL` for one with a password."""
+        return shlex.quote(str(self)) if str(self) == self.redacted else "URL"
+
+
+@dataclass(frozen=True)
+class Invitation:
+    """Who may take part in which run until when. All of it stands in the name of the server's user, so that nothing
+    has to be kept beside: a server that still has the user still knows its end."""
+
+    run: str
+    name: str
+    until: int | None = None  # seconds since 1970; None: until it is revoked
+
+    @property
+    def user(self) -> str:
+        """`~` is in no name, and needs no quoting in a URL."""
+        return "~".join([self.run, self.name, *([str(self.until)] if self.until is not None else [])])
+
+    @classmethod
+    def of_user(cls, user: str) -> Invitation | None:
+        """The inverse of `user`; None for somebody who was not invited."""
+        run, *rest = user.split("~")
+        if len(rest) not in (1, 2) or not all(re.fullmatch(ID_PATTERN, name) for name in (run, rest[0])):
+            return None
+        if rest[0].startswith(SYNCHRONIZER):  # another user of ours
+            return None
+        if not all(end.isdecimal() and end.isascii() for end in rest[1:]):
+            return None
+        return cls(run, rest[0], int(rest[1]) if rest[1:] else None)
+
+    @property
+    def ends(self) -> str:
+        """For people, in the time of this machine."""
+        if self.until is None:
+            return "until it is revoked"
+        return f"until {time.strftime('%Y-%m-%d %H:%M', time.localtime(self.until))}"
+
+
+def without_secret(address: str) -> str:
+    """A server's URL without user and password; a port as it is."""
+    parts = urlsplit(address)
+    if "@" not in parts.netloc:
+        return address
+    bare = parts.netloc.rpartition("@")[2]
+    return (
+        f"unix://{bare}{parts.path}?{parts.query}"
+        if parts.scheme == "unix"
+        else urlunsplit(parts._replace(netloc=bare))
+    )
+
+
+def without_passwords(text: str) -> str:
+    """A message that may quote URLs of any kind."""
+    return _PASSWORD.sub(r"\1***@", text)
+
+
+def bytes_per_s(rate: str) -> float | None:
+    """Of a rate like `20Mbit`; None for an empty one, or what is none."""
+    with suppress(ValueError):
+        return values.bytes_per_s(rate)
+    return None
+
+
+def _check_rate(name: str, rate: str) -> None:
+    try:
+        _ = values.bytes_per_s(rate) if rate else None
+    except ValueError as error:
+        raise UrlError(f"{name}={rate!r}: {error}") from None
+
+
+def _check_network(host: str | None, path: str, text: str) -> None:
+    if not host:
+        raise UrlError(f"{_redact(text)!r}: no host; expected {_FORM}")
+    if path not in {"", "/"} and not path[1:].isdecimal():
+        raise UrlError(f"{_redact(text)!r}: database {path[1:]!r} is not a number; expected {_FORM}")
+    try:
+        _ = urlsplit(text).port
+    except ValueError:
+        raise UrlError(f"{_redact(text)!r}: the port is not a number up to 65535; expected {_FORM}") from None
+
+
+def _check_other(place: str, text: str) -> None:
+    """A further host of a cluster."""
+    try:
+        host = urlsplit(f"//{place}").hostname
+    except ValueError:  # an unclosed [ of an IPv6 address
+        host = None
+    if not host:
+        raise UrlError(f"{_redact(text)!r}: {place!r} is no host; expected {_FORM}, with a cluster's as host:port,…")
+    _check_network(host, "", f"//{place}")
+
+
+def _redact(text: str) -> str:
+    """Hide everything between a user's name and the last `@`, since a password may hold an unquoted `/` or `#`, and
+    the values of options that we do not know: one may be a password."""
+    found = _START.match(text)
+    start = found[0] if found else ""
+    user, at, host = text[len(start) :].rpartition("@")
+    name, colon, _ = user.partition(":")
+    secret = f"{unquote(name)}:***" if colon else "***"
+    return start + (secret + at if at else "") + _OPTION.sub(_shown_option, host)
+
+
+def _shown_option(option: re.Match[str]) -> str:
+    return option[0] if option[1] in _OPTIONS else f"{option[1]}=***"

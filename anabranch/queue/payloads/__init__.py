@@ -1,0 +1,1 @@
+"""Transfer of tensor payloads as chunked, checksummed blobs."""

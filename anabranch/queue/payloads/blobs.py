@@ -1,0 +1,276 @@
+"""Payloads as claim checks: chunks under blob keys, verified by BLAKE3 on the way out.
+
+Uploads carry a TTL that the owner refreshes until it learns the outcome. A slow network may need longer than that for
+one payload: so whoever sends or fetches one refreshes it meanwhile, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from blake3 import blake3
+from redis.exceptions import RedisError
+
+from anabranch._util.loops import INLINE_BYTES, leaf, off_loop
+from anabranch.errors import BlobCorrupt, BlobMissing, CommandRefused, ServerError
+from anabranch.queue.client.connection import LEAST_BULK_BYTES, at_home, at_once, homes_of, value_limit, wires_of
+from anabranch.queue.client.scripts import chunk_keys
+from anabranch.queue.payloads import wire
+from anabranch.queue.protocol.keys import home_of, payload_id
+from anabranch.queue.protocol.messages import Claim
+
+if TYPE_CHECKING:
+    from redis.asyncio import Redis
+
+    from anabranch.queue.protocol.keys import Keys
+
+CHUNK_BYTES = 4 * 1024 * 1024
+_MOST_CHUNKS = 1024  # of one blob: its claim has to fit into an envelope
+_CHUNK_S = 180.0  # for one chunk: two at a time come through at 0.4 Mbit/s
+_CONCURRENT = 4  # chunks at a time where they do not go by wire
+_KEEP_S = 60.0  # what is being fetched stays at least so long
+_REFRESHES = 3.0  # of a payload in its time to live
+
+
+def make_claim(
+    owner: str,
+    data: memoryview,
+    codec: str,
+    blob_id: str | None = None,
+    most_bytes: int | None = None,
+    hashes: list[bytes] | None = None,
+) -> Claim:
+    """A claim check of `data`. `hashes`: of its chunks, where they are known; to compute them is CPU-bound.
+
+    `most_bytes`: of one chunk, as the server allows (None: unknown). A blob that then has too many chunks for its
+    claim gets larger ones all the same: the server's refusal names its setting.
+    """
+    data, chunk_bytes = data.cast("B"), _chunk_bytes(data.nbytes, most_bytes)
+    hashes = hashes or [_hash(part) for part in _chunks(data, chunk_bytes)]
+    return Claim(
+        owner=owner,
+        id=blob_id or secrets.token_hex(12),
+        bytes=data.nbytes,
+        chunk_bytes=chunk_bytes,
+        codec=codec,
+        hashes=hashes,
+        digest=_hash(b"".join(hashes)),
+    )
+
+
+def digest_of(data: memoryview, chunk_bytes: int) -> bytes:
+    """What the claim of these bytes says, in chunks of that size."""
+    return _hash(b"".join(_hash(part) for part in _chunks(data.cast("B"), chunk_bytes)))
+
+
+def _chunk_bytes(size: int, most_bytes: int | None) -> int:
+    return max(min(CHUNK_BYTES, most_bytes or CHUNK_BYTES), -(-size // _MOST_CHUNKS))
+
+
+def _hash(part: memoryview | bytes) -> bytes:
+    return blake3(part).digest()
+
+
+def check_claim(claim: Claim, limit_bytes: int) -> None:
+    """Size and consistency of a claim, before a byte is fetched."""
+    if claim.bytes > limit_bytes:
+        raise BlobCorrupt(f"blob of {claim.bytes} bytes, at most {limit_bytes} expected")
+    if len(claim.hashes) != max(1, -(-claim.bytes // claim.chunk_bytes)):
+        raise BlobCorrupt(f"blob of {claim.bytes} bytes claims {len(claim.hashes)} chunks of {claim.chunk_bytes}")
+    if _hash(b"".join(claim.hashes)) != claim.digest:
+        raise BlobCorrupt("digest does not match the chunk hashes")
+
+
+class RedisBlobs:
+    """Blobs as plain string keys of the run's own server."""
+
+    def __init__(self, redis: Redis, keys: Keys) -> None:
+        self._redis = redis
+        self._keys = keys
+        self._wires = wires_of(redis)
+        self._homes: dict[int, RedisBlobs] = {0: self}
+        self._given = Counter[int]()  # bytes, by home
+
+    def _at(self, home: int) -> RedisBlobs:
+        """Those at one home; `BlobMissing` for one that the run does not have, whoever names it."""
+        if home not in self._homes:
+            if home not in homes_of(self._redis):
+                raise BlobMissing(f"the run keeps no payloads in {self._keys.at(home)}")
+            there = RedisBlobs(at_home(self._redis, home), self._keys)
+            there._homes = {home: there}
+            self._homes[home] = there
+        return self._homes[home]
+
+    def _next_home(self, size: int) -> int:
+        """The one that we gave least so far. A model has few payloads, of different size: by lot, one node would soon
+        have twice as much as another."""
+        if size <= INLINE_BYTES or not (homes := homes_of(self._redis)):
+            return 0
+        home = min((0, *homes), key=lambda home: (self._given[home], secrets.randbits(32)))
+        self._given[home] += size
+        return home
+
+    async def put(self, owner: str, data: memoryview, codec: str, ttl_s: float) -> Claim:
+        """Upload under a fresh id; every chunk expires after `ttl_s` unless refreshed or kept."""
+        data = data.cast("B")
+        # Asked each time: it may be lowered while we run, and costs little beside an upload.
+        limit = await value_limit(self._redis) if data.nbytes > LEAST_BULK_BYTES else None
+        most = limit.bytes if limit is not None else None
+        home = self._next_home(data.nbytes)
+        blob_id = payload_id(home)
+        parts = _chunks(data, _chunk_bytes(data.nbytes, most))
+        keys = [self._keys.blob(owner, blob_id, number) for number in range(len(parts))]
+        hashes = [b""] * len(parts)
+        await self._at(home)._store(keys, parts, ttl_s, hashes)
+        return make_claim(owner, data, codec, blob_id, most, hashes)
+
+    async def put_again(self, claim: Claim, data: memoryview, ttl_s: float) -> None:
+        """Upload the bytes of an earlier claim once more."""
+        there = self._at(home_of(claim.id))
+        await there._store(chunk_keys(self._keys, claim), _chunks(data.cast("B"), claim.chunk_bytes), ttl_s)
+
+    async def _store(
+        self, keys: list[str], parts: list[memoryview], ttl_s: float, hashes: list[bytes] | None = None
+    ) -> None:
+        """Upload the chunks and append their hashes to `hashes`."""
+        ttl_ms = int(ttl_s * 1000)
+
+        def job(number: int) -> wire.Job:
+            store = wire.store(keys[number], parts[number], ttl_ms)
+
+            def work(line: wire.Wire) -> bool:
+                if hashes is not None:
+                    hashes[number] = _hash(parts[number])
+                return store(line)
+
+            return work
+
+        async def plainly(number: int) -> None:
+            if hashes is not None:
+                hashes[number] = hashes[number] or await off_loop(parts[number].nbytes, _hash, parts[number])
+            await self._redis.set(keys[number], parts[number], px=ttl_ms)
+
+        async with self._keeping(lambda: keys, ttl_s):
+            await self._carry(parts, job, plainly)
+
+    async def get(self, claim: Claim, limit_bytes: int, keep_s: float = _KEEP_S) -> memoryview:
+        """Fetch and verify; `BlobCorrupt` when the claim is over the limit or bytes differ, `BlobMissing`.
+
+        `keep_s`: the least time to live that it may have now, which is how soon it has to be refreshed."""
+        check_claim(claim, limit_bytes)
+        if (there := self._at(home_of(claim.id))) is not self:
+            return await there.get(claim, limit_bytes, keep_s)
+        buffer = np.empty(claim.bytes, np.uint8).data
+        keys, parts = chunk_keys(self._keys, claim), _chunks(buffer, claim.chunk_bytes)
+
+        def job(number: int) -> wire.Job:
+            load = wire.load(keys[number], parts[number])
+            return lambda line: load(line) and _hash(parts[number]) == claim.hashes[number]
+
+        async def plainly(number: int) -> None:
+            key, part = keys[number], parts[number]
+            part[:] = await self._read_chunk(key, part.nbytes)
+            if await off_loop(part.nbytes, _hash, part) != claim.hashes[number]:
+                raise BlobCorrupt(f"{key}: BLAKE3 differs from the claim")
+
+        async with self._keeping(lambda: keys, keep_s):
+            await self._carry(parts, job, plainly)
+        return buffer
+
+    async def _carry(
+        self, parts: list[memoryview], job: Callable[[int], wire.Job], plainly: Callable[[int], Awaitable[None]]
+    ) -> None:
+        """Send or fetch every chunk by a wire. What did not work there is repeated `plainly`, which says what is
+        wrong with it."""
+        left = list(range(len(parts)))
+        wires = self._wires
+        if wires is not None and (wires.limited or sum(part.nbytes for part in parts) > INLINE_BYTES):
+            left = await wires.carry([job(number) for number in left], _CHUNK_S)
+        slots = asyncio.Semaphore(_CONCURRENT)
+
+        async def one(number: int) -> None:
+            async with slots, asyncio.timeout(_CHUNK_S):
+                await plainly(number)
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for number in left:
+                    group.create_task(one(number), name="blob chunk")
+        except BaseExceptionGroup as errors:  # callers tell an outage by its type
+            raise leaf(errors) from errors
+
+    async def _read_chunk(self, key: str, size: int) -> bytes:
+        """Read a chunk, but at most one byte more than expected: a key may hold anything its owner put there."""
+        try:
+            data: Any = await self._redis.getrange(key, 0, size)
+            gone = not data and await self._redis.exists(key) == 0
+        except CommandRefused as error:
+            if error.code != "WRONGTYPE":
+                raise
+            raise BlobCorrupt(f"{key} is no chunk: {error}") from None
+        if gone:
+            raise BlobMissing(f"{key} is gone")
+        if len(data) != size:
+            raise BlobCorrupt(f"{key} has {len(data)} bytes, {size} expected")
+        return bytes(data)
+
+    async def has(self, claim: Claim) -> bool:
+        """Whether every chunk is there."""
+        there = self._at(home_of(claim.id))
+        return all(await at_once(there._redis, [("EXISTS", key) for key in chunk_keys(self._keys, claim)]))
+
+    async def refresh(self, claim: Claim, ttl_s: float) -> bool:
+        """Restart the TTL; False if a chunk is gone."""
+        try:
+            return await self._at(home_of(claim.id))._expire(chunk_keys(self._keys, claim), ttl_s)
+        except BlobMissing:
+            return False
+
+    @asynccontextmanager
+    async def keeping(self, claims: Sequence[Claim], ttl_s: float) -> AsyncIterator[None]:
+        """While the block runs none of these payloads expires, nor any that is added to the list meanwhile."""
+        homes = {0, *homes_of(self._redis)}
+
+        def there(home: int) -> list[str]:
+            return [key for claim in claims if home_of(claim.id) == home for key in chunk_keys(self._keys, claim)]
+
+        async with AsyncExitStack() as stack:
+            for home in homes:
+                await stack.enter_async_context(self._at(home)._keeping(partial(there, home), ttl_s))
+            yield
+
+    @asynccontextmanager
+    async def _keeping(self, keys: Callable[[], list[str]], ttl_s: float) -> AsyncIterator[None]:
+        async def refresh() -> None:
+            while True:
+                await asyncio.sleep(ttl_s / _REFRESHES)
+                # Whatever is wrong with the server or our rights, the transfer itself has the words for it.
+                with suppress(RedisError, OSError, ServerError):
+                    async with asyncio.timeout(ttl_s / _REFRESHES):
+                        await self._expire(keys(), ttl_s, longer=True)
+
+        refreshing = asyncio.create_task(refresh(), name="refresh what travels")
+        try:
+            yield
+        finally:
+            refreshing.cancel()
+
+    async def _expire(self, keys: list[str], ttl_s: float, *, longer: bool = False) -> bool:
+        """Set the time to live of all chunks in one round trip: there may be a thousand. `longer`: only where that is
+        later than now. Chunks without a time to live keep none."""
+        rest = (int(ttl_s * 1000), *(("GT",) if longer else ()))
+        return all(await at_once(self._redis, [("PEXPIRE", key, *rest) for key in keys]))
+
+    async def delete(self, claim: Claim) -> None:
+        await self._at(home_of(claim.id))._redis.unlink(*chunk_keys(self._keys, claim))
+
+
+def _chunks(data: memoryview, chunk_bytes: int) -> list[memoryview]:
+    return [data[start : start + chunk_bytes] for start in range(0, max(1, data.nbytes), chunk_bytes)]

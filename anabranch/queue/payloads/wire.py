@@ -1,0 +1,273 @@
+"""Payload chunks on blocking connections: from the sender's memory to the socket, from the socket into the reader's.
+
+redis-py copies a reply several times and needs Python for every few kilobytes of it, and each time a training thread
+that holds the interpreter lets it wait for milliseconds. Here a chunk is one system call that needs no interpreter,
+and a payload's chunks are hashed and sent, or received and verified, by the same few threads.
+
+What does not simply succeed is no business of this module: it says which chunks those are, and whoever asked does the
+same by `Redis`, where refusals get their words and outages are waited for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from threading import Lock
+from typing import Any
+
+import redis
+from redis.exceptions import RedisError
+
+from anabranch._util.loops import in_daemon_thread
+from anabranch.queue.client.cluster import Slot
+from anabranch.queue.client.url import Address, RunUrl, bytes_per_s
+
+WIRES = 2  # of one client: while one chunk travels another is hashed
+_PART_S = 0.05  # what a limited line may pass at a time
+_NOTHING_BYTES = 5  # of the shortest reply to GET that carries no value: "$-1\r\n"
+
+Job = Callable[["Wire"], bool]
+"""Carries one chunk over a wire; False if that did not work."""
+
+
+def store(key: str, part: memoryview, ttl_ms: int) -> Job:
+    """SET `key` to `part`, for so long."""
+    name, ttl = key.encode(), b"%d" % ttl_ms
+    head = b"*5\r\n$3\r\nSET\r\n$%d\r\n%s\r\n$%d\r\n" % (len(name), name, part.nbytes)
+    tail = b"\r\n$2\r\nPX\r\n$%d\r\n%s\r\n" % (len(ttl), ttl)
+
+    def job(wire: Wire) -> bool:
+        wire.send(memoryview(head), part, memoryview(tail))
+        return wire.says_ok()
+
+    return job
+
+
+def load(key: str, into: memoryview) -> Job:
+    """Fill `into` with the value of `key`; nothing more is read if that is of another length."""
+    name, wanted = key.encode(), b"$%d\r\n" % into.nbytes
+
+    def job(wire: Wire) -> bool:
+        wire.send(memoryview(b"*2\r\n$3\r\nGET\r\n$%d\r\n%s\r\n" % (len(name), name)))
+        first = wire.read(min(len(wanted), _NOTHING_BYTES))
+        if not wanted.startswith(first) or first + wire.read(len(wanted) - len(first)) != wanted:
+            return False
+        wire.fill(into)
+        return wire.read(2) == b"\r\n"
+
+    return job
+
+
+class Throttle:
+    """At most so many bytes per second, whoever sends them."""
+
+    def __init__(self, bytes_per_s: float) -> None:
+        self.part = max(1500, int(bytes_per_s * _PART_S))
+        self._bytes_per_s = bytes_per_s
+        self._free_at = 0.0
+        self._lock = Lock()
+
+    def wait(self, size: int) -> None:
+        """Until so many more may pass."""
+        with self._lock:  # others may queue behind us: we wait for our own turn only
+            until = self._free_at = max(time.monotonic(), self._free_at) + size / self._bytes_per_s
+        time.sleep(max(0.0, until - time.monotonic()))
+
+
+class Wires:
+    """At most `WIRES` connections, opened when they are needed."""
+
+    def __init__(
+        self, url: RunUrl, name: str, greet: Callable[[Any], None], connect_s: float, tls: dict[str, Any]
+    ) -> None:
+        """`greet`: redis-py's `redis_connect_func`; `tls`: its options for that."""
+        rates = (bytes_per_s(url.max_upload), bytes_per_s(url.max_download))
+        self._throttles = [Throttle(rate) if rate else None for rate in rates]
+        self.limited = any(rates)  # then even the smallest payload has to pass here
+        self._pool = redis.ConnectionPool.from_url(
+            url.server,
+            client_name=name,
+            max_connections=2**31,  # it counts what it ever made, broken ones, too: `_slots` is the limit
+            protocol=2,
+            socket_timeout=connect_s,  # of the TLS handshake; afterwards there is none
+            socket_connect_timeout=connect_s,
+            redis_connect_func=greet,
+            **tls,
+        )
+        self._free: list[Wire] = []
+        self._wires: list[Wire] = []  # that may be connected
+        self._slots = asyncio.Semaphore(WIRES)
+        self._closed = False
+
+    def follow(self, slot: Slot, following: Callable[[type[Any]], type[Any]]) -> None:
+        """Connections go to the node of a cluster that has the run."""
+        self._pool.connection_class = following(self._pool.connection_class)
+        slot.follow(self)
+
+    def share_line(self, other: Wires) -> None:
+        """What both pass together stays below the limits."""
+        self._throttles = other._throttles
+
+    def leave(self, node: Address) -> None:
+        """End what waits for another node."""
+        for wire in self._wires:
+            if wire.node not in (None, node):
+                wire.give_up()
+
+    async def carry(self, jobs: Sequence[Job], job_s: float) -> list[int]:
+        """Do all jobs. Returns those that did not work or were not tried. TimeoutError if none ends for `job_s`."""
+        left, failed = deque(enumerate(jobs)), list[int]()
+        loop = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(None) as patience, asyncio.TaskGroup() as group:
+
+                def progress() -> None:
+                    """Others may have the wires for long: patience begins with the first job."""
+                    with suppress(RuntimeError):  # it is over
+                        patience.reschedule(loop.time() + job_s)
+
+                for _ in range(min(WIRES, len(jobs))):
+                    group.create_task(self._work(left, failed, progress), name="payload")
+        finally:
+            rest = [number for number, _ in left]
+            left.clear()
+        return failed + rest
+
+    async def _work(self, left: deque[tuple[int, Job]], failed: list[int], progress: Callable[[], None]) -> None:
+        loop = asyncio.get_running_loop()
+        async with self._slots:
+            progress()
+            wire = self._take()
+            sound = False
+            try:
+                told = partial(loop.call_soon_threadsafe, progress)
+                sound = await in_daemon_thread(lambda: wire.work(left, failed, told))
+            finally:
+                if sound and not self._closed:
+                    self._free.append(wire)
+                else:
+                    wire.give_up()
+
+    def _take(self) -> Wire:
+        while self._free:
+            if not (wire := self._free.pop()).over:
+                return wire
+        wire = Wire(self._pool.make_connection(), *self._throttles)
+        self._wires = [*(other for other in self._wires if not other.over), wire]
+        return wire
+
+    def close(self) -> None:
+        """Those in use are closed by whoever uses them."""
+        self._closed = True
+        while self._free:
+            self._free.pop().give_up()
+
+
+class Wire:
+    """One connection, and the thread that uses it."""
+
+    def __init__(self, connection: Any, up: Throttle | None = None, down: Throttle | None = None) -> None:
+        self._connection = connection
+        self._greet, connection.redis_connect_func = connection.redis_connect_func, self._connected
+        self._up, self._down = up, down
+        self._lock = Lock()
+        self._busy = self._over = False
+
+    # --- for jobs -----------------------------------------------------------------------------------------
+
+    def send(self, *parts: memoryview) -> None:
+        for part in parts:
+            for piece in _pieces(part, self._up):
+                self._connection.send_packed_command([piece], check_health=False)
+
+    def says_ok(self) -> bool:
+        return bool(self._connection.read_response() == b"OK")
+
+    def read(self, size: int) -> bytes:
+        """Read a reply without redis-py's parser, which holds nothing back between a reply and the next command."""
+        self.fill(memoryview(buffer := bytearray(size)))
+        return bytes(buffer)
+
+    def fill(self, into: memoryview) -> None:
+        """Fill the buffer: in one call, unless the connection is encrypted or has a limit."""
+        sock = self._connection._sock
+        flags = 0 if isinstance(sock, ssl.SSLSocket) else socket.MSG_WAITALL
+        for piece in _pieces(into, self._down):
+            while piece.nbytes:
+                count = sock.recv_into(piece, piece.nbytes, flags)
+                if count == 0:
+                    raise ConnectionResetError("the server closed the connection")
+                piece = piece[count:]
+
+    # --- for `Wires` --------------------------------------------------------------------------------------
+
+    def work(self, left: deque[tuple[int, Job]], failed: list[int], progress: Callable[[], object]) -> bool:
+        """Take jobs until none is left or one fails; whether the connection can still be used. In its own thread."""
+        with self._lock:
+            self._busy = sound = True
+        while sound and left and not self._over:
+            with suppress(IndexError):  # somebody else took the last one
+                number, job = left.popleft()
+                sound = self._attempt(job)
+                if not sound:
+                    failed.append(number)
+                with suppress(RuntimeError):  # the loop is closed: nobody waits any more
+                    progress()
+        with self._lock:
+            self._busy = False
+            if not sound or self._over:
+                self._connection.disconnect()
+        return sound
+
+    def _attempt(self, job: Job) -> bool:
+        try:
+            self._connection.connect()  # does nothing if it is
+            return job(self)
+        except (RedisError, OSError):
+            return False
+
+    def _connected(self, connection: Any) -> None:
+        """The server's greeting has no time limit: nobody who gave up before there was a socket waits for it."""
+        with self._lock:
+            over = self._over
+        if over:
+            raise redis.ConnectionError("given up while it connected")
+        connection.socket_timeout = None
+        connection._sock.settimeout(None)
+        self._greet(connection)
+
+    @property
+    def over(self) -> bool:
+        return self._over
+
+    @property
+    def node(self) -> Address | None:
+        """Where it is connected to; None: nowhere."""
+        return (self._connection.host, self._connection.port) if self._connection._sock is not None else None
+
+    def give_up(self) -> None:
+        """End the connection, from any thread: whoever still reads or writes gets an error."""
+        with self._lock:
+            self._over = True
+            if not self._busy:
+                self._connection.disconnect()
+            elif (sock := self._connection._sock) is not None:
+                with suppress(OSError):
+                    sock.shutdown(socket.SHUT_RDWR)
+
+
+def _pieces(part: memoryview, throttle: Throttle | None) -> Iterator[memoryview]:
+    """The data as a whole; with a limit, piece by piece as each may pass."""
+    if throttle is None:
+        yield part
+        return
+    for start in range(0, part.nbytes, throttle.part):
+        piece = part[start : start + throttle.part]
+        throttle.wait(piece.nbytes)
+        yield piece

@@ -1,0 +1,1 @@
+"""The wire and storage formats: messages, records, key names and operator actions."""

@@ -1,0 +1,496 @@
+"""A Valkey server of our own, on a folder; `server_program.py` says which program that is.
+
+It is started with every setting explicit, in a configuration file only its owner can read (a password on the
+command line would show in `ps`), and under `_watchdog.py`, so that it never outlives its owner.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import select
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Literal
+from urllib.parse import quote
+
+import redis
+from redis.backoff import NoBackoff
+from redis.exceptions import BusyLoadingError, RedisError
+from redis.exceptions import TimeoutError as RedisTimeoutError
+from redis.retry import Retry
+
+from anabranch._util import locks
+from anabranch.errors import ServerError
+from anabranch.queue.client import access
+from anabranch.queue.server import aof
+from anabranch.queue.server.program import ServerProgram, program_for, remember
+
+log = logging.getLogger("anabranch.server")
+
+START_TIMEOUT_S = 10.0
+STALLED_S = 120.0  # reading its data without getting any further
+SAID_AFTER_S = 3.0  # what is waited for, and how far it is
+SAID_AGAIN_S = 10.0
+STOP_TIMEOUT_S = 10.0
+LOCK_TIMEOUT_S = 5.0  # longer than the watchdog's patience with a server whose owner has gone
+PORT_ATTEMPTS = 5
+LOG_NAME = "valkey.log"
+_POLL_S = 0.01
+_LOG_LINES = 8
+_SOCKET_PATH_BYTES = 100  # the kernel's limit is 103 (macOS) or 107 (Linux)
+#: In the log of a server that cannot read its append-only file.
+_UNREADABLE = ("append only file", "AOF file", "loading DB", "RDB file", "the AOF manifest")
+_REWRITTEN_FROM = "auto-aof-rewrite-min-size"
+_WATCHDOG = Path(__file__).with_name("_watchdog.py")
+
+_BACKLOG_BYTES = 256 << 20
+"""Kept for a replica whose connection broke: it goes on where it was, if no more was written meanwhile."""
+
+# Buffers of some megabytes stay with the server instead of being given back and fetched again, a page fault for every
+# 4 KiB, with each payload chunk. The package's server has glibc's malloc (measured: 2-7x). A chunk has 4 MiB, and
+# glibc 2.31 to 2.34 take no threshold above 32. Other servers have jemalloc, their own (JE_) or the system's, which
+# took half of their CPU time.
+_KEPT = "dirty_decay_ms:-1,muzzy_decay_ms:-1"
+MALLOC = {
+    "MALLOC_MMAP_THRESHOLD_": str(1 << 25),
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 40),
+    "JE_MALLOC_CONF": _KEPT,
+    "MALLOC_CONF": _KEPT,
+}
+
+
+@dataclass(frozen=True)
+class ServerOptions:
+    """How an embedded server runs. `port=None` picks a free one; `unix_socket` means no TCP port at all."""
+
+    directory: Path
+    host: str = "127.0.0.1"
+    port: int | None = None
+    unix_socket: bool = False
+    password: str | None = field(default=None, repr=False)
+    appendfsync: Literal["everysec", "always", "off"] = "everysec"  # off: in memory only, nothing survives its end
+    maxmemory_bytes: int | None = None
+
+
+def watchdog_command(argv: list[str]) -> list[str]:
+    """The command that runs `argv` so that it dies with the process that starts it.
+
+    Start it with a pipe as stdin and keep that open: its end of file ends the child. The first line on stdout
+    is the child's pid, the rest its output; the exit status is the child's. Use `start_new_session=True`, so
+    that Ctrl-C reaches only the owner.
+    """
+    return [sys.executable, "-I", "-S", str(_WATCHDOG), "--", *argv]
+
+
+class _UnreadableFile(ServerError):
+    """The server ended because it cannot read its own data."""
+
+
+class EmbeddedServer:
+    """One server: `async with EmbeddedServer(ServerOptions(directory))`, or `start()` and `stop()`."""
+
+    def __init__(self, options: ServerOptions) -> None:
+        self.options = options
+        self._port = options.port
+        self._socket: Path | None = None
+        self._socket_folder: Path | None = None
+        self._process: subprocess.Popen[bytes] | None = None
+        self._dead: Future[int] = Future()
+        self._pid: int | None = None
+        self._unwanted = False  # whoever waited for its start waits no longer
+
+    @property
+    def port(self) -> int:
+        """The TCP port; 0 with a Unix socket. ServerError while it is not chosen yet."""
+        if self.options.unix_socket:
+            return 0
+        if self._port is None:
+            raise ServerError("the server has no port before it is started")
+        return self._port
+
+    @property
+    def pid(self) -> int:
+        """The server's own pid (not the watchdog's), kept after its death."""
+        if self._pid is None:
+            raise ServerError("the server was never started")
+        return self._pid
+
+    @property
+    def watchdog_pid(self) -> int:
+        """The pid of the process that watches over the server."""
+        if self._process is None:
+            raise ServerError("the server was never started")
+        return self._process.pid
+
+    @property
+    def running(self) -> bool:
+        return self._process is not None and not self._dead.done()
+
+    @property
+    def url(self) -> str:
+        """Where to reach it from this machine, password included; append `&run=` or `?run=` yourself."""
+        secret = f":{quote(self.options.password, safe='')}@" if self.options.password else ""
+        if self.options.unix_socket:
+            if self._socket is None:
+                raise ServerError("the server has no socket before it is started")
+            return f"unix://{secret}{quote(str(self._socket))}?db=0"
+        host = address_of(self.options.host)
+        return f"redis://{secret}{f'[{host}]' if ':' in host else host}:{self.port}/0"
+
+    async def __aenter__(self) -> EmbeddedServer:
+        starting = asyncio.get_running_loop().run_in_executor(None, self.start)
+        try:
+            await asyncio.shield(starting)
+        except asyncio.CancelledError:  # the thread cannot be cancelled: let it notice, then undo
+            self._unwanted = True
+            with contextlib.suppress(ServerError):
+                await starting
+            self._unwanted = False
+            await asyncio.to_thread(self.stop)
+            raise
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await asyncio.to_thread(self.stop)
+
+    def start(self) -> None:
+        """Start and wait until the server answers. Blocks; ServerError with the last log lines."""
+        if self.running:
+            return
+        directory = self.options.directory
+        try:
+            directory.mkdir(parents=True, exist_ok=True)
+            program = program_for(directory)
+        except OSError as error:
+            raise ServerError(f"cannot use {directory} for the server's data: {error}") from error
+        while True:
+            try:
+                self._start_on_a_port(program)
+                return
+            except _UnreadableFile as error:
+                self._repair(program, error)  # raises once there is nothing to repair
+
+    def _repair(self, program: ServerProgram, error: ServerError) -> None:
+        """Repair the end of the append-only file; ServerError if something else is wrong with it."""
+        directory = self.options.directory
+        try:
+            repaired = aof.repair(directory, program.path)
+        except OSError as failed:
+            raise ServerError(f"{error}\n{directory / aof.FOLDER} cannot be repaired: {failed}") from None
+        if repaired is None:
+            raise ServerError(
+                f"{error}\nThe server's data cannot be read, and not at its end only. Move {directory / aof.FOLDER} "
+                "away and start again: a run then goes on from its newest checkpoint, if it has one"
+            ) from None
+        log.warning(
+            "%s ended with %s bytes that are no command, as a crash may leave them: cut off; all of it is kept as %s",
+            repaired.file,
+            f"{repaired.cut:,}",
+            repaired.copy,
+        )
+
+    def _start_on_a_port(self, program: ServerProgram) -> None:
+        picked = self._port is None and not self.options.unix_socket
+        for attempt in range(1, PORT_ATTEMPTS + 1):
+            if picked:
+                self._port = free_port(self.options.host)
+            try:
+                self._start_once(program)
+                return
+            except ServerError as error:
+                self._give_up()
+                # Somebody else may have taken the free port meanwhile.
+                if not picked or attempt == PORT_ATTEMPTS or "in use" not in str(error).lower():
+                    self._port = self.options.port if picked else self._port
+                    raise
+            except BaseException:
+                self._give_up()
+                raise
+
+    def _give_up(self) -> None:
+        """Kill a server that never answered. Nothing is lost by that, and one that is loading its data hears no
+        SIGTERM for long."""
+        self.kill()
+        self.stop()
+
+    def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """SIGTERM, wait, SIGKILL after `timeout_s` seconds. Does nothing when it is not running."""
+        process = self._process
+        if process is None:
+            return
+        if not self._dead.done():
+            process.send_signal(signal.SIGTERM)  # the watchdog passes it on
+            try:
+                self._dead.result(timeout_s)
+            except TimeoutError:
+                self.kill()
+        if self._socket_folder is not None:
+            shutil.rmtree(self._socket_folder, ignore_errors=True)
+            self._socket_folder = None
+
+    def kill(self) -> None:
+        """SIGKILL the server and wait for its end: what a crash looks like."""
+        if not self.running:
+            return
+        with contextlib.suppress(ProcessLookupError):
+            # Before it has reported its pid, only the watchdog can be killed; the server follows it.
+            os.kill(self._pid if self._pid is not None else self.watchdog_pid, signal.SIGKILL)
+        self._dead.result(STOP_TIMEOUT_S)
+
+    async def wait_dead(self) -> int:
+        """Wait until the server has ended, however; its exit status (negative: the signal that killed it)."""
+        if self._process is None:
+            raise ServerError("the server was never started")
+        return await asyncio.shield(asyncio.wrap_future(self._dead))
+
+    def expect(self, parameters: int) -> None:
+        """Let the append-only file grow no further than the run of such a model needs it. Blocks."""
+        if self.options.appendfsync != "off":
+            with contextlib.suppress(RedisError), self._client() as client:  # it has died: the next life is told
+                client.config_set(_REWRITTEN_FROM, aof.rewritten_from(parameters))
+
+    def log_tail(self, since: int = 0) -> str:
+        """The last lines of the server's log, from a position on."""
+        try:
+            with open(self.options.directory / LOG_NAME, "rb") as log:
+                log.seek(since)
+                text = log.read().decode(errors="replace")
+        except OSError:
+            text = ""
+        return "\n".join(text.splitlines()[-_LOG_LINES:]) or "(no log)"
+
+    def _start_once(self, program: ServerProgram) -> None:
+        directory = self.options.directory.resolve()
+        lock = _lock(directory, LOCK_TIMEOUT_S)
+        deadline = time.monotonic() + START_TIMEOUT_S
+        try:
+            self._socket = self._socket_path(directory) if self.options.unix_socket else None
+            config = directory / "valkey.conf"
+            _write_private(config, self._config(directory))
+            if self.options.appendfsync != "off":
+                remember(directory, program)
+            with open(directory / LOG_NAME, "ab") as log:
+                log_start = log.tell()
+                self._dead = Future()
+                self._pid = None
+                process = subprocess.Popen(
+                    watchdog_command([str(program.path), str(config)]),
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    stderr=log,
+                    env={**os.environ, **MALLOC},
+                    start_new_session=True,
+                    pass_fds=[lock],  # held until watchdog and server are both gone
+                )
+        finally:
+            os.close(lock)
+        self._process = process
+        reported: Future[int] = Future()
+        threading.Thread(
+            target=_reap, args=(process, reported, self._dead), name="anabranch-server", daemon=True
+        ).start()
+        try:
+            self._pid = reported.result(max(0.0, deadline - time.monotonic()))
+        except (TimeoutError, ValueError) as error:
+            raise ServerError(f"the embedded server did not start\n{self.log_tail(log_start)}") from error
+        self._wait_ready(deadline, log_start)
+
+    def _wait_ready(self, deadline: float, log_start: int) -> None:
+        """Wait until it answers. Loading a long file is no failure, however slow the disk; standing still is."""
+        began = time.monotonic()
+        say_at = began + SAID_AFTER_S
+        read: int | None = -1
+        while True:
+            if self._unwanted:
+                raise ServerError("the embedded server was not wanted any more before it answered")
+            if self._dead.done():
+                unreadable = any(words in self.log_tail(log_start) for words in _UNREADABLE)
+                raise (_UnreadableFile if unreadable else ServerError)(self._why_ended(log_start))
+            state = self._probe()
+            if state == "ready":
+                return
+            now = time.monotonic()
+            if state == "loading" and ((so_far := _bytes_read(self.pid)) is None or so_far != read):
+                read, deadline = so_far, now + STALLED_S
+            if now >= deadline:
+                raise ServerError(
+                    f"the embedded server did not answer within {now - began:.0f} s; the end of its log "
+                    f"{self.options.directory / LOG_NAME}:\n{self.log_tail(log_start)}"
+                )
+            if now >= say_at:
+                say_at = now + SAID_AGAIN_S
+                log.info("waiting for the server: %s (for %.0f s)", self._loaded(read), now - began)
+            time.sleep(_POLL_S)
+
+    def _loaded(self, read: int | None) -> str:
+        """How many bytes of its data the server has read. None: that cannot be seen; below 0: it has not begun."""
+        there = aof.size(self.options.directory)
+        if read is not None and read < 0:
+            return "it starts"
+        part = f"{min(read, there) / 1e6:,.0f} of " if read is not None else ""
+        return f"it reads its data, {part}{there / 1e6:,.0f} MB"
+
+    def _why_ended(self, log_start: int) -> str:
+        log = self.log_tail(log_start)
+        where = str(self._socket) if self._socket else f"{self.options.host}:{self.port}"
+        what = f"the embedded server on {where} ended with status {self._dead.result()}"
+        if "address already in use" in log.lower():
+            what = f"port {where} is in use by another process: stop that, or choose another port"
+        return f"{what}; the end of the log {self.options.directory / LOG_NAME}:\n{log}"
+
+    def _probe(self) -> Literal["ready", "loading", "silent"]:
+        """One question on a connection of its own; the answer counts only if it comes from our process."""
+        try:
+            with self._client() as client:
+                answer: Any = client.info("server", "persistence")
+        except (BusyLoadingError, RedisTimeoutError):  # it looks at its clients only now and then while it loads
+            return "loading"
+        except RedisError:
+            return "silent"
+        if answer["process_id"] != self.pid:
+            return "silent"
+        return "loading" if answer["loading"] else "ready"
+
+    def _client(self) -> redis.Redis:
+        at = (
+            {"unix_socket_path": str(self._socket)}
+            if self._socket
+            else {"host": address_of(self.options.host), "port": self.port}
+        )
+        return redis.Redis(**at, password=self.options.password, socket_timeout=1.0, retry=Retry(NoBackoff(), 0))
+
+    def _socket_path(self, directory: Path) -> Path:
+        path = directory / "valkey.sock"
+        if len(os.fsencode(path)) > _SOCKET_PATH_BYTES:
+            if self._socket_folder is None:
+                self._socket_folder = Path(tempfile.mkdtemp(prefix="anabranch-"))
+            path = self._socket_folder / "valkey.sock"
+        path.unlink(missing_ok=True)  # a killed server leaves its socket behind
+        return path
+
+    def _config(self, directory: Path) -> str:
+        options = self.options
+        settings: list[tuple[str, str]] = [
+            ("port", str(self.port)),
+            ("dir", str(directory)),
+            ("logfile", str(directory / LOG_NAME)),
+            ("loglevel", "notice"),
+            ("daemonize", "no"),
+            ("io-threads", "1"),
+            ("save", ""),
+            ("maxmemory-policy", "noeviction"),
+            ("protected-mode", "no" if options.password else "yes"),
+            ("client-output-buffer-limit", f"replica {_replica_bytes()} 0 0"),
+            ("repl-backlog-size", str(_BACKLOG_BYTES)),
+        ]
+        if options.appendfsync != "off":
+            settings += [
+                ("appendonly", "yes"),
+                ("appendfsync", options.appendfsync),
+                (_REWRITTEN_FROM, str(aof.MOST_BYTES)),  # until `expect` says less
+            ]
+        if self._socket is not None:
+            settings += [("unixsocket", str(self._socket)), ("unixsocketperm", "700")]
+        else:
+            settings.append(("bind", options.host))
+        if options.maxmemory_bytes is not None:
+            settings.append(("maxmemory", str(options.maxmemory_bytes)))
+        if options.password:
+            settings.append(("aclfile", str(access.write_users(directory, options.password))))
+        return "".join(f"{name} {_quoted(value)}\n" for name, value in settings)
+
+
+def address_of(host: str) -> str:
+    """Where to connect on this machine: a wildcard to listen on is no address to reach."""
+    return {"0.0.0.0": "127.0.0.1", "*": "127.0.0.1", "::": "::1"}.get(host, host)
+
+
+def _reap(process: subprocess.Popen[bytes], reported: Future[int], dead: Future[int]) -> None:
+    """A thread per server: hand over the reported pid, then wait for the end of watchdog and server."""
+    assert process.stdout is not None
+    with process.stdout as output:
+        try:
+            reported.set_result(int(output.readline()))
+        except ValueError as error:  # it ended without a pid
+            reported.set_exception(error)
+        status = process.wait()
+        # A killed watchdog takes the server along a moment later; the pipe closes when both are gone. Bounded
+        # because a server's own child (rewriting the append-only file) may hold it for a while.
+        deadline, poll = time.monotonic() + 2.0, select.poll()  # select() takes no descriptor above 1,023
+        poll.register(output, select.POLLIN)
+        while time.monotonic() < deadline:
+            if poll.poll(100) and not os.read(output.fileno(), 65536):
+                break
+    if process.stdin is not None:
+        process.stdin.close()
+    dead.set_result(status)
+
+
+def _bytes_read(pid: int) -> int | None:
+    """By a process, from its start on; None where the system does not say."""
+    try:
+        said = Path(f"/proc/{pid}/io").read_text(encoding="ascii")
+    except OSError:
+        return None
+    return int(said.partition("rchar:")[2].split()[0])
+
+
+def _replica_bytes() -> int:
+    """How far a replica may be behind: a quarter of the machine's memory. With the server's own 256 MB a burst of
+    payloads makes it copy everything to the replica again and again."""
+    return max(_BACKLOG_BYTES, os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 4)
+
+
+def _quoted(value: str) -> str:
+    """`value` as the configuration parser's quoted string; any byte can stand in it."""
+    plain = (
+        chr(byte) if 32 <= byte < 127 and byte not in b'"\\' else f"\\x{byte:02x}" for byte in os.fsencode(value)
+    )
+    return f'"{"".join(plain)}"'
+
+
+def _write_private(path: Path, text: str) -> None:
+    path.unlink(missing_ok=True)  # an older file may be readable to others
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="ascii") as file:
+        file.write(text)
+
+
+def _lock(directory: Path, timeout_s: float) -> int:
+    """An open, exclusively locked file: two servers on one append-only file would destroy it.
+
+    Waits for a predecessor that is just dying with its owner; ServerError after `timeout_s` seconds.
+    """
+    deadline = time.monotonic() + timeout_s
+    lock = os.open(directory / "valkey.lock", os.O_RDWR | os.O_CREAT, 0o600)
+    while not locks.take_if_there(lock, directory):
+        if time.monotonic() >= deadline:
+            os.close(lock)
+            raise ServerError(f"another server is running on {directory}: stop it, or choose another folder")
+        time.sleep(_POLL_S)
+    return lock
+
+
+def free_port(host: str) -> int:
+    """`ServerError` if `host` is no address of this machine."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_STREAM) as probe:
+            probe.bind(("" if host == "*" else host, 0))
+            return int(probe.getsockname()[1])
+    except OSError as error:
+        raise ServerError(f"cannot listen on {host}: {error}; 127.0.0.1 serves this machine only") from error

@@ -1,0 +1,156 @@
+"""TLS before a server that has none: `python -m anabranch.queue.server.tls_front FOLDER HOST PORT:SERVER-PORT…`.
+
+A process of its own, so that encrypting never holds up the synchronizer's loop. It knows no password and keeps
+nothing but its certificate: started again it goes on, and members connect anew. The first line it prints says on
+which ports it listens (0 picks a free one).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import hashlib
+import os
+import socket
+import ssl
+import sys
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+from anabranch._util.loops import run_async
+
+CERTIFICATE = "certificate.pem"  # with its key
+HANDSHAKE_S = 10.0
+WAITING_BYTES = 1 << 20  # for one side: more than is read at once, or each read stops the other side
+SILENT_S = 60  # a peer that has confirmed nothing for so long is gone
+_KEY_END = "-----END PRIVATE KEY-----\n"
+
+
+class _End(asyncio.Protocol):
+    """One side of a connection: what comes here goes out there, as fast as that takes it."""
+
+    other: _End | None = None
+    gone = False
+
+    def connection_made(self, transport: Any) -> None:  # uvloop's are no subclasses of asyncio's
+        self.transport = transport
+        transport.set_write_buffer_limits(high=WAITING_BYTES)
+
+    def data_received(self, data: bytes) -> None:
+        assert self.other is not None
+        self.other.transport.write(data)
+
+    def pause_writing(self) -> None:
+        if self.other is not None:
+            self.other.transport.pause_reading()
+
+    def resume_writing(self) -> None:
+        if self.other is not None:
+            self.other.transport.resume_reading()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.gone = True
+        if self.other is not None:
+            self.other.transport.close()
+
+
+class _Outer(_End):
+    """A member's side. Nothing is read of it before there is somebody to pass it to."""
+
+    def __init__(self, server: int) -> None:
+        self._server = server
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        self.transport.pause_reading()
+        self._joining = asyncio.get_running_loop().create_task(self._join())
+
+    async def _join(self) -> None:
+        try:
+            _, inner = await asyncio.get_running_loop().create_connection(_End, "127.0.0.1", self._server)
+        except OSError:  # it is down: whoever connects tries again
+            self.transport.abort()
+            return
+        if self.gone:
+            inner.transport.abort()
+            return
+        self.other, inner.other = inner, self
+        self.transport.resume_reading()
+
+
+def certificate(folder: Path) -> str:
+    """SHA-256 of the certificate in the folder, which is made with its key at the first call."""
+    file = folder / CERTIFICATE
+    if not file.exists():
+        new = file.with_suffix(".new")
+        new.unlink(missing_ok=True)
+        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out:
+            out.write(_made())
+        new.replace(file)
+    public = file.read_text(encoding="ascii").partition(_KEY_END)[2]
+    return hashlib.sha256(ssl.PEM_cert_to_DER_cert(public)).hexdigest()
+
+
+def _made() -> bytes:
+    """A key and a certificate that names nobody: whoever joins compares its digest, and neither name nor dates."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    key, since = ec.generate_private_key(ec.SECP256R1()), datetime.datetime(2020, 1, 1)
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "anabranch")])
+    builder = x509.CertificateBuilder(
+        name, name, key.public_key(), x509.random_serial_number(), since, since + datetime.timedelta(days=36500)
+    )
+    secret = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    return secret + builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    """Connections inherit these options on Linux: without them a laptop that went to sleep would hold two."""
+    both = host == "::" and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    address = "" if host == "*" else host, port
+    try:
+        sock = socket.create_server(address, family=family, backlog=1024, dualstack_ipv6=both)
+    except OSError as error:
+        sys.exit(f"cannot listen on {host}:{port}: {error.strerror or error}")
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    if sys.platform == "linux":
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_S // 2)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, SILENT_S // 6)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_S * 1000)
+    return sock
+
+
+async def _serve(folder: Path, host: str, places: list[tuple[int, int]]) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.load_cert_chain(folder / CERTIFICATE)
+    loop, ports = asyncio.get_running_loop(), []
+    loop.set_exception_handler(lambda *_: None)  # strangers that speak no TLS are no news
+    async with AsyncExitStack() as stack:
+        for port, server in places:
+            sock = _listen(host, port)
+            ports.append(sock.getsockname()[1])
+
+            def passing(server: int = server) -> _Outer:
+                return _Outer(server)
+
+            serving = await loop.create_server(passing, sock=sock, ssl=context, ssl_handshake_timeout=HANDSHAKE_S)
+            stack.callback(serving.close)
+        sys.stdout.write(f"{' '.join(map(str, ports))}\n")
+        sys.stdout.flush()
+        await asyncio.Event().wait()
+
+
+def main(folder: str, host: str, *places: str) -> None:
+    pairs = [place.partition(":") for place in places]
+    run_async(_serve(Path(folder), host, [(int(port), int(server)) for port, _, server in pairs]))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

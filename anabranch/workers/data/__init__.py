@@ -1,0 +1,1 @@
+"""Training data: file readers, tokenization and indexable datasets."""

@@ -1,0 +1,211 @@
+"""Conversations as people keep them, and as what a model is trained on: only its answers count.
+
+Files are JSON lines, JSON or Parquet with a column `messages` (each with a role and its content), or with a question
+and an answer in two columns; what the question is about may be in a third one. The tokenizer's chat template makes
+text of them; without one they are just joined.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import date
+from functools import cache
+from pathlib import Path
+from typing import Any, Self
+
+import numpy as np
+import torch
+from jinja2 import TemplateError
+from numpy.typing import NDArray
+
+from anabranch._util.shuffle import Indices
+from anabranch.errors import UsageError
+from anabranch.workers.data.records import columns_of_each, rows
+from anabranch.workers.data.text_files import is_heldout, record_files
+from anabranch.workers.member.log_lines import Waiting
+
+log = logging.getLogger("anabranch.worker")
+
+MESSAGES = "messages"
+PAIRS = (("prompt", "completion"), ("instruction", "output"), ("question", "answer"))
+ABOUT = {"instruction": "input", "question": "context"}  # the column of what a question is about, if there is one
+DAY = date(2024, 7, 26)  # that templates write into a conversation: today's would be another dataset tomorrow
+_TODAY = re.compile(r"""\bstrftime_now\(\s*(['"])(.*?)\1\s*\)""")
+IGNORED = -100  # the target where nothing is learned, as torch's cross entropy has it
+
+Message = Mapping[str, str]
+Tokens = NDArray[np.int64]
+
+
+@dataclass(frozen=True, eq=False)
+class AnswerBatch:
+    """A `Batch` of conversations of any length, filled up to the longest."""
+
+    inputs: torch.Tensor  # int64 [B, T]
+    targets: torch.Tensor  # int64 [B, T]; `IGNORED` where no answer is
+    tokens: int  # that are learned
+
+    def to(self, device: torch.device) -> Self:
+        return type(self)(self.inputs.to(device), self.targets.to(device), self.tokens)
+
+
+class Conversations:
+    """A dataset that a run hands out (`Shards`): a conversation is an item."""
+
+    def __init__(self, items: Sequence[tuple[Tokens, Tokens]]) -> None:
+        """`items`: inputs and targets of each."""
+        self._items = items
+        digest = hashlib.sha256()
+        for inputs, targets in items:
+            digest.update(inputs.tobytes() + targets.tobytes())
+        self.fingerprint = digest.hexdigest()
+        self.largest = max((int(inputs.max()) for inputs, _ in items if inputs.size), default=0)  # of the token ids
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def batch(self, indices: Indices, epoch: int) -> AnswerBatch:
+        chosen = [self._items[int(index)] for index in indices]
+        longest = max(inputs.size for inputs, _ in chosen)
+        inputs = np.zeros((len(chosen), longest), np.int64)  # what stands behind an item is never looked at
+        targets = np.full((len(chosen), longest), IGNORED, np.int64)
+        for row, (given, wanted) in enumerate(chosen):
+            inputs[row, : given.size], targets[row, : wanted.size] = given, wanted
+        learned = sum(int((wanted != IGNORED).sum()) for _, wanted in chosen)
+        return AnswerBatch(torch.from_numpy(inputs), torch.from_numpy(targets), learned)
+
+
+def load_conversations(
+    place: Path, tokenizer: Any, context: int, max_bytes: int
+) -> tuple[Conversations, Conversations]:
+    """Those to train on and those held out, each cut after `context` tokens. `UsageError` names what is missing."""
+    parts: dict[bool, list[tuple[Tokens, Tokens]]] = {False: [], True: []}
+    waiting, count, without = Waiting(), 0, 0
+    for count, messages in enumerate(_conversations(place, max_bytes), 1):
+        waiting.on("conversations become tokens", f"{count:,} so far")
+        inputs, targets = _tokens(messages, tokenizer, context)
+        if (targets == IGNORED).all():
+            without += 1
+            continue
+        parts[is_heldout(json.dumps(messages, sort_keys=True))].append((inputs, targets))
+    if without:
+        log.warning("%d of %d conversations have no answer in their first %d tokens", without, count, context)
+    train, heldout = parts[False], parts[True]
+    if not heldout:
+        train, heldout = train[:-1], train[-1:]
+    if not train:
+        late = f"{without} of {count} conversations have no answer in their first {context} tokens"
+        few = f"{count} conversations; at least 2 are needed"
+        raise UsageError(f"{place}: {f'{late}: choose a longer task.options.context' if without else few}")
+    return Conversations(train), Conversations(heldout)
+
+
+def _conversations(place: Path, max_bytes: int) -> Iterator[list[Message]]:
+    """Of all files, up to so many bytes of them."""
+    for path, columns in _files(place):
+        for record, read in rows(path, columns):
+            yield _messages(record, columns, path)
+            if read >= max_bytes:
+                log.warning("%s: what comes after %.0f MB is left out (task.options.max_mb)", path, max_bytes / 1e6)
+                return
+        max_bytes -= path.stat().st_size
+
+
+def _files(place: Path) -> list[tuple[Path, list[str]]]:
+    """Those that hold conversations, each with its columns. Others may lie beside them, as `dataset_infos.json`."""
+    there = columns_of_each(record_files(place))
+    found = {path: _columns(names) for path, names in there.items()}
+    if others := [path for path, columns in found.items() if not columns]:
+        known = ", ".join([MESSAGES, *(" and ".join(pair) for pair in PAIRS)])
+        has = ", ".join(there[others[0]]) or "none"
+        said = f"{others[0]} has the columns {has}; conversations are in one of: {known}"
+        if len(others) == len(there):
+            raise UsageError(said)
+        log.warning("left out: %d of %d files, as %s", len(others), len(there), said)
+    return [(path, columns) for path, columns in found.items() if columns]
+
+
+def _columns(there: list[str]) -> list[str]:
+    """Which of them are read; none if they hold no conversations."""
+    for columns in ([MESSAGES], *map(list, PAIRS)):
+        if set(columns) <= set(there):
+            about = ABOUT.get(columns[0])
+            return [*columns, about] if about in there else columns
+    return []
+
+
+def _messages(record: Mapping[str, Any], columns: list[str], path: Path) -> list[Message]:
+    if columns == [MESSAGES]:
+        given = record.get(MESSAGES)
+    else:
+        question, answer = (record.get(column) for column in columns[:2])
+        about = record.get(ABOUT[columns[0]]) if columns[0] in ABOUT else None  # most records of a file may lack it
+        if isinstance(question, str) and isinstance(about, str) and about:
+            question = f"{question}\n{about}"
+        given = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+    fits = isinstance(given, list) and all(
+        isinstance(message, dict) and isinstance(message.get("role"), str) and isinstance(message.get("content"), str)
+        for message in given
+    )
+    if not given or not fits:
+        raise UsageError(
+            f"{path}: {json.dumps(record, default=str):.120} is no conversation: {MESSAGES} is a list of "
+            '{"role": "user", "content": "…"}, and questions and answers are text'
+        )
+    return [{"role": message["role"], "content": message["content"]} for message in given]
+
+
+def _tokens(messages: list[Message], tokenizer: Any, context: int) -> tuple[Tokens, Tokens]:
+    """Inputs and targets, at most `context` of each."""
+    text, answers = _text(messages, tokenizer)
+    encoded = tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
+    ids = np.asarray(encoded["input_ids"][: context + 1], np.int64)
+    starts = [start for start, _ in encoded["offset_mapping"][: context + 1]]
+    learned = np.asarray([any(begin <= start < end for begin, end in answers) for start in starts], bool)
+    return ids[:-1], np.where(learned[1:], ids[1:], IGNORED)
+
+
+def _text(messages: list[Message], tokenizer: Any) -> tuple[str, list[tuple[int, int]]]:
+    """A conversation as one text, and from where to where in it the answers go, each with what ends it."""
+    if getattr(tokenizer, "chat_template", None) is None:
+        end = tokenizer.eos_token or ""
+        parts = [said["content"] + (end if said["role"] == "assistant" else "") for said in messages]
+        ends = np.cumsum([len(part) for part in parts]).tolist()
+        places = zip([0, *ends[:-1]], ends, messages, strict=True)
+        return "".join(parts), [(begin, end) for begin, end, said in places if said["role"] == "assistant"]
+
+    dated = "strftime_now" in str(tokenizer.chat_template)
+    own = {"chat_template": _on_one_day(tokenizer.get_chat_template())} if dated else {}
+
+    def written(until: int, *, asks: bool = False) -> str:
+        try:
+            text: str = tokenizer.apply_chat_template(
+                messages[:until], tokenize=False, add_generation_prompt=asks, **own
+            )
+        except TemplateError as error:  # templates say themselves what they do not take
+            roles = ", ".join(message["role"] for message in messages[:until])
+            raise UsageError(
+                f"this model's chat template refuses a conversation of {roles:.120}: {error}; leave out of the data "
+                f"what it does not take. It begins with {messages[0]['content']!r:.60}"
+            ) from None
+        return text
+
+    whole, answers = written(len(messages)), []
+    for number, message in enumerate(messages):
+        if message["role"] == "assistant" and number:  # a greeting answers nobody
+            before, after = written(number, asks=True), written(number + 1)
+            if not whole.startswith(after) or not after.startswith(before):
+                raise UsageError("this model's chat template changes what was said before: give it single answers")
+            answers.append((len(before), len(after)))
+    return whole, answers
+
+
+@cache
+def _on_one_day(template: str) -> str:
+    """A chat template that writes the same date whenever it is used."""
+    return _TODAY.sub(lambda found: repr(DAY.strftime(found[2])), template)

@@ -1,0 +1,201 @@
+"""A folder of text as token ids of a Hugging Face tokenizer: one flat array, made once and kept on disk.
+
+The file is memory-mapped, so all processes of one machine share it. It lies under
+`$XDG_CACHE_HOME/anabranch/tokens` (`~/.cache` by default), named after tokenizer and text: change either, and a new
+one is made. It may be deleted at any time.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import json
+import logging
+import os
+import secrets
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from anabranch._util.values import folder
+from anabranch.errors import UsageError
+from anabranch.workers.data.corpus import Decoder, encodings, none_empty
+from anabranch.workers.data.records import Records
+from anabranch.workers.data.text_files import Beyond, sides, text_files
+from anabranch.workers.member.log_lines import Waiting
+
+log = logging.getLogger("anabranch.worker")
+
+Tokens = NDArray[Any]  # uint16 or uint32
+_PIECE_BYTES = 1 << 20  # of text that is tokenized at once
+_RECORDS = 1000  # that are tokenized at once
+
+_Texts = Iterator[tuple[list[str], int, int]]  # some texts, their bytes, and those of the file that were read by then
+
+
+@dataclass(frozen=True, eq=False)
+class TokenCorpus:
+    """Training and held-out tokens, [n] each; no file is in both."""
+
+    train: Tokens
+    heldout: Tokens
+    fingerprint: str  # of the training tokens: hexadecimal
+
+
+def load_tokens(
+    directory: Path | None, tokenizer: Any, max_bytes: int, encoding: str = "utf-8", column: str = ""
+) -> TokenCorpus:
+    """The files of `text_files(directory, column)`, at most `max_bytes` of them, from the cache if they are there.
+
+    After each file, or record, comes the tokenizer's end token, if it has one. `UsageError` if there is no text, or
+    if a file is not in `encoding` (Python's name).
+    """
+    files = text_files(directory, column)
+    place = _cache() / _key(files, tokenizer, max_bytes, encoding, column, directory)
+    if (found := _kept(place)) is None:
+        log.info("tokenizing %d files; kept in %s", len(files), place)
+        _make(
+            place,
+            directory,
+            files,
+            max_bytes,
+            partial(_tokens, tokenizer=tokenizer, encoding=encoding, column=column),
+        )
+        if (found := _kept(place)) is None:
+            raise UsageError(f"{place}: tokens were written there and cannot be read: set XDG_CACHE_HOME to a folder")
+    corpus, beyond = found
+    if beyond:
+        log.warning("%s", beyond)
+    return corpus
+
+
+def _kept(place: Path) -> tuple[TokenCorpus, str] | None:
+    """Tokens that are there, and what a limit cut off. None if something is missing, or was not written when the
+    machine went down."""
+    try:
+        meta = json.loads((place / "meta.json").read_text(encoding="utf-8"))
+        train, heldout = (np.load(place / f"{name}.npy", mmap_mode="r") for name in ("train", "heldout"))
+    except (OSError, ValueError, EOFError):
+        return None
+    return TokenCorpus(train, heldout, meta["fingerprint"]), meta["beyond"]
+
+
+def _cache() -> Path:
+    try:
+        base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
+    except RuntimeError:  # a user without a home, as containers may have
+        raise UsageError("text is kept as tokens, and there is no home: set XDG_CACHE_HOME to a folder") from None
+    return folder(base) / "anabranch" / "tokens"
+
+
+def _key(
+    files: list[Path], tokenizer: Any, max_bytes: int, encoding: str, column: str, directory: Path | None
+) -> str:
+    """A name that changes with the tokenizer, and with the files' sizes and times, and which are held out: a folder
+    and one above it may have the same files. Reading all files would take as long as the cache saves."""
+    digest = hashlib.sha256(f"4 {max_bytes} {tokenizer.eos_token_id} {len(tokenizer)} {encoding} {column}".encode())
+    backend = getattr(tokenizer, "backend_tokenizer", None)
+    vocabulary = backend.to_str() if backend is not None else json.dumps(sorted(tokenizer.get_vocab().items()))
+    digest.update(vocabulary.encode())
+    for part, _ in sides(files, directory, max_bytes):
+        for path in part:
+            about = path.stat()
+            text = f"{path.resolve()}:{about.st_size}:{about.st_mtime_ns}\n"
+            digest.update(text.encode("utf-8", "surrogateescape"))
+        digest.update(b"\n")
+    return digest.hexdigest()[:32]
+
+
+def _make(
+    place: Path,
+    directory: Path | None,
+    files: list[Path],
+    max_bytes: int,
+    tokens: Callable[[list[Path], int, Beyond], Tokens],
+) -> None:
+    beyond = Beyond()
+    parts = [tokens(part, limit, beyond) for part, limit in sides(files, directory, max_bytes)]
+    train, heldout = none_empty(parts, "tokens", directory)
+    fingerprint = hashlib.sha256(np.ascontiguousarray(train).view(np.uint8).data).hexdigest()
+    temporary = place.with_name(f"{place.name}.{secrets.token_hex(4)}")
+    try:
+        temporary.mkdir(parents=True)
+        np.save(temporary / "train.npy", train)
+        np.save(temporary / "heldout.npy", heldout)
+        meta = {"fingerprint": fingerprint, "beyond": beyond.line(directory, max_bytes)}
+        (temporary / "meta.json").write_text(json.dumps(meta), encoding="utf-8")
+        try:
+            temporary.rename(place)
+        except OSError:  # another process of this machine was faster, or what is there is damaged
+            if _kept(place) is None:
+                shutil.rmtree(place)
+                temporary.rename(place)
+    except OSError as error:
+        raise UsageError(
+            f"{place.parent}, where text is kept as tokens, cannot be written to: {error.strerror or error}; set "
+            "XDG_CACHE_HOME to a folder that can"
+        ) from None
+    finally:
+        shutil.rmtree(temporary, ignore_errors=True)  # of what did not fit on the disk
+
+
+def _tokens(
+    files: list[Path], limit_bytes: int, beyond: Beyond, *, tokenizer: Any, encoding: str, column: str
+) -> Tokens:
+    dtype: Any = np.uint16 if len(tokenizer) <= 1 << 16 else np.uint32
+    end = [] if tokenizer.eos_token_id is None else [tokenizer.eos_token_id]
+    parts: list[Tokens] = []
+    waiting, read = Waiting(), 0
+    named = {} if column else encodings(files, encoding)
+    for path in files:
+        if limit_bytes <= 0:
+            beyond.add(path)
+            continue
+        texts = _records(path, column) if column else _texts(path, limit_bytes, named[path])
+        for batch, size, of_file in texts:
+            limit_bytes -= size
+            waiting.on("text becomes tokens", f"{read / 1e6:,.0f} MB so far, now {path.name}")
+            read += size
+            for ids in tokenizer(batch, add_special_tokens=False, verbose=False)["input_ids"]:
+                parts.append(np.asarray([*ids, *end] if column else ids, dtype=dtype))
+            if limit_bytes <= 0:
+                if of_file < path.stat().st_size:
+                    beyond.add(path, of_file)
+                break
+        if not column:
+            parts.append(np.asarray(end, dtype=dtype))
+    return np.concatenate(parts) if parts else np.empty(0, dtype)
+
+
+def _records(path: Path, column: str) -> _Texts:
+    records = iter(found := Records(path, column))
+    while batch := list(itertools.islice(records, _RECORDS)):
+        yield batch, sum(len(text.encode(errors="replace")) for text in batch), found.read
+
+
+def _texts(path: Path, limit_bytes: int, encoding: str) -> _Texts:
+    decoder, read = Decoder(path, encoding), 0
+    for piece in _pieces(path, limit_bytes):
+        read += len(piece)
+        yield [decoder.decode(piece)], len(piece), read
+    if read < limit_bytes:  # the whole file was read
+        decoder.end()
+
+
+def _pieces(path: Path, limit_bytes: int) -> Iterator[bytes]:
+    """The file in pieces that end with a line, where lines are shorter than a piece."""
+    try:
+        with path.open("rb") as file:
+            while limit_bytes > 0 and (piece := file.read(min(_PIECE_BYTES, limit_bytes))):
+                if len(piece) == _PIECE_BYTES:
+                    piece += file.readline(_PIECE_BYTES)
+                limit_bytes -= len(piece)
+                yield piece
+    except OSError as error:
+        raise UsageError(f"cannot read {path}: {error}") from error

@@ -1,0 +1,1 @@
+"""Islands: the ranks of one torch.distributed group (DDP, FSDP2) acting as one worker."""

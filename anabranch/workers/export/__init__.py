@@ -1,1 +1,0 @@
-"""What a run has trained, for other programs and for people."""

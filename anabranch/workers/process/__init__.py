@@ -1,0 +1,1 @@
+"""The processes behind `anabranch worker` and `anabranch evaluator`."""

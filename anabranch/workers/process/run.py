@@ -1,0 +1,246 @@
+"""`anabranch worker` and `anabranch evaluator`: build the task, join, train or measure until the run stops."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from anabranch._util.loops import run_async
+from anabranch.errors import MemberRefused, UsageError
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.messages import DATASET_SIZE
+from anabranch.spec import SYNTHETIC, RunSpec
+from anabranch.workers.member.client import read_run_record
+from anabranch.workers.member.metrics import exposed
+from anabranch.workers.member.registration import Identity, name_for
+from anabranch.workers.process.member_options import MemberOptions, another_task
+from anabranch.workers.process.shutdown import Ending
+from anabranch.workers.replay.trace import Diary, Noted
+from anabranch.workers.tasks.named import BUILT_IN, load_task
+
+if TYPE_CHECKING:
+    import torch
+
+    from anabranch.workers.participation import Participation
+    from anabranch.workers.tasks.base import Task
+
+log = logging.getLogger("anabranch.worker")
+
+SAMPLE_LENGTH = 64  # what an evaluator with a prompt shows, in the task's units
+
+_NICENESS = 5  # an evaluator gives way to workers on the same machine
+
+
+def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
+    """Train until the run stops or `ending` is set."""
+    options = replace(options, name=name_for(url, options.name))
+    Identity(options.name or "", options.label)  # a bad name is refused before anything is waited for
+    if not 0 < options.duty <= 1:
+        raise UsageError(f"--duty {options.duty}: a share of time above 0 and at most 1")
+    record = read_run_record(url)
+    spec, other = record.spec, another_task(record.spec, options)
+    if other is not None and record.layout is None:
+        raise MemberRefused(
+            f"run {url.run!r} has no model yet, and {other}: version 0 would be of another task, and everybody else "
+            "refused. Start a worker of the run's own task first, or begin the run with this one (--set task.name=…)"
+        )
+    if SYNTHETIC in (options.task, spec.task.name):
+        _run_synthetic(url, options, ending, can_init=other is None)
+        return
+    from anabranch.workers.process.fit import memory_needed
+    from anabranch.workers.session import Session
+
+    task, model, device = build(spec, options)
+    batch = _batch(task, model, options.batch)
+    if options.own_data and options.batch is not None:
+        task, options = _with_own_batches(spec, options, task, batch)
+    size = _dataset_size(task) if options.own_data else None
+    optimizer = task.build_optimizer(model)
+    diary = _diary(spec, options, device)
+    session = Session(
+        url,
+        model,
+        optimizer,
+        name=options.name,
+        label=options.label,
+        device=device,
+        duty=options.duty,
+        offload_base=options.offload_base,
+        warm_start=options.warm_start,
+        can_init=other is None,
+        task=options.task or spec.task.name,
+        diary=diary,
+        serving=options.serving,
+    )
+    with session as s, exposed(s.figures, options.metrics_host, options.metrics_port):
+        ending.session, ending.joined = s, True
+        log.info("%s", memory_needed(model, spec.workers, optimizer, offload_base=options.offload_base))
+        if size is not None:
+            s.log({DATASET_SIZE: size})
+        source = _source(s, task, s.data_seed, batch, diary, own=options.own_data)
+        _train(s, task, model, optimizer, source, ending, diary)
+        s.close(ending.reason or s.stopped or "done", drain_s=ending.left_s)
+    if diary is not None:
+        diary.close()
+
+
+def _batch(task: Task, model: torch.nn.Module, wish: str | None) -> int:
+    """Items per step, before joining: probing must not look like a worker that is stuck."""
+    from anabranch.workers.process.fit import choose_batch
+    from anabranch.workers.tasks.base import SharedTask
+
+    if isinstance(task, SharedTask):
+        return choose_batch(task, model, wish)
+    if wish is not None:
+        raise UsageError(f"--batch {wish}: the task {type(task).__name__} has no shared dataset to take items from")
+    return 0
+
+
+def _with_own_batches(spec: RunSpec, options: MemberOptions, task: Task, batch: int) -> tuple[Task, MemberOptions]:
+    """The task with so many items in the batches that it makes itself, and the options that say so."""
+    if (name := options.task or spec.task.name) not in BUILT_IN:
+        log.warning("--batch %s has no effect: with --own-data the task %s makes its own batches", batch, name)
+        return task, options
+    options = replace(options, task_options={**options.task_options, "batch": batch})
+    return load_task(spec.task, options.task, options.task_options), options
+
+
+def _dataset_size(task: Task) -> int | None:
+    """The number of items in this machine's dataset, for `merge.weighting = "dataset"`; None if it is unknown."""
+    from anabranch.workers.tasks.base import SharedTask
+
+    try:
+        return len(task.dataset()) if isinstance(task, SharedTask) else None
+    except Exception as error:  # A custom task's `batches` may work on a machine where its `dataset` does not.
+        log.warning("the dataset size is not reported: %s", error)
+        return None
+
+
+def _source(
+    session: Participation, task: Task, seed: int, batch: int, diary: Diary | None, *, own: bool
+) -> Iterator[Any]:
+    """What to train on: what the run hands out, if the task has a shared dataset."""
+    from anabranch.workers.tasks.base import SharedTask
+
+    if not own and isinstance(task, SharedTask):
+        shards = task.dataset()
+        return session.batches(shards if diary is None else Noted(shards, diary), batch)
+    if diary is not None:
+        diary.note("seeded", seed)
+    return session.batches(task.batches(seed, session.name))
+
+
+def _train(
+    session: Participation,
+    task: Task,
+    model: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+    batches: Iterator[Any],
+    ending: Ending,
+    diary: Diary | None,
+) -> None:
+    from anabranch.workers.process.fit import Speedometer
+
+    speed = Speedometer()
+    model.train()
+    while not ending() and (batch := next(batches, None)) is not None:
+        rate = task.learning_rate(session.tokens) * session.warmth
+        if diary is not None:
+            diary.note("step", rate)
+        loss = train_step(task, model, optimizer, batch, rate)
+        session.step(tokens=batch.tokens, loss=loss)
+        speed.step(batch.tokens)
+
+
+def train_step(
+    task: Task, model: torch.nn.Module, optimizer: torch.optim.Optimizer, batch: Any, rate: float
+) -> torch.Tensor:
+    """One step of the inner optimizer at this learning rate; the loss."""
+    for group in optimizer.param_groups:
+        group["lr"] = rate
+    loss = task.loss(model, batch.to(next(model.parameters()).device))
+    loss.backward()  # type: ignore[no-untyped-call]
+    optimizer.step()
+    optimizer.zero_grad(set_to_none=True)
+    return loss.detach()
+
+
+def run_evaluator(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
+    """Measure held-out loss of the global model until the run stops or `ending` is set."""
+    from anabranch.workers.evaluator import evaluate
+    from anabranch.workers.session import Session
+
+    name = name_for(url, options.name, "evaluator")
+    Identity(name, options.label)
+    spec = read_run_record(url).spec
+    if hasattr(os, "nice"):
+        os.nice(_NICENESS)
+    task, model, device = build(spec, options)
+    with Session(url, model, name=name, label=options.label, role="evaluator", device=device) as session:
+        ending.session, ending.joined = session, True
+        show = None if options.prompt is None else partial(_show_sample, task, model, options)
+        evaluate(session, task, model, every_s=options.every_s, ending=ending, on_measured=show)
+        session.close(ending.reason or session.stopped or "done", drain_s=ending.left_s)
+
+
+def _show_sample(task: Task, model: torch.nn.Module, options: MemberOptions, tokens: int) -> None:
+    from anabranch.export.sample import continue_text
+
+    prompt = options.prompt or ""
+    try:
+        text = continue_text(task, model, prompt, SAMPLE_LENGTH, options.temperature)
+    except RuntimeError as error:  # its logits left float32's range: the next model may write again
+        log.warning("the global model writes no text after %s tokens: %s", f"{tokens:,}", error)
+        return
+    log.info("the global model continues %r: %r", prompt, text)
+    if options.samples is not None:
+        try:
+            with options.samples.open("a", encoding="utf-8") as file:
+                file.write(json.dumps({"tokens": tokens, "prompt": prompt, "text": text}) + "\n")
+        except OSError as error:  # a full disk, say: the next one may be kept again
+            log.warning("%s: this text was not kept: %s", options.samples, error.strerror)
+
+
+def _diary(spec: RunSpec, options: MemberOptions, device: str) -> Diary | None:
+    import torch
+
+    if options.diary is None:
+        return None
+    if options.warm_start:
+        raise UsageError("--diary with --warm-start: a peer's optimizer state is in no diary; choose one of them")
+    about = {
+        "spec": spec.model_dump(mode="json"), "task": options.task, "options": options.task_options,
+        "device": device, "threads": torch.get_num_threads(), "torch": torch.__version__,
+    }  # fmt: skip
+    return Diary(options.diary, options.name or "", about)
+
+
+def build(spec: RunSpec, options: MemberOptions) -> tuple[Task, torch.nn.Module, str]:
+    """The run's task as this member has it, a fresh model, and what it is on, in words."""
+    import torch
+
+    from anabranch.workers.process.fit import choose_device, describe
+
+    device = choose_device(options.device)
+    if options.threads is not None or device.type == "cpu":
+        torch.set_num_threads(options.threads or 1)
+    task = load_task(spec.task, options.task, options.task_options)
+    torch.manual_seed(spec.seed)
+    return task, task.build_model(device), describe(device)
+
+
+def _run_synthetic(url: RunUrl, options: MemberOptions, ending: Ending, *, can_init: bool) -> None:
+    from anabranch.workers.member.synthetic import SyntheticWorker
+
+    def joined() -> None:
+        ending.joined = True
+
+    worker = SyntheticWorker(url, options.name or "", can_init=can_init, serving=options.serving)
+    with exposed(worker.client.figures, options.metrics_host, options.metrics_port):
+        leaving = worker.run(ending, drain_s=lambda: ending.left_s, reason=lambda: ending.reason, on_joined=joined)
+        run_async(leaving)

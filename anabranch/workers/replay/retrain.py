@@ -1,0 +1,169 @@
+"""The training of a run's workers, done again in one process from their diaries and the run's archive.
+
+Each contribution has to have the bits that were sent. Since every version is computed again from contributions
+(`orchestrator/replay/archive.py`), then the whole run is what its definition, data and diaries make of it. That
+holds for one build of torch, one instruction set and the same number of threads, on a CPU.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, cast
+
+import numpy as np
+
+from anabranch._util.recordings import Comparison
+from anabranch.errors import UsageError
+from anabranch.merge.codecs import Codec, decode
+from anabranch.spec import RunSpec, parse_spec
+from anabranch.workers.member.adoption import adoption_of
+from anabranch.workers.member.outgoing import EncodedDelta, work_of
+from anabranch.workers.model.optimizer_copies import adopter_for
+from anabranch.workers.model.optimizer_state import forget_spoilt
+from anabranch.workers.model.tensors import buffers_of, layout_of, trainable
+from anabranch.workers.model.torch_store import TorchStore
+from anabranch.workers.process.member_options import MemberOptions
+from anabranch.workers.process.run import build, train_step
+from anabranch.workers.replay.trace import SUFFIX, read_diary
+from anabranch.workers.tasks.base import SharedTask
+
+Given = Mapping[bytes, tuple[str, bytes | memoryview]]
+"""Versions as members got them, codec and bytes, by digest."""
+
+Sent = Mapping[tuple[int, int, bytes | int], tuple[int, bytes | memoryview]]
+"""Tokens and payload of contributions that were merged, by incarnation, fragment, and digest of the base or number of
+the parcel."""
+
+
+@dataclass
+class Retrained(Comparison):
+    """Counts contributions that have the same bits."""
+
+    workers: int = 0
+    steps: int = 0
+    contributions: int = 0
+
+    @property
+    def done(self) -> str:
+        return f"{self.contributions:,} contributions out of {self.steps:,} steps of {self.workers} workers"
+
+
+def retrain(
+    folder: Path, given: Given, sent: Sent, on_worker: Callable[[str, Retrained], None] = lambda name, so_far: None
+) -> Retrained:
+    """Go through every diary in `folder`, up to the first contribution that differs. `UsageError` if there is none,
+    or the archive lacks what one needs."""
+    total = Retrained()
+    for path in sorted(folder.glob(f"*{SUFFIX}")):
+        total.workers += 1
+        again = _Again(path, given, sent, total)
+        again.go()
+        on_worker(again.name, total)
+        if total.difference is not None:
+            return total
+    if not total.workers:
+        raise UsageError(f"no diary in {folder}: `anabranch worker --diary {folder}` writes them")
+    return total
+
+
+@dataclass
+class _Again:
+    """One worker that trains again."""
+
+    path: Path
+    given: Given
+    sent: Sent
+    total: Retrained
+    name: str = ""
+    encoded: dict[int, dict[int, EncodedDelta]] = field(default_factory=dict)  # by fragment and tokens, of its base
+    parcels: dict[int, list[EncodedDelta]] = field(default_factory=dict)  # by fragment, while in the parameters
+    incarnation: int = 0
+
+    def go(self) -> None:
+        frames = read_diary(self.path)
+        _, about = next(frames)
+        self.name = about["name"]
+        spec = parse_spec(about["spec"])
+        same = {"device": "cpu", "threads": about.get("threads")}  # sums of other parts have other last bits
+        self._prepare(spec, MemberOptions(task=about["task"], task_options=about["options"], **same))
+        own = self.task.batches(spec.seed, self.name)
+        shared = self.task.dataset() if isinstance(self.task, SharedTask) else None
+        batch: Any = None
+        for what, *details in frames:
+            match what:
+                case "life":
+                    [self.incarnation] = details
+                case "seeded":
+                    own = self.task.batches(details[0], self.name)
+                case "took":
+                    epoch, indices = details
+                    assert shared is not None
+                    batch = shared.batch(np.asarray(indices, np.int64), epoch)
+                case "step":
+                    train_step(self.task, self.model, self.optimizer, next(own) if batch is None else batch, *details)
+                    batch, self.total.steps = None, self.total.steps + 1
+                case "adopted":
+                    self._adopt(*details)
+                case "recovered":
+                    for index in details[0]:
+                        self.store.recover(index)
+                        self.parcels.pop(index, None)
+                    forget_spoilt(self.optimizer, self.copies)
+                case "copied":
+                    self._copy(*details)
+                case "parcel":
+                    self._parcel(*details)
+            if self.total.difference is not None:
+                return
+
+    def _prepare(self, spec: RunSpec, options: MemberOptions) -> None:
+        self.task, self.model, _ = build(spec, options)
+        self.optimizer = self.task.build_optimizer(self.model)
+        buffers = buffers_of(self.model, spec.merge)
+        self.layout = layout_of(spec, self.model, buffers)
+        adopter = adopter_for(dict(trainable(self.model)), self.optimizer, None)
+        self.copies = adopter.copies.keys
+        self.store = TorchStore(self.model, self.layout, buffers, adopter=adopter)
+        self.adoption, self.codec = adoption_of(spec.workers), spec.workers.codec
+        self.model.train()
+
+    def _adopt(self, index: int, digest: bytes, kept: bool, tokens: int) -> None:
+        if digest not in self.given:
+            raise UsageError(
+                f"{self.path.name}: it adopted a version of fragment {index} that the archive does not have: "
+                "that has to be large enough (--archive-mb), and kept from the beginning of the run"
+            )
+        codec, data = self.given[digest]
+        fragment = self.layout.fragments[index]
+        theta = decode(cast("Codec", codec), data, fragment.size, fragment.exact)
+        encoded = self.encoded.pop(index, {}).get(tokens)
+        sent = work_of(self.parcels.pop(index, []))
+        if kept:
+            self.adoption.carry(self.store, index, theta, encoded.as_sent() if encoded is not None else sent, 1.0)
+        else:
+            self.store.load(index, theta)
+
+    def _copy(self, index: int, base: bytes, tokens: int) -> None:
+        encoded = EncodedDelta(self.codec, self.store.delta(index), self.layout.fragments[index].exact)
+        self.encoded.setdefault(index, {})[tokens] = encoded
+        self._compare(index, base, tokens, encoded)
+
+    def _parcel(self, index: int, number: int, tokens: int) -> None:
+        delta, sent = self.store.delta(index), self.parcels.setdefault(index, [])
+        if (earlier := work_of(sent)) is not None:
+            delta -= earlier
+        sent.append(EncodedDelta(self.codec, delta, self.layout.fragments[index].exact))
+        self._compare(index, number, tokens, sent[-1])
+
+    def _compare(self, index: int, which: bytes | int, tokens: int, encoded: EncodedDelta) -> None:
+        merged, payload = self.sent.get((self.incarnation, index, which), (0, b""))
+        if merged != tokens:
+            return  # not sent, or not merged
+        self.total.contributions += 1
+        if bytes(encoded.data()) != bytes(payload):
+            self.total.difference = (
+                f"{self.name}, incarnation {self.incarnation}: after {self.total.steps} steps its contribution to "
+                f"fragment {index} has other bits than it sent"
+            )

@@ -1,0 +1,87 @@
+"""A worker's diary (`anabranch worker --diary FOLDER`): all that determined its training and is not in the run.
+
+With it and the run's archive `anabranch replay train` does the same training again (`workers/replay/retrain.py`). No
+message carries it, since it is needed only where training repeats to the bit. One file per process, of msgpack arrays
+whose first item says what happened:
+
+    began     the run's definition, the worker's name, its own task and options, torch's version
+    life      number of the incarnation that follows
+    seeded    seed of the worker's own batches; before release 0.3.0 it was the run's seed
+    took      epoch and indices of a batch of the shared dataset
+    step      a training step, and its learning rate
+    adopted   fragment, digest of the version, whether unmerged work was kept, tokens of ours that were in it
+    recovered fragments that were not finite and went back to their bases, and with them the optimizer's averages
+    copied    fragment, digest of its base, tokens: a Δ, which may have been sent
+    parcel    fragment, number, tokens: a Δ without what earlier parcels had, which was sent
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+import msgpack
+
+from anabranch._util.shuffle import Indices
+from anabranch.errors import UsageError
+from anabranch.workers.data.datasets import Shards
+
+log = logging.getLogger("anabranch.worker")
+
+SUFFIX = ".diary"
+
+T = TypeVar("T")
+
+
+class Diary:
+    """Written by the training thread. What a killed process had not written yet was in no contribution."""
+
+    def __init__(self, folder: Path, name: str, about: dict[str, Any]) -> None:
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            self._file = (folder / f"{name}-{secrets.token_hex(4)}{SUFFIX}").open("wb")
+        except OSError as error:
+            raise UsageError(f"--diary {folder}: cannot be written: {error.strerror}") from None
+        self._pack = msgpack.Packer().pack
+        self.note("began", {"name": name, **about})
+
+    def note(self, what: str, *details: Any) -> None:
+        """Nothing more once the disk is full: training is worth more than its diary."""
+        if self._file.closed:
+            return
+        try:
+            self._file.write(self._pack([what, *details]))
+            if what in ("copied", "parcel"):  # it may be sent at once
+                self._file.flush()
+        except OSError as error:
+            log.warning("the diary ends here, and training goes on: %s: %s", self._file.name, error.strerror)
+            self.close()
+
+    def close(self) -> None:
+        with suppress(OSError):  # what could not be written is tried once more
+            self._file.close()
+
+
+class Noted(Generic[T]):
+    """A shared dataset that writes each of its batches into a diary."""
+
+    def __init__(self, shards: Shards[T], diary: Diary) -> None:
+        self._shards, self._diary = shards, diary
+        self.fingerprint = shards.fingerprint
+
+    def __len__(self) -> int:
+        return len(self._shards)
+
+    def batch(self, indices: Indices, epoch: int) -> T:
+        self._diary.note("took", epoch, [int(index) for index in indices])
+        return self._shards.batch(indices, epoch)
+
+
+def read_diary(path: Path) -> Iterator[list[Any]]:
+    """What happened, in order; an end that was cut off is left out."""
+    with path.open("rb") as file:
+        yield from msgpack.Unpacker(file)

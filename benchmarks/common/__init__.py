@@ -1,0 +1,1 @@
+"""Servers, network links, tables and plots that the benchmarks share."""

@@ -1,0 +1,1 @@
+"""Goodput under failures, simulated and with real processes."""

@@ -1,0 +1,1 @@
+"""Cost of large fleets and of clusters."""

@@ -1,0 +1,1 @@
+"""Synchronization policies on machines that also serve inference."""

@@ -1,0 +1,443 @@
+"""Which policy hurts requests least, at the same rate of synchronizations? `make serving-bench`
+
+Tier 1 is the simulator: the live decision core, a model of an inference server, one hour of each trace. Tier 2 is
+real: `benchmarks/serving/colocated.py`. Both answer requests of the Azure traces in `benchmarks/serving/traces/`, in
+blocks, and policies are compared on the same blocks. What is late was fixed by a run without training. Rows that are
+there are not measured again, so the hours of tier 2 may be spent in pieces.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import random
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from anabranch.orchestrator.core.members.deferral import observe
+from anabranch.orchestrator.core.state import Serving
+from anabranch.serving.pressure import Pressure
+from anabranch.simulate.calibrate import best_times
+from anabranch.simulate.fleet import Machine, Serves, play
+from anabranch.simulate.inference_server import Request, Server, Speed, read_trace
+from anabranch.spec import ServingSpec, parse_spec
+from benchmarks.common import machine
+from benchmarks.common.plots import drawing, svg
+from benchmarks.common.tables import interval, rewrite, spread
+from benchmarks.serving.colocated import EVERY_S, MEETS_S, NEVER_S, SETTLE_S, WIDTH, Beside, Seen
+
+TRACES = Path(__file__).parent / "traces"
+DOCS = Path(__file__).parents[2] / "docs"
+RESULTS = DOCS / "results" / "serving.json"
+SAID = ("tier", "trace", "policy", "seed", "block", "violations_pct", "sync_violations_pct", "syncs_per_min")
+POLICIES = ("no training", "no sync", "always", "fixed", "gate", "random", "workload-aware", "schedule")
+QUICK = ("no training", "no sync", "workload-aware")
+MAIN = ("no sync", "random", "workload-aware")  # what later blocks of tier 2 compare
+
+SPEEDS = {"code": Speed(0.010, 0.0015, chunk=1024), "conv": Speed(0.015, 0.0003)}
+LATE = 95  # per cent of the requests are in time where nobody trains
+HOUR_S, BLOCK_S, LAST_S = 3300.0, 300.0, 1000.0
+EVERY, MOVE_S, FRAGMENTS = 75.0, 1.0, 4  # the published pace: one synchronization of 8 s in 75
+TRAINING, MOVING = 0.9, 0.5  # share of the machine that is left for requests
+LINE = 125e6  # bytes/s
+
+KIND = {1: "simulated", 2: "real processes"}
+FELT_S = 1.0  # after a synchronization there may still be more waiting than without
+BLOCK_2_S = 60.0
+BLOCKS_2 = 12  # over a trace's hour; later ones are the minutes after these
+APART_S = 250.0  # between their beginnings
+ALONE = 3  # blocks without training, at every start: machines differ, and one burst decides a block's percentiles
+FIRST_2_S = 300.0  # where the first block begins: the trace has begun by then
+
+Row = dict[str, Any]
+
+
+def load(trace: str) -> list[Request]:
+    return read_trace(TRACES / f"azure_llm_{trace}_2023.csv")
+
+
+def row(
+    tier: int, trace: str, policy: str, seed: int, block: int, first_s: Sequence[float], calm: Sequence[float],
+    objective_s: float, *, tokens: int, syncs: float, moved: float, seconds: float,
+    felt: Sequence[bool] | None = None,
+) -> Row:  # fmt: skip
+    """`calm`: what the same requests take where the worker trains and never synchronizes. `felt`: which of them can
+    have noticed a synchronization; by as much as the others changed, the machine itself did."""
+    late, without = (np.asarray(taken) > objective_s for taken in (first_s, calm))
+    because = late.astype(float) - without
+    if felt is not None and not all(felt):
+        met = np.asarray(felt)
+        because = met * (because - because[~met].mean())
+    p50, p95, p99 = (1000 * float(value) for value in np.percentile(first_s, [50, 95, 99]))
+    return {
+        "tier": tier, "trace": trace, "policy": policy, "seed": seed, "block": block, "requests": len(first_s),
+        "violations_pct": round(100 * float(late.mean()), 3),
+        "sync_violations_pct": round(100 * float(because.mean()), 3),
+        "p50_ms": round(p50, 1), "p95_ms": round(p95, 1), "p99_ms": round(p99, 1), "tokens": tokens,
+        "syncs_per_min": round(60 * syncs / seconds, 3), "bytes_per_min": round(60 * moved / seconds),
+        "objective_ms": round(1000 * objective_s, 1),
+    }  # fmt: skip
+
+
+# --- tier 1 -----------------------------------------------------------------------------------------------
+
+
+def _alone(requests: Sequence[Request], speed: Speed, share: float) -> Server:
+    server = Server(speed, requests, share=share)
+    server.advance(HOUR_S + LAST_S)
+    return server
+
+
+def known_load(requests: Sequence[Request], speed: Speed) -> list[float]:
+    """When a synchronization would meet the fewest requests, if all were known."""
+    server, running = Server(speed, requests, share=TRAINING), []
+    for second in range(int(HOUR_S)):
+        server.advance(float(second))
+        said = server.reading()
+        running.append(said.running + said.waiting)
+    so_far = np.concatenate([[0.0], np.cumsum(running)])
+    lasts = int(2 * FRAGMENTS * MOVE_S)
+
+    def cost(start: float) -> float:
+        return float(so_far[min(int(start) + lasts, len(so_far) - 1)] - so_far[int(start)])
+
+    return best_times(cost, int(HOUR_S / EVERY), HOUR_S)
+
+
+class Played(NamedTuple):
+    first_token_s: list[tuple[float, float]]  # arrival, and how long it took
+    merges: list[float]  # instants
+    tokens: int  # merged
+
+
+def forecast(trace: str) -> dict[str, Any]:
+    """Mean error of the pressure that is expected for the time of a synchronization, beside two naive forecasts."""
+    server, pressure = Server(SPEEDS[trace], load(trace), share=TRAINING), Pressure(SPEEDS[trace].slots)
+    serving, settings, lasts = Serving(), ServingSpec(), int(2 * FRAGMENTS * MOVE_S)
+    now, expected = [], []
+    for second in range(1, int(HOUR_S)):
+        server.advance(float(second))
+        found = pressure.take(server.reading(), float(second)).pressure
+        observe(serving, found, settings, EVERY, 1.0)
+        now.append(found or 0.0)
+        expected.append(serving.expected)
+    came = np.convolve(now, np.ones(lasts) / lasts, "valid")[1:]
+    ways = {"average": expected[: len(came)], "persistence": now[: len(came)], "overall_mean": fmean(now)}
+    errors = {way: round(float(np.abs(np.asarray(said) - came).mean()), 4) for way, said in ways.items()}
+    return {"trace": trace, "seconds": lasts, **errors}
+
+
+def forecasts(found: Sequence[dict[str, Any]]) -> str:
+    lines = [
+        f"Mean error of the pressure expected for the next {found[0]['seconds']} s (0 to 1), simulated:",
+        "",
+        "| trace | what policies expect: an average | persistence | the overall mean |",
+        "| --- | --: | --: | --: |",
+    ]
+    lines += [
+        f"| {f['trace']} | {f['average']:.3f} | {f['persistence']:.3f} | {f['overall_mean']:.3f} |" for f in found
+    ]
+    return "\n".join(lines)
+
+
+def simulated(trace: str, policy: str, seed: int, schedule: Sequence[float], objective_s: float) -> Played:
+    """The hour, with a worker that synchronizes by this policy."""
+    serving = {"policy": policy, "every_s": EVERY, "schedule": schedule if policy == "schedule" else []}
+    spec = parse_spec({"seed": seed, "rounds": {"fragments": FRAGMENTS}, "serving": serving})
+    serves = Serves(load(trace), SPEEDS[trace], objective_s, TRAINING, MOVING)
+    joins_at = 0.0 if policy == "schedule" else random.Random(seed).uniform(0.0, EVERY)
+    box = Machine("box", 1.0, 0.05, up_s=MOVE_S, down_s=MOVE_S, joins_at=joins_at, serves=serves)
+    merges: list[float] = []
+    world = play(spec, [box], HOUR_S, seed, on_merged=lambda world: merges.append(world.now))
+    server = world.workers[0].server
+    assert server is not None
+    server.advance(HOUR_S + LAST_S)
+    return Played(server.first_token_s, merges, world.state.tokens)
+
+
+def _blocks(firsts: Sequence[tuple[float, float]]) -> dict[int, list[float]]:
+    """Time to the first token by when a request came."""
+    found: dict[int, list[float]] = {}
+    for at, took_s in sorted(firsts):
+        if at < HOUR_S:
+            found.setdefault(int(at / BLOCK_S), []).append(took_s)
+    return found
+
+
+def tier_1(trace: str, seeds: Sequence[int], policies: Sequence[str], done: Callable[..., bool]) -> Iterator[Row]:
+    requests, speed = load(trace), SPEEDS[trace]
+    alone = _alone(requests, speed, 1.0)
+    objective_s = float(np.percentile([took_s for _, took_s in alone.first_token_s], LATE))
+    calm = _alone(requests, speed, TRAINING).first_token_s
+    schedule = known_load(requests, speed) if "schedule" in policies else []
+    for policy in policies:
+        for seed in [seeds[0]] if policy.startswith("no ") else seeds:
+            if done(tier=1, trace=trace, policy=policy, seed=seed):
+                continue
+            if policy.startswith("no "):
+                played = Played(alone.first_token_s if policy == "no training" else calm, [], 0)
+            else:
+                played = simulated(trace, policy, seed, schedule, objective_s)
+            without = _blocks(calm)
+            for block, taken in _blocks(played.first_token_s).items():
+                syncs = sum(int(at / BLOCK_S) == block for at in played.merges) / FRAGMENTS
+                yield row(
+                    1, trace, policy, seed, block, taken, without[block], objective_s,
+                    tokens=round(played.tokens * BLOCK_S / HOUR_S), syncs=syncs, seconds=BLOCK_S,
+                    moved=syncs * 2 * FRAGMENTS * MOVE_S * LINE,
+                )  # fmt: skip
+
+
+# --- tier 2 -----------------------------------------------------------------------------------------------
+
+
+def tier_2(
+    trace: str, plan: Mapping[int, Sequence[str]], block_s: float, alone: int = ALONE, width: int = WIDTH
+) -> Iterator[Row]:
+    """`plan`: which policies each block of the trace is to meet, in an order of its own. "no sync" comes with any of
+    them: what is late there as well is not late because of synchronizing. `alone`: how many blocks are played without
+    training first; they say what is late. `width`: of the worker's model."""
+    hour = load(trace)
+
+    def requests_of(block: int) -> list[Request]:
+        later, place = divmod(block, BLOCKS_2)
+        begins = FIRST_2_S + place * APART_S + later * block_s
+        return [r._replace(at=r.at - begins) for r in hour if begins <= r.at < begins + block_s]
+
+    if not any(plan.values()):
+        return
+    beside = Beside(trace, width)
+    with beside.served():
+        calm = {block: beside.play(requests_of(block), block_s) for block in range(alone)}
+        objective_s = float(np.median([np.percentile(seen.first_s, LATE) for seen in calm.values()]))
+        for block, seen in calm.items():
+            if "no training" in plan.get(block, ()):
+                yield _row_of(trace, "no training", block, seen, seen, objective_s, requests_of(block))
+        beside.objective_s = objective_s
+        with beside.trained():
+            for block, policies in plan.items():
+                wanted = [policy for policy in policies if policy not in ("no training", "no sync")]
+                order = random.Random(block).sample(["no sync", *wanted], len(wanted) + 1) if wanted else []
+                played = {policy: _try(beside, policy, requests_of(block), block_s) for policy in order}
+                for policy, found in played.items():
+                    if policy in policies:
+                        yield _row_of(trace, policy, block, found, played["no sync"], objective_s, requests_of(block))
+
+
+def _try(beside: Beside, policy: str, requests: Sequence[Request], block_s: float) -> Seen:
+    if policy == "schedule":
+        starts = best_times(lambda start: _met(requests, start), int(block_s / EVERY_S), block_s, apart_s=EVERY_S / 4)
+        from_s = beside.watched_s + SETTLE_S
+        beside.set(every_s=EVERY_S, schedule=[from_s + start for start in starts], schedule_period_s=NEVER_S)
+    if policy == "no sync":
+        beside.rest()
+    else:
+        beside.set(every_s=EVERY_S, policy=policy)
+    time.sleep(SETTLE_S)
+    sys.stderr.write(f"playing policy={policy} requests={len(requests)} seconds={block_s:g}\n")
+    return beside.play(requests, block_s)
+
+
+def _met(requests: Sequence[Request], start: float) -> float:
+    """Tokens of requests that a synchronization would meet."""
+    return float(sum(r.prompt + r.output for r in requests if start - 1 <= r.at < start + MEETS_S))
+
+
+def _row_of(
+    trace: str, policy: str, block: int, seen: Seen, calm: Seen, objective_s: float, requests: Sequence[Request]
+) -> Row:
+    felt = [any(begun <= r.at <= over + FELT_S for begun, over in seen.windows) for r in requests]
+    return row(
+        2, trace, policy, 0, block, seen.first_s, calm.first_s, objective_s, felt=felt,
+        tokens=seen.tokens, syncs=seen.synchronizations, moved=seen.bytes_moved, seconds=seen.seconds,
+    )  # fmt: skip
+
+
+# --- what they say ----------------------------------------------------------------------------------------
+
+
+def by_block(rows: Sequence[Row], policy: str, key: str = "sync_violations_pct") -> dict[int, float]:
+    """Mean over seeds."""
+    blocks = sorted({r["block"] for r in rows if r["policy"] == policy})
+    return {b: fmean(r[key] for r in rows if r["policy"] == policy and r["block"] == b) for b in blocks}
+
+
+class Compared(NamedTuple):
+    """Requests that a synchronization makes late, under two policies on the same blocks."""
+
+    blocks: int
+    fewer_pct: float  # than under the other
+    low: float  # 95 % of resampled blocks
+    high: float
+    p: float  # paired sign-flip test, two-sided
+
+
+def _per_block(rows: Sequence[Row], policy: str) -> dict[int, tuple[float, float]]:
+    """Requests late because of synchronizations, and how many of these there were; means over seeds."""
+    found: dict[int, list[tuple[float, float]]] = {}
+    for each in rows:
+        if each["policy"] == policy:
+            late = each["sync_violations_pct"] / 100 * each["requests"]
+            found.setdefault(each["block"], []).append((late, each["syncs_per_min"]))
+    return {block: (fmean(a for a, _ in seen), fmean(b for _, b in seen)) for block, seen in found.items()}
+
+
+def compare(rows: Sequence[Row], policy: str, other: str, draws: int = 20_000) -> Compared | None:
+    """Per synchronization: in a short block one policy may come to synchronize once more than another, and would lose
+    by that alone."""
+    ours, theirs = _per_block(rows, policy), _per_block(rows, other)
+    blocks = sorted(ours.keys() & theirs.keys())
+    pairs = np.asarray([(*ours[block], *theirs[block]) for block in blocks])
+    if len(pairs) < 3 or min(pairs[:, 1].sum(), pairs[:, 2].sum(), pairs[:, 3].sum()) <= 0:
+        return None
+
+    def fewer(sums: NDArray[np.float64]) -> NDArray[np.float64]:
+        late, syncs, late_there, syncs_there = np.moveaxis(sums, -1, 0)
+        each, there = late / np.maximum(syncs, 1e-9), late_there / np.maximum(syncs_there, 1e-9)
+        share: NDArray[np.float64] = 100 * (1 - each / np.where(there > 0, there, np.nan))
+        return share
+
+    rng, sums = np.random.default_rng(0), pairs.sum(axis=0)
+    low, high = np.nanpercentile(
+        fewer(pairs[rng.integers(len(pairs), size=(draws, len(pairs)))].sum(axis=1)), [2.5, 97.5]
+    )
+    apart = pairs[:, 0] - pairs[:, 2] * sums[1] / sums[3]
+    flipped = np.abs((rng.choice([-1, 1], size=(draws, len(pairs))) * apart).sum(axis=1))
+    p = float(np.mean(flipped >= abs(apart.sum()) - 1e-9))
+    return Compared(len(pairs), float(fewer(sums)), float(low), float(high), p)
+
+
+def groups(rows: Sequence[Row]) -> dict[tuple[int, str], list[Row]]:
+    found: dict[tuple[int, str], list[Row]] = {}
+    for each in rows:
+        found.setdefault((each["tier"], each["trace"]), []).append(each)
+    return dict(sorted(found.items()))
+
+
+def table(rows: Sequence[Row]) -> str:
+    parts = []
+    for (tier, trace), group in groups(rows).items():
+        objective = sorted({r["objective_ms"] for r in group})
+        lines = [
+            f"**Tier {tier}, {KIND[tier]}, trace `{trace}`.** Late: a first token after "
+            + (
+                f"{objective[0]:.0f} ms." if len(objective) == 1 else f"{objective[0]:.0f} to {objective[-1]:.0f} ms."
+            ),
+            "",
+            "| policy | blocks | late, % | because of synchronizing, points | p50 / p95 / p99, ms | tokens a minute "
+            "| synchronizations a minute | MB a minute |",
+            "| --- |" + " --: |" * 7,
+        ]
+        length_min = (BLOCK_S if tier == 1 else BLOCK_2_S) / 60
+        for policy in [policy for policy in POLICIES if by_block(group, policy)]:
+            mean = {
+                key: fmean(by_block(group, policy, key).values())
+                for key in (
+                    "violations_pct",
+                    "p50_ms",
+                    "p95_ms",
+                    "p99_ms",
+                    "tokens",
+                    "syncs_per_min",
+                    "bytes_per_min",
+                )
+            }
+            because = "–" if policy == "no training" else spread(list(by_block(group, policy).values()), 2)
+            lines.append(
+                f"| {policy} | {len(by_block(group, policy))} | {mean['violations_pct']:.2f} | {because} "
+                f"| {mean['p50_ms']:.0f} / {mean['p95_ms']:.0f} / {mean['p99_ms']:.0f} "
+                f"| {mean['tokens'] / length_min:,.0f} | {mean['syncs_per_min']:.2f} "
+                f"| {mean['bytes_per_min'] / 1e6:,.0f} |"
+            )
+        for other in ("random", "fixed", "schedule"):
+            if (found := compare(group, "workload-aware", other)) is not None:
+                lines += ["", verdict(other, found)]
+        parts.append("\n".join(lines))
+    return "\n\n".join(parts)
+
+
+def verdict(other: str, found: Compared) -> str:
+    few = round(found.fewer_pct)
+    what = f"{abs(few)} % {'fewer' if few >= 0 else 'more'}"
+    between = f"{-found.high:+.0f} to {-found.low:+.0f} %"
+    return (
+        f"A synchronization under `workload-aware` makes {what} requests late than under `{other}` "
+        f"(resampled blocks, 95 %: {between}; sign-flip test over {found.blocks} blocks: p = {found.p:.3f})."
+    )
+
+
+def draw(rows: Sequence[Row]) -> str:
+    """Of each policy, what synchronizing adds to late requests."""
+    found = groups(rows)
+    drawn = drawing(2.6 * len(found) + 1.2, 2.4)
+    panels = drawn.subplots(1, len(found), sharey=True, squeeze=False)[0]
+    shown = [policy for policy in reversed(POLICIES) if policy not in ("no training", "no sync", "always")]
+    for axes, ((tier, trace), group) in zip(panels, found.items(), strict=True):
+        for height, policy in enumerate(shown):
+            if values := list(by_block(group, policy).values()):
+                color = "#1f6fb2" if policy == "workload-aware" else "#888888"
+                error = interval(values) if len(values) > 1 else 0.0
+                axes.errorbar([fmean(values)], [height], xerr=[error], fmt="o", color=color, capsize=3)
+        axes.set_yticks(range(len(shown)), shown)
+        axes.set_title(f"{KIND[tier]}, {trace}", fontsize=9)
+        axes.axvline(0, color="#cccccc", linewidth=0.8, zorder=0)
+    drawn.supxlabel("late because of synchronizing, points of 100 requests", fontsize=9)
+    return svg(drawn)
+
+
+def write(rows: Sequence[Row], results: Path) -> None:
+    results.write_text("[\n" + ",\n".join(json.dumps(each) for each in rows) + "\n]\n")
+    if results == RESULTS:
+        (DOCS / "serving.svg").write_text(draw(rows))
+        rewrite(DOCS / "serving.md", table(rows), "serving")
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seeds", type=int, default=16, help="of tier 1")
+    parser.add_argument("--blocks", type=int, default=BLOCKS_2, help="of tier 2 and each trace, of a minute")
+    parser.add_argument("--short", action="store_true", help="20 minutes: a few more blocks of one trace")
+    parser.add_argument("--quick", action="store_true", help="a minute, to see that it works")
+    parser.add_argument("--out", type=Path, default=RESULTS)
+    given = parser.parse_args(arguments)
+    rows: list[Row] = json.loads(given.out.read_text()) if given.out.exists() else []
+
+    def done(**wanted: object) -> bool:
+        return any(all(each[key] == value for key, value in wanted.items()) for each in rows)
+
+    def take(found: Iterator[Row]) -> None:
+        for each in found:
+            rows.append(each | {"processor": machine.processor(), "cores": machine.cores()})
+            sys.stderr.write(" ".join(f"{key}={each[key]}" for key in SAID) + "\n")
+            write(rows, given.out)
+
+    def missing(trace: str, blocks: int, first: Sequence[str], later: Sequence[str]) -> dict[int, list[str]]:
+        wanted = {block: later if block else first for block in range(blocks)}
+        wanted |= {block: ("no training", *wanted[block]) for block in range(1, min(ALONE, blocks))}
+        return {b: [p for p in ps if not done(tier=2, trace=trace, policy=p, block=b)] for b, ps in wanted.items()}
+
+    if given.quick:
+        take(tier_1("code", [0], ("no sync", "random", "workload-aware"), done))
+        take(tier_2("code", missing("code", 1, QUICK, ()), 8.0, alone=1, width=128))  # many steps in so short a time
+        return
+    for trace in SPEEDS:
+        take(tier_1(trace, range(given.seeds), POLICIES, done))
+    for trace in ("code",) if given.short else SPEEDS:
+        known = {r["block"] for r in rows if (r["tier"], r["trace"], r["policy"]) == (2, trace, "random")}
+        blocks = len(known) + 4 if given.short else given.blocks
+        take(tier_2(trace, missing(trace, blocks, POLICIES, MAIN), BLOCK_2_S))
+    foreseen = [forecast(trace) for trace in SPEEDS]
+    (DOCS / "results" / "forecasts.json").write_text(json.dumps(foreseen, indent=1) + "\n")
+    rewrite(DOCS / "serving.md", forecasts(foreseen), "forecasts")
+    sys.stdout.write(table(rows) + "\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Speed of merges, transfers, rounds and training steps."""

@@ -1,1 +1,0 @@
-"""The demonstration, as a user runs it: real processes, real training, real kills."""

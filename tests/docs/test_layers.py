@@ -1,0 +1,123 @@
+"""Which layer may import which: the table in ARCHITECTURE.md, checked for every import, without exceptions."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+PACKAGE = ROOT / "anabranch"
+COMMON = {"errors", "_version", "_util", "locks", "values", "toml_files"}
+ENTRY_POINTS = {"cli", "commands", "settings", "chaos", "children", "report", "__main__", "__init__"}
+
+
+def table() -> dict[str, tuple[set[str], set[str]]]:
+    """Layer: what of ours it may import, what of others it never does."""
+    text = (ROOT / "ARCHITECTURE.md").read_text()
+    rows = re.findall(r"^\| `([\w/]+)` \| (.*?) \| (.*?) \|$", text, re.MULTILINE)
+    names = [(layer, *({n.strip() for n in cell.split(",")} - {"–"} for cell in cells)) for layer, *cells in rows]
+    return {layer: (allowed, never) for layer, allowed, never in names}
+
+
+LAYERS = table()
+
+
+def modules() -> dict[str, Path]:
+    names = {".".join(p.relative_to(ROOT).with_suffix("").parts): p for p in PACKAGE.rglob("*.py")}
+    return {name.removesuffix(".__init__"): path for name, path in names.items()}
+
+
+MODULES = modules()
+
+
+def imports(path: Path) -> Iterator[str]:
+    """Everything that is imported anywhere in a file, lazily or for types only, too."""
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            for alias in node.names:
+                full = f"{node.module}.{alias.name}"
+                yield full if full in MODULES else node.module
+
+
+def layer_of(module: str) -> str:
+    """The layer of one of our modules: the innermost that the table has."""
+    parts = module.replace("._util.", ".").split(".")[1:]  # each utility is a layer of its own
+    for length in range(len(parts), 0, -1):
+        if "/".join(parts[:length]) in LAYERS:
+            return "/".join(parts[:length])
+    return parts[0] if parts else "__init__"
+
+
+def test_every_module_has_a_layer() -> None:
+    unassigned = {name for name in MODULES if layer_of(name) not in LAYERS.keys() | COMMON | ENTRY_POINTS | FREE}
+    assert not unassigned
+
+
+FREE = {"loops", "faults", "recordings", "shuffle"}  # they import nothing of ours but errors
+
+
+def test_modules_import_what_their_layers_may() -> None:
+    wrong = []
+    for module in sorted(name for name in MODULES if layer_of(name) not in ENTRY_POINTS):
+        layer = layer_of(module)
+        allowed, never = LAYERS.get(layer, (set(), {"torch"}))
+        for name in imports(MODULES[module]):
+            if name in MODULES or name.startswith("anabranch."):
+                if (there := layer_of(name)) not in allowed | COMMON | {layer}:
+                    wrong.append(f"{module} imports {name}, of {there}")
+            elif name.split(".")[0] in never:
+                wrong.append(f"{module} imports {name}")
+    assert not wrong
+
+
+def test_the_core_takes_only_messages_of_the_queue() -> None:
+    for module, path in MODULES.items():
+        if layer_of(module) == "orchestrator/core":
+            of_queue = {name for name in imports(path) if name.startswith("anabranch.queue")}
+            assert of_queue <= {"anabranch.queue.protocol.messages"}, module
+
+
+def test_no_modules_import_each_other_in_a_circle() -> None:
+    graph = {name: {other for other in imports(path) if other in MODULES} - {name} for name, path in MODULES.items()}
+    behind: dict[str, set[str]] = defaultdict(set)
+
+    def reach(name: str, path: tuple[str, ...]) -> None:
+        assert name not in path, "a circle: " + " → ".join([*path[path.index(name) :], name])
+        if name not in behind:
+            for other in sorted(graph[name]):
+                reach(other, (*path, name))
+                behind[name] |= {other} | behind[other]
+
+    for name in sorted(graph):
+        reach(name, ())
+
+
+def test_every_row_of_the_table_is_a_layer_that_is_there() -> None:
+    for layer in LAYERS:
+        assert (PACKAGE / layer).is_dir() or (PACKAGE / f"{layer}.py").exists(), layer
+
+
+def test_nothing_outside_the_core_changes_its_state() -> None:
+    """It is looked at everywhere, and assigned nowhere."""
+    assigned, called = r"(\[[^\]]*\])?\s*(=(?!=)|\+=|-=)", r"\.(append|add|pop|clear|update|remove|discard)\("
+    wrong = re.compile(rf"\bstate\.\w+({assigned}|{called})")
+    beginning = {"loading.py", "stored_run.py"}  # a state that no core has yet
+    for module, path in MODULES.items():
+        if layer_of(module) in ("orchestrator", "orchestrator/web", "simulate") and path.name not in beginning:
+            found = [line for line in path.read_text().splitlines() if wrong.search(line)]
+            assert not found, f"{module}: {found}"
+
+
+def test_helpers_are_shared_through_the_support_package() -> None:
+    for path in (ROOT / "tests").rglob("*.py"):
+        assert not [name for name in imports(path) if name.startswith("tests.") and ".test_" in name], path
+
+
+def test_benchmarks_import_nothing_from_tests() -> None:
+    for path in (ROOT / "benchmarks").rglob("*.py"):
+        assert not [name for name in imports(path) if name.split(".")[0] == "tests"], path

@@ -1,0 +1,139 @@
+"""Workers with their own data: who can be quarantined, and how contributions are weighted."""
+
+from __future__ import annotations
+
+import pytest
+
+from anabranch.orchestrator.core import stored_state
+from anabranch.orchestrator.core.members.agreement import KNOWN
+from anabranch.orchestrator.core.status.findings import KINDS
+from tests.support.core.bench import TOKENS, note, notes
+from tests.support.core.crew import ALL, HONEST, MILLION, Crew, claim, finding
+from tests.support.core.crew import LIAR as ODD
+
+
+def disagree(crew: Crew) -> Crew:
+    crew.cosines[ODD] = -0.1
+    crew.cycles(KNOWN // 2 + 1)
+    return crew
+
+
+def report_sizes(crew: Crew, odd: float | None) -> None:
+    for name in ALL:
+        crew.puppets[name].extra["logged"] = {"dataset_size": odd if name == ODD else 1000.0}
+
+
+def test_a_site_that_disagrees_is_merged_and_reported_and_the_run_is_healthy():
+    crew = disagree(Crew(own=ALL))
+    assert crew.weight() == 1.0
+    found = finding(crew, "disagreeing workers")
+    assert f"updates of {ODD} disagree" in found.says
+    assert found.remedy.endswith("anabranch set URL limits.quarantine=all")
+    assert KINDS[found.kind] == "quiet"
+
+
+@pytest.mark.parametrize(
+    ("scope", "own", "quarantined"),
+    [
+        ("all", ALL, True),
+        ("off", (), False),
+        ("shared-data", (ODD,), False),
+        ("shared-data", HONEST[:2], True),  # The sites count towards the quorum of three.
+        ("shared-data", HONEST[:3], False),  # They do not count towards the majority.
+    ],
+)
+def test_who_is_quarantined(scope, own, quarantined):
+    crew = Crew(own=own)
+    crew.command("set", "limits.quarantine", scope)
+    assert bool(notes("set aside", disagree(crew).log)) == quarantined
+
+
+def test_only_an_accepted_request_counts_as_shared_data_and_a_successor_knows_it():
+    crew = Crew(own=(ODD,))
+    crew.ask_for_data(ODD, items=7)
+    crew.member("ann").leases.clear()
+    assert tuple(m.name for m in crew.reload().members.values() if m.shares_data) == HONEST
+
+
+@pytest.mark.parametrize(("own", "scope"), [(ALL, "shared-data"), ((), "off")])
+def test_a_narrower_setting_releases_workers(own, scope):
+    crew = Crew(own=own)
+    crew.command("set", "limits.quarantine", "all")
+    disagree(crew).command("set", "limits.quarantine", scope)
+    assert "does not cover it" in note("let in", crew.elapse(1.0)).reason
+    crew.cycles(1)
+    assert crew.weight() == 1.0
+
+
+@pytest.mark.parametrize("own", [(), ALL])
+def test_an_upgrade_releases_only_workers_with_their_own_data(own, monkeypatch):
+    crew = Crew(own=own)
+    crew.state.revision = 1
+    assert disagree(crew).member().standing.aside
+    monkeypatch.setitem(stored_state.MEMBER_NOT_STORED, "shares_data", "as before 0.3.0")
+    upgraded = crew.successor()
+    upgraded.engine.start()
+    assert bool(notes("let in", upgraded.elapse(1.0))) == bool(own)
+
+
+def test_a_site_keeps_its_weight_when_it_disagrees_but_its_tokens_are_capped():
+    crew = Crew(own=ALL)
+    crew.cosines[ODD] = -0.1
+    claim(crew, TOKENS * MILLION)
+    assert crew.weight() == 2.0
+    assert notes("claim cut", crew.log)
+
+
+def test_an_older_journal_refuses_the_new_settings_as_its_release_did():
+    crew = Crew()
+    crew.state.revision = 1
+    assert "unknown key" in note("refused", crew.command("set", "merge.weighting", "equal")).reason
+    assert "data.epochs, limits.speed_factor, rounds" in note("refused", crew.command("set", "seed", 1)).reason
+
+
+def test_equal_weighting_ignores_tokens():
+    crew = Crew(own=ALL)
+    crew.command("set", "merge.weighting", "equal")
+    claim(crew, 10 * TOKENS)
+    assert crew.weight() == 1.0
+
+
+@pytest.mark.parametrize(
+    ("size", "weight", "problem"),
+    [
+        (250.0, 0.25, None),
+        (8000.0, 8.0, None),
+        (None, 1.0, "missing"),
+        (0.0, 1.0, "invalid"),
+        (1e300, 1.0, "invalid"),
+        (1e9, 100.0, "capped"),
+    ],
+)
+def test_dataset_weighting(size, weight, problem):
+    crew = Crew(own=ALL)
+    crew.command("set", "merge.weighting", "dataset")
+    crew.command("set", "limits.speed_factor", None)
+    report_sizes(crew, size)
+    crew.cycles(1)
+    assert crew.weight() == weight
+    found = finding(crew, "dataset size")
+    assert problem in found.says if problem else found is None
+
+
+def test_workers_on_the_shared_dataset_divide_its_size():
+    crew = Crew(own=(ODD,))
+    crew.command("set", "merge.weighting", "dataset")
+    report_sizes(crew, 750.0)
+    crew.cycles(1)
+    assert crew.weight() == 750 / (6000 / 4)
+
+
+@pytest.mark.parametrize(("size", "weighting"), [(None, "equal"), (500.0, "dataset")])
+def test_unequal_sites_that_disagree_are_given_the_command(size, weighting):
+    crew = Crew(own=ALL)
+    crew.puppets[ODD].step_s *= 2
+    report_sizes(crew, size)
+    remedy = finding(disagree(crew), "disagreeing workers").remedy
+    assert remedy.endswith(f"anabranch set URL merge.weighting={weighting}")
+    crew.command("set", "merge.weighting", weighting)
+    assert "merge.weighting" not in finding(crew, "disagreeing workers").remedy

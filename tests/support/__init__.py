@@ -1,0 +1,1 @@
+"""Helpers that tests share. A test module never imports another test module."""

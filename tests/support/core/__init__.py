@@ -1,0 +1,1 @@
+"""Drivers and scenarios for the decision core, in virtual time."""

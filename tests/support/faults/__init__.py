@@ -1,0 +1,1 @@
+"""Processes and observers for fault-injection tests."""

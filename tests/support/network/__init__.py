@@ -1,0 +1,1 @@
+"""Proxies, certificates and secured runs."""

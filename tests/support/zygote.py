@@ -1,0 +1,260 @@
+"""Python programs as forks of a process that has imported torch: 0.1 s of a core where a fresh process takes 7.
+
+`Forked([sys.executable, "-m", "anabranch", ...])` takes the place of `subprocess.Popen`, and `run` that of
+`subprocess.run`. The program finds what a fresh process has: its own arguments, environment, folder, standard
+streams, session and signals, and it ends as one does. What differs: modules are there already, `/proc` shows the
+zygote's command line and environment, and it is killed when the test's process dies.
+
+The zygote has one thread and no event loop. Each process of tests starts its own when it first needs one, as
+`python -m tests.support.zygote DESCRIPTOR`: a socket on which every message names modules to import first and brings
+a child's standard streams, with one end of a line of its own. From that line the child reads what it is to be; the
+zygote writes numbers into it: the child's pid and, later, its wait status.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import gc
+import importlib
+import json
+import os
+import runpy
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from pathlib import Path
+from typing import Any
+
+from anabranch.queue.server._watchdog import _die_with_parent
+
+ROOT = Path(__file__).parents[2]
+WORD = 8  # bytes of a number on a line
+FOREVER_S = 3600.0
+TRAINS = {
+    "evaluator",
+    "export",
+    "replay",
+    "sample",
+    "tests.support.training.ranks",
+    "torch.distributed.run",
+    "worker",
+}
+LIGHT = "anabranch.commands.operate anabranch.commands.up"  # for synchronizers and operators' commands: without torch
+HEAVY = "torch._dynamo anabranch.workers.evaluator anabranch.workers.process.run anabranch.export.sample"
+
+
+# --- in the test's process ------------------------------------------------------------------------------------
+
+
+class Forked(subprocess.Popen[Any]):
+    """`[sys.executable, "-m", MODULE, ...]` or `[sys.executable, SCRIPT, ...]` as a fork of the zygote."""
+
+    def _execute_child(
+        self, args: Any, executable: Any, preexec_fn: Any, close_fds: Any, pass_fds: Any, cwd: Any, env: Any,
+        startupinfo: Any, creationflags: Any, shell: Any, p2cread: int, p2cwrite: int, c2pread: int, c2pwrite: int,
+        errread: int, errwrite: int, restore_signals: Any, gid: Any, gids: Any, uid: Any, umask: Any,
+        start_new_session: bool, *_: Any,
+    ) -> None:  # fmt: skip
+        """What `Popen` asks of the system, asked of the zygote."""
+        python, *words = map(str, args)
+        assert python == sys.executable, f"{python} is not the Python that runs the tests"
+        order = {
+            "words": words,
+            "environment": dict(os.environ if env is None else env),
+            "folder": os.fspath(cwd or os.getcwd()),
+            "session": start_new_session,
+        }
+        self._heard: list[int] = []
+        self._stopped = False
+        self._hearing = threading.Lock()
+        self._line, its = socket.socketpair()
+        streams = [own if given == -1 else given for own, given in enumerate((p2cread, c2pwrite, errwrite))]
+        modules = HEAVY if words[0] != "-m" or TRAINS & set(words[1:3]) else LIGHT
+        socket.send_fds(_zygote(), [modules.encode()], [*streams, its.fileno()])
+        its.close()
+        self._line.sendall(json.dumps(order).encode() + b"\n")
+        self._child_created = True
+        self._close_pipe_fds(p2cread, p2cwrite, c2pread, c2pwrite, errread, errwrite)
+
+    def _hear(self, count: int, flags: int = 0) -> int | None:
+        """The pid (1) or the status at its end (2); None if it has not come yet."""
+        with self._hearing:
+            while len(self._heard) < count:
+                try:
+                    said = self._line.recv(WORD, flags)
+                except BlockingIOError:
+                    return None
+                if not said and not self._heard:
+                    raise ChildProcessError("the zygote is dead")
+                number = int.from_bytes(said, "little") if said else signal.SIGKILL
+                if self._heard and os.WIFSTOPPED(number):
+                    self._stopped = True
+                else:
+                    self._heard.append(number)
+            return self._heard[count - 1]
+
+    @property
+    def pid(self) -> int:
+        """Waits until the child is born. To start it does not, so that no event loop waits for imports."""
+        number = self._hear(1)
+        assert number is not None
+        return number
+
+    @pid.setter
+    def pid(self, _: object) -> None:
+        """`Popen` begins with None."""
+
+    @property
+    def was_stopped(self) -> bool:
+        """Whether it ever was, as SIGSTOP does."""
+        self.poll()
+        return self._stopped
+
+    def _try_wait(self, _: int) -> tuple[int, int]:
+        status = self._hear(2, socket.MSG_DONTWAIT)
+        if status is None:
+            return 0, 0
+        self._line.close()
+        return self.pid, status
+
+    def _wait(self, timeout: float | None) -> int:
+        return super()._wait(FOREVER_S if timeout is None else timeout)  # it looks again and again
+
+    def _internal_poll(self, *_: Any, **__: Any) -> int | None:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._wait(0.0)
+        return self.returncode
+
+
+def run(command: list[str], *, timeout: float, **options: Any) -> subprocess.CompletedProcess[Any]:
+    """`subprocess.run(command, capture_output=True, check=False, ...)`."""
+    with Forked(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options) as child:
+        try:
+            out, errors = child.communicate(timeout=timeout)
+        finally:
+            child.kill()
+    return subprocess.CompletedProcess(command, child.returncode, out, errors)
+
+
+@functools.cache
+def _zygote() -> socket.socket:
+    """Our end of its socket. It ends with us: a closed socket ends it, and its children with it."""
+    ours, its = socket.socketpair()
+    process = subprocess.Popen(
+        [sys.executable, "-m", "tests.support.zygote", str(its.fileno())],
+        cwd=ROOT,
+        env={**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},  # a fork copies no threads
+        pass_fds=[its.fileno()],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        start_new_session=True,  # Ctrl-C is for us alone
+    )
+    its.close()
+
+    @atexit.register
+    def end() -> None:
+        ours.close()
+        process.wait()
+
+    return ours
+
+
+# --- in the zygote --------------------------------------------------------------------------------------------
+
+
+def serve(control: socket.socket) -> dict[str, Any]:
+    """Fork a child for each message. Returns in the children only: what this one is to be."""
+    wakeup, wakeup_end = os.pipe()
+    os.set_blocking(wakeup_end, False)
+    signal.set_wakeup_fd(wakeup_end)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    lines: dict[int, socket.socket] = {}  # of those that live, by pid
+    while True:
+        ready, _, _ = select.select([control, wakeup], [], [])
+        if wakeup in ready:
+            os.read(wakeup, 4096)
+            _bury(lines)
+        if control not in ready:
+            continue
+        modules, descriptors, _, _ = socket.recv_fds(control, 4096, 4)
+        if not descriptors:
+            break
+        for module in modules.decode().split():
+            importlib.import_module(module)
+        gc.collect()
+        gc.freeze()  # no child looks through all that, or copies it by doing so
+        line = socket.socket(fileno=descriptors.pop())
+        zygote = os.getpid()
+        if pid := os.fork():
+            line.sendall(pid.to_bytes(WORD, "little"))
+            lines[pid] = line
+            for descriptor in descriptors:
+                os.close(descriptor)
+            continue
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        _die_with_parent(zygote)
+        for own, descriptor in enumerate(descriptors):
+            os.dup2(descriptor, own)
+            os.close(descriptor)
+        for inherited in (wakeup, wakeup_end):
+            os.close(inherited)
+        for other in (control, *lines.values()):
+            other.close()
+        with line, line.makefile("rb") as said:
+            order: dict[str, Any] = json.loads(said.readline())
+        return order
+    for pid in lines:
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+    os._exit(0)
+
+
+def _bury(lines: dict[int, socket.socket]) -> None:
+    """Say of every child that it ended, or was stopped; several may share one signal."""
+    for pid, line in list(lines.items()):
+        changed, status = os.waitpid(pid, os.WNOHANG | os.WUNTRACED)
+        if changed:
+            with contextlib.suppress(OSError):  # nobody listens any more
+                line.sendall(status.to_bytes(WORD, "little"))
+            if not os.WIFSTOPPED(status):
+                lines.pop(pid).close()
+
+
+# --- in a child -----------------------------------------------------------------------------------------------
+
+
+def become(order: dict[str, Any]) -> None:
+    """What a fresh interpreter does with its command line."""
+    if order["session"]:
+        os.setsid()
+    own = sys.path[1 + len(_given_paths()) :]
+    os.environ.clear()
+    os.environ.update(order["environment"])
+    os.chdir(order["folder"])
+    sys.stdout = os.fdopen(1, "w", closefd=False)  # the old one knows what there was before: a file, and now a pipe
+    first, *words = order["words"]
+    sys.path[:] = [os.getcwd() if first == "-m" else str(Path(first).resolve().parent), *_given_paths(), *own]
+    importlib.invalidate_caches()
+    if numpy := sys.modules.get("numpy"):
+        numpy.random.seed()  # every child had the same state otherwise
+    if first == "-m":
+        sys.argv = words
+        runpy.run_module(words[0], run_name="__main__", alter_sys=True)
+    else:
+        sys.argv = [first, *words]
+        runpy.run_path(first, run_name="__main__")
+
+
+def _given_paths() -> list[str]:
+    """What of `sys.path` the environment says."""
+    return [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
+
+
+if __name__ == "__main__":
+    become(serve(socket.socket(fileno=int(sys.argv[1]))))

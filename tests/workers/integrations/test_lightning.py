@@ -1,0 +1,169 @@
+"""What Lightning's callback counts, how it ends, and what it refuses. Real models are in test_trainers.py."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import pytorch_lightning as lightning
+import torch
+
+from anabranch.errors import UsageError
+from anabranch.workers.integrations import membership
+from anabranch.workers.integrations.lightning import AnabranchCallback, _by_name, _model_of
+from anabranch.workers.notice import Notice
+from tests.support.harness import bench, make_spec
+from tests.support.wait import wait_until
+
+ROWS = 4
+
+pytestmark = pytest.mark.filterwarnings("ignore")  # of Lightning
+
+
+@pytest.fixture(autouse=True)
+def _its_own_setting(monkeypatch):
+    monkeypatch.setenv("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # it sets that for good
+
+
+class Module(lightning.LightningModule):
+    def __init__(self, optimizers=1, breaks=False):
+        super().__init__()
+        self.net = torch.nn.Linear(2, 1)
+        self.optimizers_wanted, self.breaks = optimizers, breaks
+        self.automatic_optimization = optimizers == 1
+
+    def training_step(self, batch, batch_idx):
+        if self.breaks and batch_idx == 4:
+            raise ArithmeticError("boom")
+        return self.net(batch).square().mean()
+
+    def configure_optimizers(self):
+        made = [torch.optim.SGD(self.parameters(), lr=1e-3) for _ in range(self.optimizers_wanted)]
+        return made[0] if len(made) == 1 else made
+
+
+def trainer_of(where, callback, **options):
+    return lightning.Trainer(
+        accelerator="cpu", default_root_dir=where, logger=False, enable_checkpointing=False, max_epochs=-1,
+        enable_progress_bar=False, enable_model_summary=False, callbacks=[callback], **options,
+    )  # fmt: skip
+
+
+def loader():
+    return torch.utils.data.DataLoader([torch.ones(ROWS, 2)] * 63, batch_size=None)
+
+
+def spec_of(run):
+    return make_spec(run, task={"name": "own.module:Task", "options": {}})
+
+
+async def test_batches_of_one_step_count_together_until_the_run_stops(run_url, run_name, tmp_path):
+    async with bench(run_url, spec_of(run_name)) as run:
+        with AnabranchCallback(run.url, name="w") as callback:
+            trainer = trainer_of(tmp_path, callback, accumulate_grad_batches=3)
+            training = asyncio.create_task(asyncio.to_thread(trainer.fit, Module(), loader()))
+            await wait_until(lambda: min(run.versions(), default=0) >= 3, "it takes part")
+            assert set(run.given_model()) == {"weight", "bias"}, "as without Lightning"
+            await run.command("stop")
+            await training
+        await wait_until(lambda: run.state.departed, "its books are closed")
+        assert run.state.departed[0].processed == 3 * ROWS * trainer.global_step
+
+
+@pytest.mark.parametrize("subprocesses", [0, 1])
+def test_workers_have_their_own_order_from_the_first_batch_and_after_a_reload(
+    nobody, tmp_path, monkeypatch, subprocesses
+):
+    class Seeded(Module):
+        def train_dataloader(self):
+            rows, generator = torch.arange(32.0).view(16, 2), torch.Generator().manual_seed(0)
+            return torch.utils.data.DataLoader(rows, 16, shuffle=True, generator=generator, num_workers=subprocesses)
+
+        def on_train_batch_start(self, batch, batch_idx):
+            epochs.append(batch.tolist())
+
+    epochs, session = [], Mock(stopped=None, notice=Notice(lambda: None))
+    monkeypatch.setattr(membership, "join", lambda *where, **options: session)
+    for session.data_seed, reseed in ((1, True), (2, True), (3, False), (4, False)):
+        callback = AnabranchCallback(nobody, reseed=reseed)
+        trainer_of(tmp_path, callback, max_steps=2, reload_dataloaders_every_n_epochs=1).fit(Seeded())
+    assert epochs[0] != epochs[2]
+    assert epochs[1] != epochs[3]
+    assert epochs[4:6] == epochs[6:]
+    session.log.assert_called_with({"dataset_size": 16})
+
+
+async def test_a_failure_contributes_nothing(run_url, run_name, tmp_path):
+    async with bench(run_url, spec_of(run_name)) as run:
+
+        def train():
+            with AnabranchCallback(run.url, name="w") as callback:
+                trainer_of(tmp_path, callback).fit(Module(breaks=True), loader())
+
+        with pytest.raises(ArithmeticError, match="boom"):
+            await asyncio.to_thread(train)
+        assert (await run.taped("gone"))[0]["reason"] == "w left: ArithmeticError: boom"
+
+
+@pytest.mark.parametrize("strategy", ["FSDPStrategy", "DeepSpeedStrategy", "ModelParallelStrategy"])
+def test_a_strategy_that_shards_the_model_is_refused(nobody, strategy):
+    trainer = SimpleNamespace(optimizers=[None], strategy=type(strategy, (), {})())
+    with pytest.raises(UsageError, match=f"strategy {strategy} shards the model"):
+        AnabranchCallback(nobody).on_train_start(trainer, Module())
+
+
+def test_several_optimizers_are_refused(nobody, tmp_path):
+    with pytest.raises(UsageError, match="2 optimizers: a run needs a module with one"):
+        trainer_of(tmp_path, AnabranchCallback(nobody)).fit(Module(optimizers=2), loader())
+
+
+def test_each_step_of_the_optimizer_is_told_with_all_that_was_seen_since(nobody):
+    callback, steps = AnabranchCallback(nobody), []
+    trainer = SimpleNamespace(global_step=0, should_stop=False, accumulate_grad_batches=1)
+    callback.session = SimpleNamespace(step=lambda tokens, loss: steps.append((tokens, loss)), stopped=None)
+    mean, last = torch.tensor(2.0), torch.tensor(1.0)
+    for trainer.global_step, outputs in ((0, {"loss": last}), (1, {"loss": mean}), (2, last), (3, None)):
+        callback.on_train_batch_end(trainer, None, outputs, [0] * ROWS, 0)
+    assert steps == [(2 * ROWS, mean), (ROWS, last), (ROWS, None)]
+    assert not trainer.should_stop
+    callback.session.stopped, trainer.global_step = "the run is over", 4
+    callback.on_train_batch_end(trainer, None, None, [], 0)
+    assert (steps[-1], trainer.should_stop) == ((1, None), True)
+
+
+def test_a_loss_is_told_as_it_was_returned_however_many_batches_a_step_has(nobody, tmp_path, monkeypatch):
+    """Lightning gives callbacks a fraction of it."""
+    returned, told = [], []
+
+    class Recording(Module):
+        def training_step(self, batch, batch_idx):
+            returned.append(super().training_step(batch, batch_idx))
+            return returned[-1]
+
+    session = SimpleNamespace(
+        step=lambda tokens, loss: told.append(float(loss)), stopped=None, notice=Notice(lambda: None),
+        close=lambda *reason, **options: None, data_seed=1, log=lambda figures: None,
+    )  # fmt: skip
+    monkeypatch.setattr(membership, "join", lambda *where, **options: session)
+    trainer_of(tmp_path, AnabranchCallback(nobody), accumulate_grad_batches=4, max_steps=2).fit(Recording(), loader())
+    assert told == [float(loss) for loss in returned[3::4]]
+
+
+def test_tokens_are_found_in_whatever_a_batch_is():
+    count, rows = _by_name(torch.nn.Linear(1, 1)), torch.ones(ROWS, 7)
+    labels = torch.tensor([[1, -100, 2]])
+    assert [count(batch) for batch in ({"labels": labels, "x": rows}, [rows, rows], rows)] == [2, ROWS, ROWS]
+
+
+def test_a_model_has_the_names_that_it_has_without_lightning():
+    """Unless the module trains something else, too."""
+    module = Module()
+    module.frozen = torch.nn.Linear(1, 1).requires_grad_(False)
+    assert _model_of(module) is module.net
+    module.scale = torch.nn.Parameter(torch.ones(1))
+    assert _model_of(module) is module
+    module = Module()
+    module.head = torch.nn.Linear(1, 1)
+    assert _model_of(module) is module

@@ -1,0 +1,81 @@
+"""Which model a worker holds after closing its session."""
+
+import asyncio
+import logging
+
+import pytest
+
+import anabranch
+from tests.support.harness import bench
+from tests.support.training.sessions import equal, joined, parameters, run_model, spec_of, tiny, train_step
+from tests.support.wait import wait_until
+
+
+@pytest.mark.parametrize("broadcast", ["int4", "bf16", "fp32"])
+async def test_it_is_the_exact_global_model_with_the_last_contributions(run_url, run_name, broadcast):
+    model, spec = tiny(), spec_of(run_name, workers={"broadcast": broadcast})
+    async with bench(run_url, spec) as run, joined(run, "w", model) as session:
+        train_step(session, model)
+        await asyncio.to_thread(session.close)
+        await run.reach(1)
+        assert equal(parameters(model), run_model(run))
+
+
+async def test_the_wait_for_a_merge_is_bounded(run_url, run_name, caplog):
+    model = tiny()
+    async with bench(run_url, spec_of(run_name, rounds={"quorum": 2})) as run, joined(run, "w", model) as session:
+        train_step(session, model)
+        await asyncio.to_thread(session.close, final_s=4)
+        assert equal(parameters(model), run_model(run))
+    assert "last contributions are not merged yet" in caplog.text
+
+
+async def test_a_stopped_run_is_read_before_leaving_lets_its_server_end(run_url, run_name, monkeypatch):
+    model, at_leaving = tiny(), []
+    async with bench(run_url, spec_of(run_name)) as run, joined(run, "w", model) as session:
+        end, expected = session._background.end, run_model(run)
+        monkeypatch.setattr(
+            session._background, "end", lambda *how: at_leaving.append(parameters(model)) or end(*how)
+        )
+        train_step(session, model)
+        await run.command("stop")
+        await wait_until(lambda: session.stopped, "the worker has heard of the stop")
+        await asyncio.to_thread(session.close)
+    assert equal(at_leaving[0], expected)
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"final_s": 0}, "final_s is 0"),
+        ({"drain_s": 10}, "final_s is 0"),
+        ({"final_s": 1e-6}, "it could not be fetched within"),
+        ({"contribute": False}, "training did not end normally"),
+        ({}, "SIGTERM"),
+    ],
+)
+async def test_the_log_says_why_the_local_model_is_kept(run_url, run_name, caplog, options, reason):
+    caplog.set_level(logging.INFO, "anabranch.worker")
+    model = tiny()
+    async with bench(run_url, spec_of(run_name)) as run, joined(run, "w", model) as session:
+        train_step(session, model)
+        trained = parameters(model)
+        if reason == "SIGTERM":
+            session.notice.give(reason)
+        await asyncio.to_thread(session.close, **options)
+    assert equal(parameters(model), trained)
+    assert f"not the run's global model ({reason}" in caplog.text
+
+
+@pytest.mark.parametrize("reason", ["no synchronizer is running", "the server does not answer"])
+async def test_an_outage_keeps_the_local_model(server_factory, caplog, reason):
+    model, server = tiny(), server_factory()
+    async with bench(f"{server.url}?run=gone", spec_of("gone")) as run:
+        session = await asyncio.to_thread(anabranch.join, run.url, model)
+    if "server" in reason:
+        server.stop()
+    train_step(session, model)
+    trained = parameters(model)
+    session.close(drain_s=0.5, final_s=60)  # inside an event loop, as in a notebook
+    assert equal(parameters(model), trained)
+    assert f"not the run's global model ({reason}" in caplog.text

@@ -1,0 +1,277 @@
+"""One life of a member without a server: what it makes of what the run says, in the broadcast and in `state`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from anabranch.errors import MalformedMessage, MemberRefused
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.payloads.blobs import make_claim
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.records import FragmentRecord, RunRecord, RunView
+from anabranch.workers.member.connection import RunConnection
+from anabranch.workers.member.incarnation import Incarnation, Over, Process
+from anabranch.workers.member.learner import NewVersion
+from anabranch.workers.member.registration import Admission
+from anabranch.workers.member.synthetic import NumpyStore, SyntheticOptions
+from tests.support.harness import make_spec
+
+US, OTHER = 7, 8
+NONCE = b"n" * 16
+
+
+class Bench:
+    """An incarnation whose connection is never used, and what it would have fetched."""
+
+    def __init__(self, url: str) -> None:
+        spec, nobody = make_spec("run"), SimpleNamespace()
+        layout = SyntheticOptions(2, 4).layout(spec)
+        self.process, self.wanted, self.said = Process(lambda: None, False), list[tuple[int, int]](), list[Any]()
+        admission: Any = Admission(US, NONCE, RunRecord(spec, layout), nobody)
+        connection = RunConnection.to(RunUrl.parse(url), "w")
+        object.__setattr__(connection, "read_run", self._nothing)
+        tasks: Any = asyncio  # starts them as a group does
+        self.life: Any = Incarnation(connection, self.process, admission, NumpyStore(layout), layout, tasks)
+        self.life._fetcher.want = lambda fragment, record: self.wanted.append((fragment, record.version))
+        self.life._send_init = self._init
+
+    async def _nothing(self) -> None:
+        pass
+
+    async def _init(self) -> None:
+        self.said.append("version 0")
+
+    async def catch_up(self, *versions: int, **stands: Any) -> None:
+        """Read this `state`."""
+        await self.life._take_state(self.view(*versions, **stands))
+
+    def view(self, *versions: int, timeline: str = "0-a", **head: Any) -> RunView:
+        """What is not of the head is of our own part."""
+        own = {name: head.pop(name) for name in ("leave", "outcomes", "leases") if name in head}
+        stands = {"tokens": 0, "paused": False, "stopped": False, "asked_init": 0, "calls": [], **head}
+        records = tuple(
+            FragmentRecord(version, make_claim("_", memoryview(b"%d" % version), "fp32")) for version in versions
+        )
+        return RunView(
+            messages.Head(timeline=timeline, **stands),
+            records,
+            messages.Own(nonce=NONCE, **{"outcomes": [], "leases": [], **own}),
+            5,
+        )
+
+
+@pytest.fixture
+async def bench(nobody: str) -> AsyncIterator[Bench]:
+    made = Bench(nobody)
+    yield made
+    made.life._sending.cancel()
+    await asyncio.gather(made.life._sending, return_exceptions=True)
+
+
+async def test_what_was_missed_of_the_broadcast_is_read_in_the_state(bench: Bench) -> None:
+    process = bench.process
+    await bench.catch_up(tokens=70, paused=True, asked_init=OTHER)
+    assert (process.tokens, process.paused, process.stopped, process.dismissed) == (70, True, None, None)
+    await asyncio.sleep(0)
+    assert bench.said == []
+    for _ in range(2):
+        await bench.catch_up(asked_init=US)
+        await asyncio.sleep(0)
+    assert bench.said == ["version 0"], "it is asked for in two places, and given once"
+    await bench.catch_up(3, 4, leave="enough", stopped=True)
+    assert (process.stopped, process.dismissed) == ("the run has stopped", "enough")
+    assert (bench.wanted, bench.life.ledger.last_read) == ([(0, 3), (1, 4)], 5)
+
+
+async def test_what_arrives_as_a_timeline_ends_is_not_adopted(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A download from the old timeline ends while the run's record is being read."""
+    await bench.catch_up(2, 2)
+    life = bench.life
+    for fragment in range(2):
+        life.ledger.adopt(fragment, 1)
+
+    async def snapshot() -> RunView:
+        return bench.view(2, 2, timeline="1-b")
+
+    async def arrive() -> None:
+        life.learner.offer(NewVersion(0, 3, b"3" * 32, np.zeros(4, np.float32), "0-a"))
+
+    monkeypatch.setattr(life, "_snapshot", snapshot)
+    object.__setattr__(life._connection, "read_run", arrive)
+    await life._catch_up()
+    assert life.learner.boundary(None, print) == []
+    assert life._timeline == "1-b"
+
+
+async def test_no_heartbeat_reports_a_new_timeline_before_its_outcomes_are_settled(bench, monkeypatch):
+    """The synchronizer would count the merged tokens twice and report a ledger mismatch."""
+    await bench.catch_up(2, 2)
+    life, ledger = bench.life, bench.life.ledger
+    ledger.adopt(0, 2)
+    ledger.step(4)
+    ledger.send(0, ledger.snapshot(0))
+
+    async def snapshot():
+        merged = messages.Verdict(incarnation=US, fragment=0, base=2, applied=True, tokens=4)
+        return bench.view(3, 2, timeline="1-b", outcomes=[merged])
+
+    async def heartbeat():
+        bench.said.append((life.learner.timeline, ledger.report()["pending"][0]))
+
+    monkeypatch.setattr(life, "_snapshot", snapshot)
+    object.__setattr__(life._connection, "read_run", heartbeat)
+    await life._catch_up()
+    assert bench.said == [("1-b", 0)]
+
+
+async def test_a_version_that_is_older_than_ours_is_taken_under_a_new_timeline_only(bench: Bench) -> None:
+    """Else the leader has not seen yet that its server went back, and will say so."""
+    await bench.catch_up(2, 2)
+    for fragment in range(2):
+        bench.life.ledger.adopt(fragment, 2)
+    bench.wanted.clear()
+    await bench.catch_up(1, 3)
+    assert bench.wanted == [(1, 3)]
+    await bench.catch_up(1, 3, timeline="1-b")
+    assert bench.wanted == [(1, 3), (0, 1), (1, 3)]
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        messages.Leave(incarnation=OTHER, reason="enough"),
+        messages.Closed(incarnations=[OTHER], reason="silent"),
+        messages.Refused(name="w", nonce=b"o" * 16, reason="in use", retry=False),
+        messages.SendInit(incarnation=OTHER),
+        messages.Recall(incarnations=[OTHER]),
+    ],
+    ids=lambda said: said.type,
+)
+async def test_what_is_said_to_others_is_nothing_to_us(bench: Bench, said: messages.Message) -> None:
+    bench.life._fetcher.defer(True)
+    await bench.life._take(said)
+    await asyncio.sleep(0)
+    assert (bench.process.dismissed, bench.said, bench.life.is_deferred) == (None, [], True)
+
+
+async def test_what_is_said_to_us_acts(bench, monkeypatch):
+    await bench.catch_up(2, 2, tokens=5)
+    life, process, heard = bench.life, bench.process, []
+    claim = make_claim("_", memoryview(b"3"), "fp32")
+    verdict = messages.Verdict(incarnation=US, fragment=0, base=2, applied=True, tokens=4)
+    peer = messages.PeerState(to=US, incarnation=OTHER)
+    leases = messages.Leases(incarnation=US, timeline="0-a", exhausted=True)
+
+    async def catch_up():
+        heard.append("reads the state")
+
+    process.on_change = lambda: heard.append("changed")
+    monkeypatch.setattr(life, "_catch_up", catch_up)
+    monkeypatch.setattr(life, "_settle", lambda verdicts: heard.append(verdicts))
+    monkeypatch.setattr(life.warm_start, "heard", heard.append)
+    monkeypatch.setattr(process.range_requests, "answered", heard.append)
+    bench.wanted.clear()
+    merged = messages.Merged(
+        round=1, fragment=1, timeline="0-a", version=3, claim=claim, closed="all arrived", verdicts=[verdict],
+        tokens=70, reason="",
+    )  # fmt: skip
+    for said, acts in (
+        (merged, [[verdict]]),
+        (merged.model_copy(update={"timeline": "1-b"}), ["reads the state"]),
+        (messages.Verdicts(verdicts=[verdict]), [[verdict]]),
+        (messages.Born(timeline="0-a"), ["reads the state"]),
+        (leases, [leases]),
+        (peer, [peer]),
+        (messages.Leave(incarnation=US, reason="enough"), ["changed"]),
+        (messages.Stop(reason="over"), ["changed"]),
+    ):
+        await life._take(said)
+        assert heard == acts, said
+        heard.clear()
+    assert (bench.wanted, process.tokens) == ([(1, 3)], 70)
+    assert (process.dismissed, process.stopped) == ("enough", "over")
+    for said in (messages.Pause(), messages.Resume()):
+        await life._take(said)
+        assert process.paused == isinstance(said, messages.Pause)
+    life._fetcher.defer(True)
+    await life._take(messages.Recall(incarnations=[OTHER, US]))
+    assert not life.is_deferred
+    await life._take(messages.SendInit(incarnation=US))
+    await asyncio.sleep(0)
+    assert bench.said == ["version 0"]
+    with pytest.raises(MemberRefused, match="refused 'w': in use"):
+        await life._take(messages.Refused(name="w", nonce=NONCE, reason="in use", retry=False))
+
+
+async def test_only_who_is_asked_sends_a_contribution_again(bench: Bench) -> None:
+    asked = []
+
+    async def send_again(*which):
+        asked.append(which)
+
+    bench.life.outbox.send_again = send_again
+    for fragment, incarnation in enumerate((OTHER, US)):
+        await bench.life._take(messages.Resend(incarnation=incarnation, fragment=fragment, base=4))
+    assert asked == [(1, 4, 0)]
+
+
+async def test_who_leaves_already_is_not_told_to_join_anew(bench: Bench) -> None:
+    closed = messages.Closed(incarnations=[OTHER, US], reason="silent")
+    with pytest.raises(Over, match="silent") as over:
+        await bench.life._take(closed)
+    assert not over.value.unknown, "the run has said so itself"
+    await bench.life.fetch_deferred(0.0)
+    await bench.life._take(closed)
+
+
+async def test_whether_to_wait_for_calls_is_heard_with_each_and_told_once(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, logger="anabranch.worker")
+    bench.life.transfers = SimpleNamespace(upload_s=1.5, transfer_s=2.5)
+    for number, distant in enumerate(([OTHER], [US], [US], [])):
+        call = messages.Call(round=number, fragment=0, timeline="", base=0, called=[], distant=distant)
+        await bench.life._take(call)
+        assert bench.life.learner.distant == (US in distant)
+    assert bench.life.learner.upload_s == 1.5
+    takes = "a fragment takes 2.5 s on this network"
+    assert caplog.messages == [f"{takes}: work is sent by itself, without calls", f"{takes}: calls are answered"]
+
+
+async def test_a_state_that_stays_damaged_ends_an_incarnation(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The run does not know of that by itself."""
+    slept = list[float]()
+
+    async def damaged(*_: object) -> None:
+        raise MalformedMessage("nonsense")
+
+    async def note(seconds: float) -> None:
+        slept.append(seconds)
+
+    object.__setattr__(bench.life._connection, "persist", damaged)
+    with monkeypatch.context() as patched:
+        patched.setattr("anabranch.workers.member.incarnation.asyncio", SimpleNamespace(sleep=note))
+        with pytest.raises(Over, match="stays damaged: nonsense") as over:
+            await bench.life._snapshot()
+    assert over.value.unknown
+    assert sum(slept) == pytest.approx(3 * bench.life.record.spec.workers.heartbeat_s)
+
+
+@pytest.mark.parametrize("stopped", [None, "the run is over"])
+async def test_last_work_that_could_not_be_sent_is_said(
+    bench: Bench, caplog: pytest.LogCaptureFixture, stopped: str | None
+) -> None:
+    """Of a run that is over nobody would want it."""
+    bench.process.stopped = stopped
+    bench.life.outbox.flush = asyncio.Event().wait
+    await bench.life.finish(0.0)
+    assert caplog.messages == [
+        "leaving without the last contributions: they could not be sent in 0.0 s"
+    ] * (stopped is None)  # fmt: skip
