@@ -13,7 +13,9 @@ from anabranch.orchestrator.core.events import Event, FetchFailed, InitFailed, I
 from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Instruction, Merge
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.housekeeping.payload_slots import last_elsewhere
-from anabranch.orchestrator.model.global_model import GlobalModel, Newborn, PartsUnread
+from anabranch.orchestrator.model.backend import PartsUnread
+from anabranch.orchestrator.model.global_model import GlobalModel
+from anabranch.orchestrator.model.version import ModelVersions
 
 log = logging.getLogger("anabranch.synchronizer")
 
@@ -40,10 +42,10 @@ class Jobs:
             case Merge():
                 self._context.spawn(self._merge(work), "merge")
             case FetchInit():
-                self._context.spawn(self._birth_from_worker(work), "fetch version 0")
+                self._context.spawn(self._initialize_from_worker(work), "fetch version 0")
 
-    def birth_from_file(self, path: Path) -> None:
-        self._context.spawn(self._birth_from_file(path), "read --init")
+    def initialize_from_file(self, path: Path) -> None:
+        self._context.spawn(self._initialize_from_file(path), "read --init")
 
     async def _fetch(self, offer: Offer) -> None:
         where = offer.message.incarnation, offer.sender, offer.entry
@@ -75,9 +77,9 @@ class Jobs:
             self._global_model.prepared.pop(order.round, None)
         self._events.put_nowait(Merged(order.round, claim, reason))
 
-    async def _birth_from_worker(self, order: FetchInit) -> None:
+    async def _initialize_from_worker(self, order: FetchInit) -> None:
         try:
-            newborn = await self._context.persist(
+            initial = await self._context.persist(
                 lambda: self._global_model.take_init(order.message), "fetch version 0", bounded=False
             )
         except (LeadershipLost, ServerError):
@@ -87,17 +89,17 @@ class Jobs:
             reason = str(error) or type(error).__name__
             self._events.put_nowait(InitFailed(order.incarnation, reason, order.entry))
             return
-        self._prepare_birth(newborn, order.incarnation, order.entry)
+        self._prepare_initial(initial, order.incarnation, order.entry)
 
-    async def _birth_from_file(self, path: Path) -> None:
-        newborn = await self._context.persist(
+    async def _initialize_from_file(self, path: Path) -> None:
+        initial = await self._context.persist(
             lambda: self._global_model.take_file(path), "upload version 0", bounded=False
         )
-        self._prepare_birth(newborn, 0, None)
+        self._prepare_initial(initial, 0, None)
 
-    def _prepare_birth(self, newborn: Newborn, incarnation: int, entry: bytes | None) -> None:
-        self._global_model.newborn = newborn
-        layout, versions, _ = newborn
+    def _prepare_initial(self, initial: ModelVersions, incarnation: int, entry: bytes | None) -> None:
+        self._global_model.uncommitted = initial
+        layout, versions, _ = initial
         self._events.put_nowait(
             InitReady(
                 incarnation,

@@ -149,7 +149,7 @@ class Term:
         loop, global_model = asyncio.get_running_loop(), self.global_model
 
         async def fetch(fragment: int, version: Version) -> Version:
-            bring = partial(global_model.bring, fragment, version)
+            bring = partial(global_model.with_tensors, fragment, version)
             return await self._context.persist(bring, "fetch the model for a checkpoint", bounded=False)
 
         return lambda fragment, version: asyncio.run_coroutine_threadsafe(fetch(fragment, version), loop).result()
@@ -177,7 +177,7 @@ class Term:
         if core.state.stopped:  # while we stood by: whoever stopped the run meant us, too
             self._checkpoints.begin(last=True)
         if context.init is not None and not core.state.born:
-            self._jobs.birth_from_file(context.init)
+            self._jobs.initialize_from_file(context.init)
         stored_at = self._clock.now
         while True:
             events = await self._next_events()
@@ -269,7 +269,7 @@ class Term:
                     self.global_model.install(instruction.fragment, instruction.round, instruction.version - 1)
                     fail_at("after commit")
                 case do.Birth():
-                    self.global_model.install_newborn()
+                    self.global_model.install_initial()
                 case do.CloseBooks(last_of_name=True, name=name) | do.ForgetInbox(name=name):
                     self._inbox.inboxes.forget(name)
                 case do.Tell(message=messages.Welcome(name=name)):
@@ -292,8 +292,8 @@ class Term:
                     raise ServerChanged(f"somebody else wrote to the run ({error})") from None
                 log.warning("%s: uploading again", error)
                 # Only what this or a later commit keeps: a TTL on a version that stands would delete the model.
-                newborn = global_model.newborn
-                own = [*global_model.versions, *(newborn.versions if newborn is not None else [])]
+                initial = global_model.uncommitted
+                own = [*global_model.versions, *(initial.versions if initial is not None else [])]
                 versions = [*global_model.prepared.values(), *(own if names_versions else [])]
                 claims = [claim for version in versions for claim in version.claims.values()]
                 async with global_model.blobs.keeping(claims, global_model.spec.limits.blob_ttl_s):

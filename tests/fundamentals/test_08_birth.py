@@ -10,7 +10,8 @@ import pytest
 from safetensors.numpy import save_file
 
 from anabranch.model import unflatten
-from anabranch.orchestrator.model.global_model import GlobalModel, Newborn
+from anabranch.orchestrator.model.global_model import GlobalModel
+from anabranch.orchestrator.model.version import ModelVersions
 from anabranch.queue.payloads import blobs
 from anabranch.queue.protocol.messages import Init
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticOptions
@@ -40,7 +41,7 @@ async def test_version_0_is_kept_until_the_run_has_it(
         async def lives_longer(key: bytes) -> bool:
             return bool(await run.redis.pttl(key) > 5_000)
 
-        async def slowly(self: GlobalModel, offer: Init) -> Newborn:
+        async def slowly(self: GlobalModel, offer: Init) -> ModelVersions:
             chunks = [key async for key in run.redis.scan_iter(match=run.keys.prefix + "blob:home:*", count=1000)]
             assert len(chunks) == 2 + 2, "two fragments, the layout, the list of claims"
             for key in chunks:

@@ -174,7 +174,7 @@ async def test_a_lost_upload_never_puts_a_ttl_on_the_model(run_url: str, run_nam
         await run.reach(1)
         global_model = run.synchronizer.global_model
         assert global_model is not None
-        upload = global_model.upload
+        upload = global_model.store.upload
         lost: list[str] = []
 
         async def losing(*new: Any, **parts: Any) -> Any:
@@ -184,7 +184,7 @@ async def test_a_lost_upload_never_puts_a_ttl_on_the_model(run_url: str, run_nam
                 await global_model.blobs.delete(version.theta_claim)
             return version
 
-        global_model.upload = losing
+        global_model.store.upload = losing
         await run.reach(max(run.versions()) + 2)
         await run.settle()
         assert lost

@@ -13,8 +13,8 @@ from anabranch.orchestrator import jobs
 from anabranch.orchestrator.core.events import FetchFailed, InitFailed, InitReady, Merged
 from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Merge
 from anabranch.orchestrator.jobs import Jobs
-from anabranch.orchestrator.model.global_model import Newborn, PartsUnread
-from anabranch.orchestrator.model.version import Version
+from anabranch.orchestrator.model.backend import PartsUnread
+from anabranch.orchestrator.model.version import ModelVersions, Version
 from tests.support.core.bench import Bench, claim
 
 
@@ -32,7 +32,7 @@ class Stage:
 
     async def come_of(self, work):
         if isinstance(work, Path):
-            self.jobs.birth_from_file(work)
+            self.jobs.initialize_from_file(work)
         else:
             self.jobs.begin(work)
         await asyncio.gather(*self.tasks)
@@ -104,7 +104,7 @@ async def test_what_a_merge_could_not_read_is_told():
     assert await stage.come_of(Merge("", 7, 0, 0, ())) == [Merged(7, None, "it ran out", unread)]
 
 
-NEWBORN = Newborn(
+INITIAL = ModelVersions(
     SimpleNamespace(hash="ab", fragments=[SimpleNamespace(size=3), SimpleNamespace(size=5)]),
     [Version.stored({"theta": claim("_")}, 0)],
     {},
@@ -119,12 +119,12 @@ async def test_version_0_is_held_before_the_core_hears_of_it(order, whose):
 
     async def take(given):
         taken.append(given)
-        return NEWBORN
+        return INITIAL
 
-    stage = Stage(None, take_init=take, take_file=take, newborn=None)
-    digests = tuple(version.theta_claim.digest for version in NEWBORN.versions)
+    stage = Stage(None, take_init=take, take_file=take, uncommitted=None)
+    digests = tuple(version.theta_claim.digest for version in INITIAL.versions)
     assert await stage.come_of(order) == [InitReady(whose[0], "ab", (3, 5), digests, whose[1])]
-    assert stage.model.newborn is NEWBORN
+    assert stage.model.uncommitted is INITIAL
     assert taken == [order if isinstance(order, Path) else "message"]
 
 

@@ -192,7 +192,7 @@ async def test_what_ran_out_before_it_was_kept_is_uploaded_again(names_versions,
 
     writer.write = write
     model = SimpleNamespace(
-        versions=[version("v")], prepared={3: version("p")}, newborn=SimpleNamespace(versions=[version("n")]),
+        versions=[version("v")], prepared={3: version("p")}, uncommitted=SimpleNamespace(versions=[version("n")]),
         blobs=SimpleNamespace(keeping=keeping), spec=make_spec("r", limits={"blob_ttl_s": 70.0}),
         upload_again=upload_again,
     )  # fmt: skip
@@ -216,7 +216,7 @@ def test_what_follows_from_a_batch_once_it_is_stored():
         return lambda *given, **named: done.append((what, *given, *named.items()))
 
     term = SimpleNamespace(
-        global_model=SimpleNamespace(install=note("install"), install_newborn=note("install newborn")),
+        global_model=SimpleNamespace(install=note("install"), install_initial=note("install initial")),
         _inbox=SimpleNamespace(inboxes=SimpleNamespace(forget=note("forget"), follow=note("follow"))),
         _checkpoints=SimpleNamespace(begin=note("checkpoint")), _context=SimpleNamespace(stopped=stopped),
         _members=lambda: {"a"},
@@ -229,7 +229,7 @@ def test_what_follows_from_a_batch_once_it_is_stored():
     ]  # fmt: skip
     Term._follow_up(term, SimpleNamespace(instructions=decided))
     assert done == [
-        ("install newborn",), ("install", 1, 7, 2), ("forget", "b"), ("forget", "c"), ("follow", "d", {"a"}),
+        ("install initial",), ("install", 1, 7, 2), ("forget", "b"), ("forget", "c"), ("follow", "d", {"a"}),
         ("checkpoint", "ab", ("last", True)),
     ]  # fmt: skip
     assert not stopped.is_set()
@@ -275,7 +275,7 @@ class Acting:
         self._clock = SimpleNamespace(now=10.0, tick=self.tick)
         self._batch_writer = SimpleNamespace(opening=lambda *given: given)
         self._checkpoints = SimpleNamespace(begin=self.note("checkpoint"))
-        self._jobs = SimpleNamespace(birth_from_file=self.note("read"))
+        self._jobs = SimpleNamespace(initialize_from_file=self.note("read"))
         self._deciding, self._drained = asyncio.Lock(), asyncio.Event()
 
     def note(self, what):

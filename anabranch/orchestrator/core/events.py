@@ -36,6 +36,10 @@ class Offer:
         """Those that count."""
         return self.message.tokens if self.counted is None else self.counted
 
+    def is_stale(self, version: int) -> bool:
+        """Whether `version` supersedes this contribution's base. A pushed update can merge into any version."""
+        return self.message.base < version and not self.message.parcel
+
     def is_same(self, other: Offer) -> bool:
         return (self.sender, self.entry) == (other.sender, other.entry)
 

@@ -167,8 +167,8 @@ class PayloadHomes:
     def _named(self) -> Iterable[Claim]:
         """By what is stored, and by what may be at any moment."""
         model = self._model
-        newborn = model.newborn.versions if model.newborn is not None else []
-        for version in (*model.versions, *model.prepared.values(), *newborn):
+        initial = model.uncommitted.versions if model.uncommitted is not None else []
+        for version in (*model.versions, *model.prepared.values(), *initial):
             yield from version.claims.values()
 
     async def _keep(self, home: int) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from anabranch.merge.fragments import Layout
 from anabranch.merge.version_parts import Part
 from anabranch.model import Float32
 from anabranch.queue.protocol import messages
@@ -38,3 +41,11 @@ class Version:
     def theta_claim(self) -> messages.Claim:
         """What members are told of."""
         return self.claims["theta"]
+
+
+class ModelVersions(NamedTuple):
+    """A whole model: one version of each fragment."""
+
+    layout: Layout
+    versions: list[Version]
+    description: Mapping[str, Any]  # metadata for exports; empty if no worker sent any

@@ -186,15 +186,15 @@ class BatchWriter:
         new, old = self._global_model.prepared[commit.round], self._global_model.versions[commit.fragment]
         self._keep(transaction, commit.fragment, commit.version, new)
         for part, claim in old.claims.items():
-            if part in MEMBERS or self._global_model.being_read[claim.id]:  # somebody may be fetching it
+            if part in MEMBERS or self._global_model.store.being_read[claim.id]:  # somebody may be fetching it
                 transaction.expire_blob(claim, state.spec.limits.superseded_ttl_s)
             else:
                 transaction.drop_blob(claim)
 
     def _birth(self, transaction: Transaction) -> None:
-        newborn = self._global_model.newborn
-        assert newborn is not None
-        layout, versions, description = newborn
+        initial = self._global_model.uncommitted
+        assert initial is not None
+        layout, versions, description = initial
         transaction.require_absent(self._keys.state, fragment_field(0))
         self._run = replace(self._run, layout=layout, description=description)
         transaction.set(self._keys.spec, self._run.pack())

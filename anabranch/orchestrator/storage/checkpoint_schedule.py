@@ -38,7 +38,7 @@ class CheckpointSchedule:
         snapshot = self._snapshot()
         needed: AbstractAsyncContextManager[None] = nullcontext()
         if snapshot is not None and self._context.checkpoints is not None:
-            needed = self._global_model.reading(snapshot.versions)
+            needed = self._global_model.store.reading(snapshot.versions)
         task = self._context.spawn(self._save(snapshot, needed, command, last), "checkpoint")
         self._running.add(task)
         task.add_done_callback(self._running.discard)

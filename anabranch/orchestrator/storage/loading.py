@@ -22,7 +22,6 @@ from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.state import OTHERS, State
 from anabranch.orchestrator.core.stored_state import core_record, member_record, restore, saved_at
 from anabranch.orchestrator.model.global_model import GlobalModel, Upload
-from anabranch.orchestrator.model.remote.distributed_model import DistributedModel
 from anabranch.orchestrator.model.remote.roster import Roster
 from anabranch.orchestrator.model.version import Version
 from anabranch.orchestrator.reporting.history import History
@@ -69,7 +68,7 @@ async def load_run(context: Context, memory: Restored | None) -> Loaded:
     the run was here and nothing of it is left."""
     loaded = await _load(context, memory)
     context.stack.callback(loaded.global_model.close)
-    loaded.global_model.payloads = context.second_server()
+    loaded.global_model.local.payloads = context.second_server()
     loaded.record = replace(loaded.record, payloads=context.payloads_told)
     if context.checkpoints is not None:  # whoever goes on with a run need not have its definition
         context.checkpoints.keep = loaded.state.spec.checkpoint.keep
@@ -92,7 +91,7 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
     description = stored.record.description
     blobs, roster = RedisBlobs(context.redis, context.keys), Roster(context)
     await roster.begin()
-    global_model = DistributedModel(
+    global_model = GlobalModel(
         state.spec, blobs, archive=context.archive, description=description, roster=roster, suspect=context.lost
     )
     if memory is not None and timelines.is_overtaken(_place(memory), place):
@@ -203,9 +202,7 @@ async def _put_back(
     if stored.damage is not None:
         await _make_room(context, damaged=True)
     blobs = RedisBlobs(context.redis, context.keys)
-    global_model = DistributedModel(
-        spec, blobs, copy.layout, archive=context.archive, roster=roster, suspect=context.lost
-    )
+    global_model = GlobalModel(spec, blobs, copy.layout, archive=context.archive, roster=roster, suspect=context.lost)
 
     async def upload(version: Version) -> Version:
         return await context.persist(partial(global_model.upload, version), "upload the model", bounded=False)

@@ -48,7 +48,7 @@ def claim_of(home: int) -> Claim:
 
 def model_of(claim: Claim) -> Any:
     versions = [Version.stored({"theta": claim}, 0)]
-    return SimpleNamespace(versions=versions, prepared={}, newborn=None, spec=make_spec("r"))
+    return SimpleNamespace(versions=versions, prepared={}, uncommitted=None, spec=make_spec("r"))
 
 
 async def test_nothing_is_remembered_of_what_was_released(context: Any, claim: Claim) -> None:

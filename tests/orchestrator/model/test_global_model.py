@@ -15,7 +15,9 @@ from anabranch.errors import BlobMissing, LayoutMismatch, MalformedMessage, Memb
 from anabranch.model import layout_for, merger_for
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Merge
-from anabranch.orchestrator.model.global_model import GlobalModel, PartsUnread, Verified
+from anabranch.orchestrator.model.backend import PartsUnread, Verified
+from anabranch.orchestrator.model.global_model import GlobalModel
+from anabranch.orchestrator.model.initial import _kind_in_file
 from anabranch.orchestrator.model.version import Version
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.scripts import chunk_keys
@@ -48,25 +50,25 @@ def test_a_commit_lets_go_of_what_was_based_on_the_version_before() -> None:
     made = global_model()
     offers = ((b"1-0", 0, 3, 0), (b"2-0", 0, 2, 0), (b"3-0", 0, 4, 0), (b"4-0", 1, 3, 0), (b"5-0", 0, 2, 1))
     for entry, fragment, base, parcel in offers:
-        offer: Any = SimpleNamespace(message=SimpleNamespace(fragment=fragment, base=base, parcel=parcel))
-        made.in_hand["w", entry] = Verified(offer, np.zeros(3, np.float32), (0.0,))
+        offer = Offer("w", entry, SimpleNamespace(fragment=fragment, base=base, parcel=parcel))
+        made.local.buffered["w", entry] = Verified(offer, np.zeros(3, np.float32), (0.0,))
     merged = made.prepared[7]
     made.install(0, 7, 3)
     assert made.versions[0] is merged
     assert not made.prepared
-    assert {entry for _, entry in made.in_hand} == {b"3-0", b"4-0", b"5-0"}, "a parcel is of no version"
+    assert {entry for _, entry in made.local.buffered} == {b"3-0", b"4-0", b"5-0"}, "a parcel is of no version"
 
 
 async def test_a_merge_names_the_contributions_that_it_could_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
     errors = {b"2-0": BlobMissing("it ran out"), b"3-0": UnusablePayload("nan")}
     made, said = global_model(), cast("Any", SimpleNamespace(parcel=0))
     offers = [Offer("w", entry, said) for entry in (b"1-0", *errors)]
-    made.in_hand["w", b"1-0"] = Verified(offers[0], np.zeros(3, np.float32), (0.0,))
+    made.local.buffered["w", b"1-0"] = Verified(offers[0], np.zeros(3, np.float32), (0.0,))
 
-    async def fetch(self: GlobalModel, offer: Offer) -> None:
+    async def fetch(fragment: Any, offer: Offer) -> None:
         raise errors[offer.entry]
 
-    monkeypatch.setattr(GlobalModel, "fetch", fetch)
+    monkeypatch.setattr(made.local, "fetch", fetch)
     with pytest.raises(PartsUnread, match="it ran out") as raised:
         await made.merge(Merge("", 8, 0, 0, tuple((offer, 1.0) for offer in offers)))
     assert raised.value.parts == (("w", b"2-0", True), ("w", b"3-0", False))
@@ -76,9 +78,9 @@ def test_a_term_that_is_over_holds_no_tensors() -> None:
     """Python keeps its objects until it looks for cycles, which may be days: once for each restart of the server."""
     made = global_model()
     offer: Any = SimpleNamespace()
-    made.in_hand["w", b"1-0"] = Verified(offer, np.zeros(3, np.float32), (0.0,))
+    made.local.buffered["w", b"1-0"] = Verified(offer, np.zeros(3, np.float32), (0.0,))
     tensors = [weakref.ref(version.theta) for version in [*made.versions, *made.prepared.values()]]
-    tensors.append(weakref.ref(made.in_hand["w", b"1-0"].delta))
+    tensors.append(weakref.ref(made.local.buffered["w", b"1-0"].delta))
     assert all(tensor() is not None for tensor in tensors)
     made.close()
     assert [tensor() for tensor in tensors] == [None] * 4
@@ -184,7 +186,7 @@ async def test_what_is_there_of_a_version_is_kept_while_the_rest_is_uploaded() -
 
     made = global_model()
     blobs = Blobs()
-    made.blobs = SimpleNamespace(put=blobs.put, keeping=keeping)
+    made.store.blobs = SimpleNamespace(put=blobs.put, keeping=keeping)
     uploaded = await made.upload(Version(np.zeros(3, np.float32), np.ones(3, np.float32)))
     assert len(kept) > 1
     assert {claim.id for claim in kept} == {claim.id for claim in uploaded.claims.values()}
@@ -194,11 +196,11 @@ async def test_what_is_there_of_a_version_is_kept_while_the_rest_is_uploaded() -
 async def test_nothing_is_remembered_of_what_was_read() -> None:
     """A run has checkpoints for months."""
     made = global_model()
-    made.blobs = cast(Any, SimpleNamespace(keeping=lambda claims, ttl_s: nullcontext()))
+    made.store.blobs = cast(Any, SimpleNamespace(keeping=lambda claims, ttl_s: nullcontext()))
     elsewhere = Version.stored(version(0).claims, 0)
-    async with made.reading([elsewhere]), made.reading([elsewhere]):
-        assert made.being_read[elsewhere.theta_claim.id] == 2
-    assert not made.being_read
+    async with made.store.reading([elsewhere]), made.store.reading([elsewhere]):
+        assert made.store.being_read[elsewhere.theta_claim.id] == 2
+    assert not made.store.being_read
 
 
 LAYOUT = layout_for(SPEC, [("a", (3,)), ("b", (3,))])
@@ -208,7 +210,7 @@ def in_hand(made, value, parcel=0):
     """An offer of three such values for fragment 0 that was fetched."""
     said = SimpleNamespace(parcel=parcel, incarnation=1, tokens=8, fragment=0, base=0, base_digest=b"")
     offer, delta = Offer("w", b"%d-0" % parcel, said), np.full(3, value, np.float32)
-    made.in_hand[offer.sender, offer.entry] = Verified(offer, delta, (float(abs(value)),), b"as it came")
+    made.local.buffered[offer.sender, offer.entry] = Verified(offer, delta, (float(abs(value)),), b"as it came")
     return offer
 
 
@@ -217,7 +219,7 @@ async def test_a_merge_is_uploaded_archived_and_remembered():
     archive = SimpleNamespace(merged=lambda *what: archived.append(what))
     made = GlobalModel(SPEC, Blobs(), LAYOUT, archive=archive)
     made.versions = [await made.upload(Version(np.zeros(3, np.float32), None)) for _ in LAYOUT.fragments]
-    made._courses[0] = SimpleNamespace(merged=compared.extend)
+    made.local._courses[0] = SimpleNamespace(merged=compared.extend)
     before, order = list(made.versions), Merge("", 7, 0, 0, ((in_hand(made, 1.0), 2.0),))
     claim, reason = await made.merge(order)
     new = made.prepared[7]
@@ -275,12 +277,10 @@ async def test_what_is_uploaded_again_has_the_names_that_it_had(only):
     [
         ("weight", "f4", None), ("norm.running_mean", "f4", "statistic"),
         ("norm.num_batches_tracked", "f4", "counter"),
-        ("steps", "i8", "counter"), ("mask", "?", "stays"),
+        ("steps", "i8", "counter"), ("mask", "?", "local"),
     ],
 )  # fmt: skip
 def test_what_a_tensor_in_a_file_is(name, kind, taken):
     array = np.zeros(1, kind)
-    for carried, found in ((None, taken), ([], "stays" if taken is not None else None)):
-        made = GlobalModel(make_spec("run", merge={"buffers": carried}), None)
-        assert made._kind_in_file(name, array) == found
-        made.close()
+    for carried, found in ((None, taken), ([], "local" if taken is not None else None)):
+        assert _kind_in_file(make_spec("run", merge={"buffers": carried}), name, array) == found

@@ -15,20 +15,24 @@ from anabranch.checkpoints.reading import newest
 from anabranch.errors import BlobMissing, ServerChanged
 from anabranch.model import layout_for
 from anabranch.orchestrator.core.instructions import Merge
-from anabranch.orchestrator.model.global_model import PartsUnread, Verified
+from anabranch.orchestrator.model.backend import LocalBackend, PartsUnread, Verified
+from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.remote import process as processes
+from anabranch.orchestrator.model.remote import protocol
 from anabranch.orchestrator.model.remote import roster as rosters
-from anabranch.orchestrator.model.remote.calls import Call, Said, claims_record, packed
-from anabranch.orchestrator.model.remote.distributed_model import DistributedModel
+from anabranch.orchestrator.model.remote.handler import RequestHandler
 from anabranch.orchestrator.model.remote.process import MergerProcess
+from anabranch.orchestrator.model.remote.protocol import FIELD
 from anabranch.orchestrator.model.remote.roster import Roster
-from anabranch.orchestrator.model.version import Version
+from anabranch.orchestrator.model.version import ModelVersions, Version
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.scripts import chunk_keys
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import make_claim
 from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.protocol.messages import pack, unpack
 from anabranch.queue.protocol.records import RunRecord
+from tests.support.core.bench import Bench
 from tests.support.harness import bench, make_spec
 from tests.support.mergers import all_elsewhere, here, merging
 from tests.support.wait import wait_until
@@ -41,7 +45,7 @@ async def test_the_leader_has_no_tensors_where_others_merge(server_factory, tmp_
             run.add("a")
             run.add("b")
             await all_elsewhere(run)
-            parts = [process._model.versions for process in processes]
+            parts = [process._handler.model.versions for process in processes]
             await wait_until(lambda: all(sum(here(part)) == 2 for part in parts), "each has half")
             for number in range(3):  # while versions take each other's place
                 await run.command("checkpoint")
@@ -121,11 +125,11 @@ async def test_a_version_that_is_gone_comes_back_from_the_checkpoint(server_fact
 async def test_a_merge_that_others_could_not_make_gives_no_version():
     """As one whose sum is not finite: the round is abandoned, with their reason."""
 
-    async def ask(fragment, what, about):
+    async def ask(fragment, request):
         return None, "not finite"
 
     spec, roster = make_spec("shared"), SimpleNamespace(ask=ask, sizes=[3, 3])
-    model = DistributedModel(spec, None, roster=roster, suspect=False)
+    model = GlobalModel(spec, None, roster=roster)
     try:
         model.layout = layout_for(spec, [("a", (3,)), ("b", (3,))])
         model.versions = [SimpleNamespace(claims={})] * 2
@@ -138,11 +142,11 @@ async def test_a_merge_that_others_could_not_make_gives_no_version():
 async def test_a_contribution_that_others_could_not_read_is_named():
     unread = ["w", b"1-0", True]
 
-    async def ask(fragment, what, about):
+    async def ask(fragment, request):
         return None, "it ran out", unread
 
     spec, roster = make_spec("shared"), SimpleNamespace(ask=ask, sizes=[3, 3])
-    model = DistributedModel(spec, None, roster=roster, suspect=False)
+    model = GlobalModel(spec, None, roster=roster)
     try:
         model.layout = layout_for(spec, [("a", (3,)), ("b", (3,))])
         model.versions = [SimpleNamespace(claims={})] * 2
@@ -162,14 +166,14 @@ async def test_nobody_is_waited_for_once_all_have_said_that_they_cannot(monkeypa
     monkeypatch.setattr(roster, "_heard", {"one": 0.0, "two": 0.0})
     monkeypatch.setattr(roster, "_ask", refuse)
     async with asyncio.timeout(10):
-        assert not await roster.anybody("upload", [])
+        assert not await roster.ask_any(None)
 
 
 async def test_who_merged_long_ago_is_not_taken_for_one_who_is_there(run_url):
     """It was killed, and what it said last stays on the server."""
     url = RunUrl.parse(run_url)
     redis = connect(url, name="test")
-    await redis.xadd(Keys(url.run).mergers, packed(Said("ghost", VERSION)), id="1-0")
+    await redis.xadd(Keys(url.run).mergers, heard("ghost"), id="1-0")
     await redis.aclose()
     async with bench(run_url, make_spec(url.run)) as run, merging(url, "one") as [process]:
         roster = run.synchronizer.global_model.roster
@@ -203,7 +207,7 @@ async def test_a_leader_takes_over_while_another_ones_contribution_is_fetched(ru
         async with bench(run_url, spec) as run:
             run.add("a")
             await all_elsewhere(run)
-            blobs = process._model.blobs
+            blobs = process._handler.backend.store.blobs
             fetch = blobs.get
 
             async def slowly(*what):
@@ -215,7 +219,7 @@ async def test_a_leader_takes_over_while_another_ones_contribution_is_fetched(ru
             await waiting.wait()
         async with bench(run_url, spec) as run:
             run.add("b")
-            await wait_until(lambda: process._model.blobs is not blobs, "it follows the new leader")
+            await wait_until(lambda: process._handler.backend.store.blobs is not blobs, "it follows the new leader")
             go_on.set()
             await run.reach(max(run.versions()) + 1)
             assert run.synchronizer.global_model.roster.names == [process.name]
@@ -226,7 +230,7 @@ async def test_what_is_asked_of_one_who_has_left_does_not_stay(run_url):
     async with bench(run_url, make_spec(RunUrl.parse(run_url).run)) as run:
         run.add("a")
         await run.reach(0)
-        await run.synchronizer.global_model.roster._send("gone", 0, "drop", ["a", b"1-0"])
+        await run.synchronizer.global_model.roster._send("gone", 0, protocol.DropRequest("a", b"1-0"))
         assert await run.redis.ttl(run.keys.merger("gone")) > 0
 
 
@@ -258,20 +262,55 @@ def test_who_comes_gets_half_and_not_all():
     assert len(roster._places) == 12
 
 
-def test_who_has_a_contribution_hears_when_it_is_dropped():
-    told = []
-    roster = SimpleNamespace(tell=lambda *said: told.append(said))
-    model = DistributedModel(make_spec("shared"), None, roster=roster, suspect=False)
-    try:
-        for entry, delta in ((b"1-0", None), (b"2-0", np.ones(1))):
-            offer = SimpleNamespace(message=SimpleNamespace(fragment=1), sender="a", entry=entry)
-            model.in_hand["a", entry] = Verified(offer, delta)
-            model.drop("a", entry)
-        assert (told, model.in_hand) == ([(1, "drop", ["a", b"1-0"])], {})
-    finally:
-        model.close()
+def an_offer():
+    core = Bench()
+    core.worker("a")
+    return core.contributed("a")
 
 
+async def test_a_merger_is_told_to_drop_only_contributions_that_it_still_buffers():
+    async def ask(fragment, request):
+        return 1.0, None, None
+
+    told, offer = [], an_offer()
+    roster = SimpleNamespace(ask=ask, tell=lambda fragment, request: told.append(request), sizes=())
+    model = GlobalModel(make_spec("shared"), None, LAYOUT, [None, None], prepared={7: None}, roster=roster)
+    await model.fetch(offer)
+    model.local.buffered["b", b"2-0"] = Verified(offer, np.ones(1))
+    model.drop("a", offer.entry)
+    model.drop("b", b"2-0")
+    assert (told, model.local.buffered, roster.sizes) == ([protocol.DropRequest("a", offer.entry)], {}, [3, 3])
+    await model.fetch(offer)
+    model.install(0, 7, 0)
+    model.drop("a", offer.entry)
+    assert told[1:] == [protocol.InstallRequest(0, 7, 0)]
+    model.close()
+
+
+def test_messages_keep_their_wire_format():
+    message, claims = an_offer().message, {"theta": CLAIMS[0]["theta"].model_dump()}
+    part, plain = ("a", b"1-0", message), ["a", b"1-0", message.model_dump()]
+    for request, *wire in [
+        (protocol.FetchRequest(*part), "fetch", plain),
+        (protocol.DropRequest("a", b"1-0"), "drop", ["a", b"1-0"]),
+        (protocol.MergeRequest(7, 1, 3, [(*part, 2.0)], CLAIMS[0]), "merge", [7, 1, 3, [[*plain, 2.0]], claims]),
+        (protocol.InstallRequest(1, 7, 3), "install", [1, 7, 3]),
+        (protocol.UploadRequest(CLAIMS[0], None), "upload", [claims, None]),
+        (protocol.ReleaseRequest(1), "leave", [1]),
+    ]:
+        data = pack(["1:a", 5, *wire])
+        assert protocol.encode_request("1:a", 5, request) == data
+        assert repr(protocol.decode_request({b"m": data})) == repr(("1:a", 5, request))
+    for report, *wire in [
+        (protocol.Heartbeat([5]), 0, [5], ""),
+        (protocol.Leaving(), -1, [], ""),
+        (protocol.Reply(5, "gone", "BlobMissing"), 5, "gone", "BlobMissing"),
+    ]:
+        assert protocol.encode_report("one", VERSION, report) == heard("one", *wire)[b"m"]
+        assert repr(protocol.decode_report(heard("one", *wire))) == repr(("one", VERSION, report))
+
+
+LAYOUT = layout_for(make_spec("shared"), [("a", (3,)), ("b", (3,))])
 CLAIMS = [{"theta": make_claim("_", memoryview(bytes(4 * [number])), "fp32")} for number in range(4)]
 
 
@@ -279,19 +318,19 @@ CLAIMS = [{"theta": make_claim("_", memoryview(bytes(4 * [number])), "fp32")} fo
 async def test_what_only_others_have_is_uploaded_by_them(there):
     asked = []
 
-    async def anybody(*what):
+    async def ask_any(what):
         asked.append(what)
         return there
 
-    model = DistributedModel(make_spec("shared"), None, roster=SimpleNamespace(anybody=anybody), suspect=False)
-    version, record = Version.stored(CLAIMS[0], 0), claims_record(CLAIMS[0])
+    model = GlobalModel(make_spec("shared"), None, roster=SimpleNamespace(ask_any=ask_any))
+    version = Version.stored(CLAIMS[0], 0)
     try:
         if there:
             assert await model.upload(version) is version
             await model.upload_again(version, only=("theta",))
-            assert asked == [("upload", [record, None]), ("upload", [record, ["theta"]])]
+            assert asked == [protocol.UploadRequest(CLAIMS[0], only) for only in (None, ["theta"])]
         else:
-            with pytest.raises(ServerChanged, match="nobody who merges has them"):
+            with pytest.raises(ServerChanged, match="no merger has them"):
                 await model.upload(version)
     finally:
         model.close()
@@ -303,94 +342,77 @@ async def test_where_others_merge_a_leader_sees_that_everything_is_there():
     async def has(claim):
         return claim not in gone
 
-    model = DistributedModel(spec, SimpleNamespace(has=has), roster=SimpleNamespace(names=["one"]), suspect=False)
+    model = GlobalModel(spec, SimpleNamespace(has=has), roster=SimpleNamespace(names=["one"]))
     layout = layout_for(spec, [("a", (3,)), ("b", (3,))])
     try:
         await model.load(layout, CLAIMS[:2])
         assert model.layout is layout
         assert [(version.claims, version.is_here) for version in model.versions] == [(of, False) for of in CLAIMS[:2]]
         gone.append(CLAIMS[1]["theta"])
-        with pytest.raises(BlobMissing, match=f"a payload of the model \\({gone[0].id}\\) is gone"):
+        with pytest.raises(BlobMissing, match=f"a payload of the model \\({gone[0].id}\\) is missing"):
             await model.load(layout, CLAIMS[:2])
     finally:
         model.close()
 
 
-async def test_whoever_merges_does_what_the_leader_says_of_a_fragment():
-    """Of two versions of each fragment, one that is installed and one that is merged."""
-    process, uploaded = MergerProcess(RunUrl.parse("redis://127.0.0.1:0/0?run=shared"), "one"), []
-    versions = [Version(np.zeros(3, np.float32), None, dict(claims)) for claims in CLAIMS]
-    held = {
-        entry: SimpleNamespace(offer=SimpleNamespace(message=SimpleNamespace(fragment=entry))) for entry in (0, 1)
-    }
+async def test_a_merger_uploads_drops_installs_and_releases_on_request():
+    versions, uploaded = [Version(np.zeros(3, np.float32), None, dict(claims)) for claims in CLAIMS], []
 
-    async def upload_again(*what):
-        uploaded.append(what)
+    async def upload_again(*arguments):
+        uploaded.append(arguments)
 
-    dropped, installed = [], []
-    process._model = model = SimpleNamespace(
-        versions=versions[:2], prepared={7: versions[2], 8: versions[3]}, in_hand=held, upload_again=upload_again,
-        drop=lambda *what: dropped.append(what), install=lambda *what: installed.append(what),
-    )  # fmt: skip
-    process._rounds = {7: 0, 8: 1}
-
-    async def do(what, *about):
-        return await process._do(Call("", 1, what, list(about)))
-
-    assert await do("upload", claims_record(CLAIMS[3]), ["theta"]) is True
+    backend, offer = LocalBackend(make_spec("shared"), None), an_offer()
+    backend.upload_again = upload_again
+    for sender, fragment, base in (("dropped", 0, 4), ("stale", 0, 3), ("kept", 0, 4), ("released", 1, 3)):
+        message = offer.message.model_copy(update={"fragment": fragment, "base": base})
+        backend.buffered[sender, b""] = Verified(replace(offer, message=message), np.ones(3))
+    handler = RequestHandler(backend, ModelVersions(LAYOUT, versions[:2], {}))
+    handler._prepared.update({0: {7: versions[2]}, 1: {8: versions[3]}})
+    assert await handler.handle(protocol.UploadRequest(CLAIMS[3], ["theta"])) is True
     assert uploaded == [(versions[3], ["theta"])]
-    await do("drop", "a", b"1-0")
-    await do("install", 0, 9, 3)  # which another one merged
-    await do("install", 0, 7, 3)
-    assert (dropped, installed) == ([("a", b"1-0")], [(0, 7, 3)])
-    await do("leave", 1)
-    assert here(model.versions) == [True, False]
-    assert (list(model.prepared), list(model.in_hand), process._rounds) == ([7], [0], {7: 0})
-    assert await do("upload", claims_record(CLAIMS[3]), None) is False
-    for redis in (process._redis, process._reading):
-        await redis.aclose()
+    await handler.handle(protocol.DropRequest("dropped", b""))
+    await handler.handle(protocol.InstallRequest(0, 9, 3))  # Another merger merged this round.
+    assert handler.model.versions[0] is versions[0]
+    await handler.handle(protocol.InstallRequest(0, 7, 3))
+    assert handler.model.versions[0] is versions[2]
+    await handler.handle(protocol.ReleaseRequest(1))
+    assert (here(handler.model.versions), list(backend.buffered)) == ([True, False], [("kept", b"")])
+    assert await handler.handle(protocol.UploadRequest(CLAIMS[3], None)) is False
+    backend.close()
 
 
-async def test_whoever_merges_says_what_came_of_it(monkeypatch):
-    """Also what was wrong with a payload. Nothing is said where no answer is expected."""
-    process, said, merged = MergerProcess(RunUrl.parse("redis://127.0.0.1:0/0?run=shared"), "one"), [], []
+async def test_a_merger_replies_with_the_result_or_error_if_a_reply_is_expected(monkeypatch):
+    process, sent = MergerProcess(RunUrl.parse("redis://127.0.0.1:0/0?run=shared"), "one"), []
 
-    async def say(what):
-        said.append((what.number, what.answer, what.wrong, sorted(process._busy)))
+    async def send(report):
+        sent.append((*unpack(protocol.encode_report("", "", report))[2:], sorted(process._busy)))
 
-    async def merge(order):
-        merged.append(order)
+    async def merge(model, order):
+        assert (order.fragment, order.base) == (0, 3)
+        assert model.versions[0].is_here == (order.round in (7, 8)), "only the requested base is kept"
         match order.round:
             case 7:
-                raise PartsUnread("it ran out", [("w", b"1-0", True)])
+                raise PartsUnread("expired", [("w", b"1-0", True)])
             case 8:
-                return None, "not finite"
-        model.prepared[order.round] = Version.stored(CLAIMS[2], 0)
-        return CLAIMS[2]["theta"], ""
-
-    versions = [Version(np.zeros(3, np.float32), None, dict(CLAIMS[0])) for _ in range(2)]
-    process._model = model = SimpleNamespace(versions=versions, prepared={}, merge=merge)
-    monkeypatch.setattr(process, "_say", say)
-    here, elsewhere = claims_record(CLAIMS[0]), claims_record(CLAIMS[1])
-    for number, before in ((7, here), (8, here), (9, elsewhere)):
-        process._busy.add(number)
-        await process._answer(Call("", number, "merge", [number, 0, 3, [], before]))
-        assert (merged[-1].round, merged[-1].fragment, merged[-1].base) == (number, 0, 3)
-    assert said == [
-        (7, [None, "it ran out", ("w", b"1-0", True)], "", [7]), (8, [None, "not finite"], "", [8]),
-        (9, [claims_record(CLAIMS[2]), ""], "", [9]),
-    ]  # fmt: skip
-    assert (process._busy, process._rounds) == (set(), {9: 0})
-    assert [version.claims for version in model.versions] == [CLAIMS[1], CLAIMS[0]], "as the leader says"
-    assert not model.versions[0].is_here
-
-    async def missing(*_):
+                return "not finite"
+            case 9:
+                return Version.stored(CLAIMS[2], 0)
         raise BlobMissing("a chunk is gone")
 
-    monkeypatch.setattr(process, "_do", missing)
-    for number in (10, 0):
-        await process._answer(Call("", number, "fetch", []))
-    assert said[3:] == [(10, "a chunk is gone", "BlobMissing", [])]
+    versions = [Version(np.zeros(3, np.float32), None, dict(CLAIMS[index])) for index in (0, 3)]
+    process._handler = RequestHandler(SimpleNamespace(merge=merge), ModelVersions(LAYOUT, versions, {}))
+    monkeypatch.setattr(process, "_send", send)
+    for number, before in ((7, 0), (8, 0), (9, 1), (10, 1), (0, 1)):
+        process._busy.add(number)
+        await process._answer(number, protocol.MergeRequest(number, 0, 3, [], CLAIMS[before]))
+    assert sent == [
+        (7, [None, "expired", ["w", b"1-0", True]], "", [7]),
+        (8, [None, "not finite"], "", [8]),
+        (9, [{"theta": CLAIMS[2]["theta"].model_dump()}, ""], "", [9]),
+        (10, "a chunk is gone", "BlobMissing", [10]),
+    ]
+    assert not process._busy
+    assert [version.claims for version in versions] == [CLAIMS[1], CLAIMS[3]]
     for redis in (process._redis, process._reading):
         await redis.aclose()
 
@@ -407,22 +429,26 @@ async def test_a_merger_goes_over_to_another_leader_with_what_it_has(monkeypatch
     monkeypatch.setattr(processes, "read_run", read_run)
     for term in ("1:a", "1:b"):
         await process._follow(term)
-        assert (process._term, process._model) == ("", None), "there is nothing to follow anybody with"
+        assert (process._term, process._handler) == ("", None), "there is nothing to follow anybody with"
     await process._follow("2:a")
-    first = process._model
-    assert (process._term, first.layout, here(first.versions)) == ("2:a", layout, [False, False])
-    assert (first.spec, first.payloads, [version.exact for version in first.versions]) == (spec, None, [0, 0])
-    first.versions = kept = [Version(np.ones(3, np.float32), None) for _ in range(2)]
+    first = process._handler
+    assert (process._term, first.model.layout, here(first.model.versions)) == ("2:a", layout, [False, False])
+    assert (first.backend.spec, first.backend.payloads, [version.exact for version in first.model.versions]) == (
+        spec,
+        None,
+        [0, 0],
+    )
+    first.model.versions[:] = kept = [Version(np.ones(3, np.float32), None) for _ in range(2)]
     process._busy.add(7)
     await process._follow("3:b")
-    assert process._model is not first
-    assert (process._model.versions, first.versions, process._busy) == (kept, [], set())
+    assert process._handler is not first
+    assert (process._handler.model.versions, process._busy) == (kept, set())
     await process._follow("4:c")
-    assert here(process._model.versions) == [False, False]
-    last = process._model
+    assert here(process._handler.model.versions) == [False, False]
+    last = process._handler
     await process._follow("5:d")
-    assert (process._term, process._model) == ("5:d", last)
-    last.close()
+    assert (process._term, process._handler) == ("5:d", last)
+    last.backend.close()
     for redis in (process._redis, process._reading):
         await redis.aclose()
 
@@ -472,8 +498,7 @@ async def test_who_says_nothing_while_the_server_answers_is_gone(monkeypatch, ca
 
 def heard(name, number=0, answer=(), wrong="", release=VERSION):
     """What a merger writes, as it is read."""
-    [(field, said)] = packed(Said(name, release, number, answer, wrong)).items()
-    return {field.encode(): said}
+    return {FIELD: pack([name, release, number, answer, wrong])}
 
 
 @pytest.fixture
@@ -493,15 +518,17 @@ def test_a_merger_of_another_release_gets_nothing_and_nor_does_who_is_none(roste
 
 
 async def test_an_answer_is_theirs_and_so_is_what_was_wrong(roster, monkeypatch):
-    async def send(name, number, what, about):
-        roster._hear(heard(name, number, "gone", "BlobMissing") if about else heard(name, number, "done"), 0.0)
+    async def send(name, number, request):
+        roster._hear(
+            heard(name, number, "gone", "BlobMissing") if request.fragment else heard(name, number, "done"), 0.0
+        )
 
     monkeypatch.setattr(roster, "_send", send)
-    assert await roster.ask(0, "fetch", []) is None, "nobody merges for us"
+    assert await roster.ask(0, protocol.ReleaseRequest(0)) is None, "nobody merges for us"
     roster._hear(heard("one"), 0.0)
-    assert await roster.ask(0, "fetch", []) == "done"
+    assert await roster.ask(0, protocol.ReleaseRequest(0)) == "done"
     with pytest.raises(BlobMissing, match="gone"):
-        await roster.ask(0, "fetch", ["something"])
+        await roster.ask(0, protocol.ReleaseRequest(1))
     assert not roster._waiting
 
 
@@ -510,7 +537,7 @@ async def test_a_call_that_was_lost_is_made_again_and_one_that_takes_long_is_not
     any more."""
     asked = []
 
-    async def send(name, number, what, about):
+    async def send(name, number, request):
         asked.append(name)
         later = roster._waiting[number].since + rosters.SILENT_S + 1
         match len(asked):
@@ -528,5 +555,5 @@ async def test_a_call_that_was_lost_is_made_again_and_one_that_takes_long_is_not
 
     monkeypatch.setattr(roster, "_send", send)
     roster._hear(heard("one"), 0.0)
-    assert await roster.ask(0, "fetch", []) == "done"
+    assert await roster.ask(0, protocol.ReleaseRequest(0)) == "done"
     assert asked == ["one", "one", "two"]

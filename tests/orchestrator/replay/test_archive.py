@@ -23,7 +23,8 @@ from anabranch.merge.merger import inspect
 from anabranch.model import layout_for, merger_for
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Merge
-from anabranch.orchestrator.model.global_model import GlobalModel, Verified
+from anabranch.orchestrator.model.backend import Verified
+from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.version import Version
 from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.replay import archive
@@ -98,7 +99,7 @@ async def two_merges(tmp_path: Path) -> None:
         said: Any = SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", parcel=parcel, fragment=0, base=0)
         offer, delta = Offer("w", b"%d-0" % parcel, said), np.full(3, length, np.float32)
         norms = inspect(layout.fragments[0], delta, max_norm=1e9)
-        made.in_hand[offer.sender, offer.entry] = Verified(offer, delta, norms, delta.tobytes())
+        made.local.buffered[offer.sender, offer.entry] = Verified(offer, delta, norms, delta.tobytes())
         parts.append((offer, 1.0))
     await made.merge(Merge("", 1, 0, 0, tuple(parts)))
     made.install(0, 1, -1)
@@ -242,7 +243,7 @@ async def test_an_archive_is_replayed_with_the_tensor_rules_that_wrote_it(older,
     )
     if older:
         merger = replace(merger_for(spec), rules=MergeRules("orthogonal", whole_tensors=True))
-        monkeypatch.setattr("anabranch.orchestrator.model.global_model.merger_for", lambda *_: merger)
+        monkeypatch.setattr("anabranch.orchestrator.model.backend.merger_for", lambda *_: merger)
         monkeypatch.setattr(
             archive, "read_frames", lambda path: (f[:4] if f[0] == archive.RUN else f for f in read_frames(path))
         )
@@ -253,7 +254,7 @@ async def test_an_archive_is_replayed_with_the_tensor_rules_that_wrote_it(older,
     made.versions = [await made.upload(Version(np.zeros(layout.size, np.float32), None))]
     offer = Offer("w", b"1-0", SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", parcel=0))
     delta = np.random.default_rng(0).standard_normal(layout.size, np.float32)
-    made.in_hand["w", b"1-0"] = Verified(
+    made.local.buffered["w", b"1-0"] = Verified(
         offer, delta, inspect(layout.fragments[0], delta, max_norm=None), delta.tobytes()
     )
     await made.merge(Merge("", 1, 0, 0, ((offer, 1.0),)))

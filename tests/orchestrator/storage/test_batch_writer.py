@@ -43,8 +43,8 @@ def describe(
     global_model = SimpleNamespace(
         prepared={3: version(b"2" * 32)},
         versions=[version(b"1" * 32)],
-        newborn=None,
-        being_read=Counter([read]),
+        uncommitted=None,
+        store=SimpleNamespace(being_read=Counter([read])),
         trouble=None,
     )
     core = Core(state or State(make_spec(), "bench"))
@@ -163,7 +163,7 @@ def test_what_records_say_of_a_data_range_is_whole_in_all_or_in_none() -> None:
     bench = Bench()
     number = bench.worker("a").incarnation
     bench.say("a", msg.RangeRequest(incarnation=number, items=100, fingerprint="ab" * 16, wanted=1, after=0))
-    core, global_model = bench.engine.core, SimpleNamespace(prepared={}, versions=[], newborn=None, trouble=None)
+    core, global_model = bench.engine.core, SimpleNamespace(prepared={}, versions=[], uncommitted=None, trouble=None)
     batch_writer = BatchWriter(
         KEYS, core, cast(GlobalModel, global_model), Tape(None), RunRecord(core.state.spec, None)
     )

@@ -284,7 +284,7 @@ async def test_a_moment_that_is_saved_already_is_said_once(tmp_path: Path) -> No
     context: Any = SimpleNamespace(
         checkpoints=Checkpoints(tmp_path, 3), spawn=lambda work, _: asyncio.create_task(work)
     )
-    model: Any = SimpleNamespace(reading=lambda _: nullcontext())
+    model: Any = SimpleNamespace(store=SimpleNamespace(reading=lambda _: nullcontext()))
     schedule, said = CheckpointSchedule(context, events, lambda: moment, model), []
     for number, command in ((1, ""), (1, ""), (1, "asked for"), (2, ""), (2, "")):
         moment = snapshot(number)
@@ -310,7 +310,7 @@ async def test_a_slow_place_does_not_pile_up_models() -> None:
         return tasks[-1]
 
     context: Any = SimpleNamespace(checkpoints=SimpleNamespace(write=write), spawn=spawn)
-    model: Any = SimpleNamespace(reading=lambda _: nullcontext())
+    model: Any = SimpleNamespace(store=SimpleNamespace(reading=lambda _: nullcontext()))
     CheckpointSchedule(context, asyncio.Queue(), take, model).keep(0.0)
     for _ in range(50):  # it is due each time
         await asyncio.sleep(0)
@@ -333,7 +333,7 @@ async def test_whoever_asked_is_told_why_there_is_no_checkpoint(tmp_path: Path, 
         checkpoints=None if missing == "place" else SimpleNamespace(write=write),
         spawn=lambda work, _: asyncio.create_task(work),
     )
-    model: Any = SimpleNamespace(reading=lambda _: nullcontext())
+    model: Any = SimpleNamespace(store=SimpleNamespace(reading=lambda _: nullcontext()))
     schedule = CheckpointSchedule(context, events, lambda: moment, model)
     for command, last in (("", False), ("", False), ("asked for", False), ("", True)):
         schedule.begin(command, last=last)

@@ -33,7 +33,7 @@ def offered(state: State, event: Heard, said: Contribution) -> Iterator[Instruct
     # On the standing base its bits decide, not the timeline: a roll-back that did not touch it spares work on it.
     if said.base > fragment.version:
         yield from outcomes.unknown_base(state, member, fragment, offer)
-    elif said.base < fragment.version and not said.parcel:
+    elif offer.is_stale(fragment.version):
         yield from outcomes.superseded(state, member, fragment, offer)
     else:
         yield from _accept(state, member, fragment, offer)
@@ -86,7 +86,7 @@ def fetched(state: State, event: Fetched, now: float) -> Iterator[Instruction]:
         yield Drop("replaced meanwhile", event.sender, event.entry)
         return
     fragment = state.fragments[offer.message.fragment]
-    if offer.message.base < fragment.version and not offer.message.parcel:
+    if offer.is_stale(fragment.version):
         yield Drop("superseded", offer.sender, offer.entry)
         yield from outcomes.superseded(state, member, fragment, offer)
         return
@@ -112,8 +112,8 @@ def fetch_failed(state: State, event: FetchFailed, now: float) -> Iterator[Instr
     member, offer = _still_wanted(state, event)
     if member is None or offer is None:
         return
-    said, fragment = offer.message, state.fragments[offer.message.fragment]
-    if said.base < fragment.version and not said.parcel:
+    fragment = state.fragments[offer.message.fragment]
+    if offer.is_stale(fragment.version):
         yield from outcomes.superseded(state, member, fragment, offer)
     elif event.gone:
         yield from outcomes.ask_again(member, offer, event.reason)

@@ -11,28 +11,16 @@ import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from anabranch._util.loops import end_tasks, leaf
 from anabranch._version import VERSION
 from anabranch.errors import MalformedMessage, PayloadError
-from anabranch.merge.version_parts import Part
-from anabranch.orchestrator.core.instructions import Merge
-from anabranch.orchestrator.model.global_model import GlobalModel, PartsUnread
-from anabranch.orchestrator.model.remote.calls import (
-    BEAT_S,
-    KEPT,
-    SILENT_S,
-    UNHEARD_S,
-    Call,
-    Said,
-    call_of,
-    claims_of,
-    claims_record,
-    offer_of,
-    packed,
-)
-from anabranch.orchestrator.model.version import Version
+from anabranch.orchestrator.model.backend import LocalBackend
+from anabranch.orchestrator.model.remote import protocol
+from anabranch.orchestrator.model.remote.handler import RequestHandler
+from anabranch.orchestrator.model.remote.protocol import BEAT_S, FIELD, KEPT, SILENT_S, STREAM_TTL_S
+from anabranch.orchestrator.model.version import ModelVersions, Version
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.retries import STALL, Outages, persist
@@ -41,7 +29,6 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.payloads.routing import Payloads
 from anabranch.queue.protocol.keys import Keys
-from anabranch.queue.protocol.messages import Claim
 from anabranch.queue.protocol.records import RunRecord, no_such_run, read_run
 
 T = TypeVar("T")
@@ -63,8 +50,7 @@ class MergerProcess:
         self._reading = connect(url, name="anabranch-calls", retries=0)
         self._second: tuple[str, Payloads] | None = None  # by address
         self._term = ""  # of the leader that we follow
-        self._model: GlobalModel | None = None
-        self._rounds: dict[int, int] = {}  # fragments of what was merged, by round
+        self._handler: RequestHandler | None = None
         self._busy: set[int] = set()  # numbers of calls that are not answered yet
         self._working: set[asyncio.Task[None]] = set()
         self._stack = AsyncExitStack()
@@ -91,17 +77,17 @@ class MergerProcess:
             except BaseExceptionGroup as group:
                 raise leaf(group) from group
             finally:
-                if self._model is not None:
-                    self._model.close()
+                if self._handler is not None:
+                    self._handler.backend.close()
 
     async def _find_run(self, ending: asyncio.Event) -> bool:
         """Wait until there is one; False if we are to end before."""
-        said = False
+        logged = False
         while not await self._reach(partial(self._redis.exists, self._keys.spec)):
-            if not said:
+            if not logged:
                 there = await self._reach(partial(no_such_run, self._redis, self._url.run))
                 log.info("waiting: %s. It begins with `anabranch up` or `orchestrator`; or ?run= is misspelt", there)
-                said = True
+                logged = True
             with suppress(TimeoutError):
                 async with asyncio.timeout(BEAT_S):
                     await ending.wait()
@@ -112,7 +98,7 @@ class MergerProcess:
         """Say that somebody else is to be asked."""
         with suppress(*STALL):
             async with asyncio.timeout(SILENT_S):
-                await self._say(Said(self.name, VERSION, -1))
+                await self._send(protocol.Leaving())
                 await self._redis.unlink(self._keys.merger(self.name))
 
     async def _beat(self) -> None:
@@ -124,15 +110,13 @@ class MergerProcess:
         return await persist(action, "reach the run", log, outages=self._outages)
 
     async def _one_beat(self) -> None:
-        await self._say(Said(self.name, VERSION, 0, sorted(self._busy)))
+        await self._send(protocol.Heartbeat(sorted(self._busy)))
         for stream in (self._keys.mergers, self._keys.merger(self.name)):  # the run may be removed meanwhile
-            await self._redis.expire(stream, UNHEARD_S)
+            await self._redis.expire(stream, STREAM_TTL_S)
 
-    async def _say(self, said: Said) -> None:
-        entry: Any = packed(said)
-        await self._redis.xadd(self._keys.mergers, entry, maxlen=KEPT)
-
-    # --- calls ----------------------------------------------------------------------------------------------
+    async def _send(self, report: protocol.Report) -> None:
+        data = protocol.encode_report(self.name, VERSION, report)
+        await self._redis.xadd(self._keys.mergers, {FIELD: data}, maxlen=KEPT)
 
     async def _listen(self, group: asyncio.TaskGroup) -> None:
         reader = StreamReader()
@@ -142,12 +126,12 @@ class MergerProcess:
                 lambda: reader.read(self._reading, BLOCK_MS), "listen to the leader", log, outages=self._outages
             )
             for entry in read:
-                call = call_of(entry.fields)
-                if call.term != self._term and await self._is_led(call.term):
-                    await self._follow(call.term)
-                if call.term == self._term:
-                    self._busy.add(call.number)
-                    task = group.create_task(self._answer(call), name=f"{call.what} for the leader")
+                term, number, request = protocol.decode_request(entry.fields)
+                if term != self._term and await self._is_led(term):
+                    await self._follow(term)
+                if term == self._term:
+                    self._busy.add(number)
+                    task = group.create_task(self._answer(number, request), name=type(request).__name__)
                     self._working.add(task)
                     task.add_done_callback(self._working.discard)
 
@@ -163,19 +147,19 @@ class MergerProcess:
                 lambda: read_run(self._redis, self._keys), "read the run", log, outages=self._outages
             )
         if record is None or record.layout is None:  # lost or damaged there: it may come back from us
-            self._term = term if self._model is not None else self._term
+            self._term = term if self._handler is not None else self._term
             return
         await end_tasks(*self._working)  # they use the model that is closed below
-        before, self._term = self._model, term
+        self._term = term
         self._busy.clear()
-        self._model = GlobalModel(record.spec, RedisBlobs(self._redis, self._keys), record.layout)
-        self._model.description = record.description
-        self._model.payloads = self._payloads(record)
-        self._model.versions = [Version.stored({}, fragment.exact) for fragment in record.layout.fragments]
-        if before is not None:
-            if before.layout == record.layout:
-                self._model.versions = before.versions
-            before.close()
+        versions = [Version.stored({}, fragment.exact) for fragment in record.layout.fragments]
+        if self._handler is not None:
+            if self._handler.model.layout == record.layout:
+                versions = self._handler.model.versions
+            self._handler.backend.close()
+        backend = LocalBackend(record.spec, RedisBlobs(self._redis, self._keys))
+        backend.payloads = self._payloads(record)
+        self._handler = RequestHandler(backend, ModelVersions(record.layout, versions, record.description))
 
     def _payloads(self, record: RunRecord) -> Payloads | None:
         """Where contributions come by, if that is not the run's server."""
@@ -188,85 +172,14 @@ class MergerProcess:
             self._second = address, Payloads(RedisBlobs(self._redis, self._keys), there, self._outages)
         return self._second[1]
 
-    async def _answer(self, call: Call) -> None:
-        said = Said(self.name, VERSION, call.number)
-        try:
-            said = said._replace(answer=await self._do(call))
+    async def _answer(self, number: int, request: protocol.Request) -> None:
+        assert self._handler is not None
+        handle = partial(self._handler.handle, request)
+        try:  # There is no overall timeout, because each payload chunk has its own.
+            result = await persist(handle, "transfer a payload", log, timeout_s=None, outages=self._outages)
+            reply = protocol.Reply(number, result)
         except PayloadError as error:
-            said = said._replace(answer=str(error), wrong=type(error).__name__)
-        if call.number:
-            await persist(lambda: self._say(said), "answer the leader", log, outages=self._outages)
-        self._busy.discard(call.number)
-
-    async def _do(self, call: Call) -> Any:
-        model, about = self._model, call.about
-        assert model is not None
-        match call.what:
-            case "fetch":
-                offer = offer_of(about)
-                fetched = await self._persist(lambda: model.fetch(offer), "fetch a contribution")
-                return [fetched.length, fetched.agreement, fetched.twin]
-            case "merge":
-                return await self._merge(model, *about)
-            case "drop":
-                model.drop(*about)
-            case "install":
-                fragment, round_number, base = about
-                if round_number in model.prepared:
-                    model.install(fragment, round_number, base)
-            case "leave":
-                [fragment] = about
-                self._let_go(model, fragment)
-            case "upload":
-                return await self._upload(model, *about)
-        return None
-
-    async def _persist(self, action: Callable[[], Awaitable[T]], what: str) -> T:
-        """Payloads have a time limit of their own for each chunk."""
-        return await persist(action, what, log, timeout_s=None, outages=self._outages)
-
-    async def _merge(
-        self, model: GlobalModel, number: int, fragment: int, base: int, parts: list[Any], before: dict[Part, Any]
-    ) -> list[Any]:
-        """Merge contributions into the version that lies there: where the next one lies, or why there is none."""
-        model.versions[fragment] = self._version(model, fragment, claims_of(before))
-        offers = tuple((offer_of(offer), weight) for *offer, weight in parts)
-        order = Merge("", number, fragment, base, offers)
-        try:
-            claim, reason = await self._persist(lambda: model.merge(order), "merge")
-        except PartsUnread as error:
-            return [None, str(error), *error.parts]
-        if claim is None:
-            return [None, reason]
-        self._rounds[number] = fragment
-        return [claims_record(model.prepared[number].claims), ""]
-
-    def _version(self, model: GlobalModel, fragment: int, claims: dict[Part, Claim]) -> Version:
-        """The one that lies there, with its tensors if we have them. Nobody needs others of this fragment now."""
-        ours = [model.versions[fragment], *self._forget(model, fragment)]
-        there = (version for version in ours if version.claims.get("theta") == claims["theta"])
-        return next(there, None) or Version.stored(claims, model.versions[fragment].exact)
-
-    def _forget(self, model: GlobalModel, fragment: int) -> list[Version]:
-        """Let go what was merged of a fragment and not installed."""
-        rounds = [number for number, of in self._rounds.items() if of == fragment]
-        for number in rounds:
-            del self._rounds[number]
-        return [model.prepared.pop(number) for number in rounds if number in model.prepared]
-
-    def _let_go(self, model: GlobalModel, fragment: int) -> None:
-        """Another one merges this fragment from now on."""
-        self._forget(model, fragment)
-        model.versions[fragment] = Version.stored({}, model.versions[fragment].exact)
-        for key, held in list(model.in_hand.items()):
-            if held.offer.message.fragment == fragment:
-                del model.in_hand[key]
-
-    async def _upload(self, model: GlobalModel, claims: dict[Part, Any], only: list[Part] | None) -> bool:
-        """Upload what the server lost of a version, if we have it."""
-        wanted = claims_of(claims)["theta"]
-        for version in [*model.versions, *model.prepared.values()]:
-            if version.is_here and version.claims.get("theta") == wanted:
-                await self._persist(partial(model.upload_again, version, only), "upload again")
-                return True
-        return False
+            reply = protocol.Reply(number, str(error), type(error).__name__)
+        if number:
+            await persist(lambda: self._send(reply), "answer the leader", log, outages=self._outages)
+        self._busy.discard(number)

@@ -21,17 +21,8 @@ from anabranch._version import VERSION
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.status import findings as troubles
 from anabranch.orchestrator.core.status.findings import Finding
-from anabranch.orchestrator.model.remote.calls import (
-    BEAT_S,
-    KEPT,
-    SILENT_S,
-    UNHEARD_S,
-    Call,
-    Said,
-    What,
-    packed,
-    said_of,
-)
+from anabranch.orchestrator.model.remote import protocol
+from anabranch.orchestrator.model.remote.protocol import BEAT_S, FIELD, KEPT, SILENT_S, STREAM_TTL_S, Request
 from anabranch.queue.client.connection import at_once
 from anabranch.queue.client.streams import START, StreamReader
 
@@ -88,14 +79,14 @@ class Roster:
     async def begin(self) -> None:
         """Find out who is there, and listen from now on."""
         context = self._context
-        cursor, said = await context.persist(self._last_said, "look who merges")
+        cursor, reports = await context.persist(self._recent_reports, "look who merges")
         reader = StreamReader()
         reader.follow(context.keys.mergers, cursor)
-        for _, fields in said:
+        for _, fields in reports:
             self._hear(fields, time.monotonic())
         context.spawn(self._listen(reader), "listen to mergers")
 
-    async def _last_said(self) -> tuple[bytes, list[Any]]:
+    async def _recent_reports(self) -> tuple[bytes, list[Any]]:
         """What was said in the last seconds, by the server's clock, and who has left since; after the id of the last
         entry. What is older is of those who are gone."""
         redis, stream = self._context.redis, self._context.keys.mergers
@@ -109,19 +100,19 @@ class Roster:
 
     # --- asking ---------------------------------------------------------------------------------------------
 
-    async def ask(self, fragment: int, what: What, about: list[Any]) -> Any:
+    async def ask(self, fragment: int, request: Request) -> Any:
         """The answer of whoever has this fragment; None if nobody merges for us. `PayloadError` as theirs."""
         while (name := self._place(fragment)) is not None:
             with suppress(_Unanswered):
-                return await self._ask(name, fragment, what, about)
+                return await self._ask(name, fragment, request)
         return None
 
-    def tell(self, fragment: int, what: What, about: list[Any]) -> None:
+    def tell(self, fragment: int, request: Request) -> None:
         """Something that needs no answer."""
         if (name := self._places.get(fragment)) is not None:
-            self._context.spawn(self._send(name, 0, what, about), "tell a merger")
+            self._context.spawn(self._send(name, 0, request), "tell a merger")
 
-    async def anybody(self, what: What, about: list[Any]) -> bool:
+    async def ask_any(self, request: Request) -> bool:
         """Whether one of them says that it has done this. A server that lost everything does not know at once who is
         there."""
         asked = set[str]()
@@ -132,29 +123,29 @@ class Roster:
                     for name in [name for name in self._heard if name not in asked]:
                         patience.reschedule(None)
                         with suppress(_Unanswered, errors.PayloadError):
-                            if await self._ask(name, -1, what, about):
+                            if await self._ask(name, -1, request):
                                 return True
                         asked.add(name)
                         patience.reschedule(asyncio.get_running_loop().time() + SILENT_S)
                     await self._joined.wait()
         return False
 
-    async def _ask(self, name: str, fragment: int, what: What, about: list[Any]) -> Any:
+    async def _ask(self, name: str, fragment: int, request: Request) -> Any:
         number, answer = next(self._numbers), asyncio.get_running_loop().create_future()
         self._waiting[number] = _Waiting(name, fragment, time.monotonic(), answer)
         try:
-            await self._send(name, number, what, about)
+            await self._send(name, number, request)
             return await answer
         finally:
             del self._waiting[number]
 
-    async def _send(self, name: str, number: int, what: What, about: list[Any]) -> None:
+    async def _send(self, name: str, number: int, request: Request) -> None:
         context = self._context
-        [(field, call)] = packed(Call(context.writer.token, number, what, about)).items()
+        data = protocol.encode_request(context.writer.token, number, request)
         stream = context.keys.merger(name)
         commands: list[tuple[Any, ...]] = [
-            ("XADD", stream, "MAXLEN", "~", KEPT, "*", field, call),
-            ("EXPIRE", stream, UNHEARD_S),  # it may have left, and taken the stream with it
+            ("XADD", stream, "MAXLEN", "~", KEPT, "*", FIELD, data),
+            ("EXPIRE", stream, STREAM_TTL_S),  # it may have left, and taken the stream with it
         ]
         await context.persist(lambda: at_once(context.redis, commands), "ask a merger")
 
@@ -179,37 +170,37 @@ class Roster:
 
     def _hear(self, fields: Mapping[bytes, bytes], now: float) -> None:
         try:
-            said = said_of(fields)
-        except (errors.MalformedMessage, LookupError, TypeError):
+            name, release, report = protocol.decode_report(fields)
+        except (errors.MalformedMessage, LookupError, TypeError, ValueError):
             log.warning("something that is no merger writes to %s", self._context.keys.mergers)
             return
-        if said.release != VERSION:
-            if said.name not in self._refused:
-                log.warning("merger %s is of release %s, this is %s: it gets nothing", *said[:2], VERSION)
-            self._refused.add(said.name)
+        if release != VERSION:
+            if name not in self._refused:
+                log.warning("merger %s is of release %s, this is %s: it gets nothing", name, release, VERSION)
+            self._refused.add(name)
             return
-        if said.number < 0:
-            self._lose(said.name)
+        if isinstance(report, protocol.Leaving):
+            self._lose(name)
             return
-        if said.name not in self._heard:
-            log.info("merger %s takes part", said.name)
+        if name not in self._heard:
+            log.info("merger %s takes part", name)
             self._joined.set()
-        self._heard[said.name] = now
-        if said.number:
-            self._take_answer(said)
+        self._heard[name] = now
+        if isinstance(report, protocol.Reply):
+            self._take_answer(report)
             return
         for number, waiting in self._waiting.items():  # a server that is replaced may lose calls and answers
-            if waiting.name == said.name and now - waiting.since > SILENT_S and number not in said.answer:
+            if waiting.name == name and now - waiting.since > SILENT_S and number not in report.busy:
                 waiting.give_up()
 
-    def _take_answer(self, said: Said) -> None:
-        waiting = self._waiting.get(said.number)
+    def _take_answer(self, reply: protocol.Reply) -> None:
+        waiting = self._waiting.get(reply.number)
         if waiting is None or waiting.answer.done():
             return
-        if said.wrong:
-            waiting.answer.set_exception(getattr(errors, said.wrong)(said.answer))
+        if reply.error:
+            waiting.answer.set_exception(getattr(errors, reply.error)(reply.result))
         else:
-            waiting.answer.set_result(said.answer)
+            waiting.answer.set_result(reply.result)
 
     def _lose(self, name: str) -> None:
         self._heard.pop(name, None)
@@ -246,4 +237,6 @@ class Roster:
             return
         if least + self.sizes[smallest] < loads[most]:
             del self._places[smallest]
-            self._context.spawn(self._send(most, 0, "leave", [smallest]), "take a fragment from a merger")
+            self._context.spawn(
+                self._send(most, 0, protocol.ReleaseRequest(smallest)), "take a fragment from a merger"
+            )

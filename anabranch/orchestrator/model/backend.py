@@ -1,0 +1,187 @@
+"""The per-fragment merge interface and its in-process implementation, which runs the numerics in threads."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from anabranch._util.faults import fail_at
+from anabranch._util.loops import off_loop
+from anabranch.errors import BlobMissing, PayloadError, UnusablePayload
+from anabranch.merge.agreement import Course
+from anabranch.merge.codecs import decode, encoded_bytes
+from anabranch.merge.fragments import Fragment
+from anabranch.merge.merger import inspect, length
+from anabranch.merge.next_version import VersionData, next_version
+from anabranch.merge.version_parts import Part
+from anabranch.model import Float32, merger_for
+from anabranch.orchestrator.core.events import Fetched, Offer, Unread
+from anabranch.orchestrator.core.instructions import Merge
+from anabranch.orchestrator.model.duplicates import Duplicates
+from anabranch.orchestrator.model.version import ModelVersions, Version
+from anabranch.orchestrator.model.version_store import VersionStore
+from anabranch.orchestrator.replay.archive import Archive
+from anabranch.queue.payloads.blobs import RedisBlobs
+from anabranch.queue.payloads.routing import Payloads
+from anabranch.queue.protocol.messages import Claim
+from anabranch.spec import RunSpec
+
+ABSURD_NORM = 1e30  # Training never produces this norm, and a few such updates would overflow float32.
+
+
+class PartsUnread(Exception):
+    """A merge failed because the payloads of some contributions are no longer readable."""
+
+    def __init__(self, reason: str, parts: Iterable[Unread]) -> None:
+        super().__init__(reason)
+        self.parts = tuple(parts)
+
+
+class MergeBackend(Protocol):
+    """Holds and merges the tensors of fragments, in this process or in mergers (`remote/backend.py`)."""
+
+    async def fetch(self, fragment: Fragment, offer: Offer) -> Fetched:
+        """Download, verify and buffer a contribution. Raise `PayloadError` if it is unusable."""
+
+    def drop(self, sender: str, entry: bytes) -> None:
+        """Discard a buffered contribution."""
+
+    async def merge(self, model: ModelVersions, order: Merge) -> Version | str:
+        """Compute and upload the next version, or return the reason for failure. May raise `PartsUnread`."""
+
+    def committed(self, fragment: int, round_number: int, base: int) -> None:
+        """Discard the contributions that this round's commit made stale."""
+
+    async def load(self, fragment: Fragment, claims: dict[Part, Claim]) -> Version:
+        """Open a stored version. Raise `BlobMissing` or `BlobCorrupt` if the server lost or changed it."""
+
+    async def upload_again(self, version: Version, only: Collection[Part] | None) -> None:
+        """Restore a version's blobs from memory. Raise `ServerChanged` if no process has its tensors."""
+
+
+class Verified(NamedTuple):
+    offer: Offer
+    delta: Float32  # [size]
+    norms: tuple[float, ...] = ()  # per tensor
+    data: bytes | memoryview = b""  # the encoded payload, kept only for the archive
+    sample: Float32 | None = None  # from `Course.sample`
+
+
+class LocalBackend(MergeBackend):
+    def __init__(self, spec: RunSpec, blobs: RedisBlobs, archive: Archive | None = None) -> None:
+        self.spec, self.archive = spec, archive
+        self.payloads: Payloads | None = None  # set if contributions use a separate server
+        self.buffered: dict[tuple[str, bytes], Verified] = {}  # by sender and entry
+        self._courses: dict[int, Course] = {}
+        self._duplicates: defaultdict[int, Duplicates] = defaultdict(Duplicates)  # by fragment
+        self._seed = secrets.randbits(64)  # Workers must not know which elements are sampled.
+        self._threads = ThreadPoolExecutor(2, thread_name_prefix="merge")
+        self._parts = ThreadPoolExecutor(os.cpu_count(), thread_name_prefix="part of a merge")
+        self.store = VersionStore(spec, blobs, self._parts.map)
+
+    def close(self) -> None:
+        for pool in (self._threads, self._parts):
+            pool.shutdown(wait=False, cancel_futures=True)
+        self.buffered.clear()
+
+    async def fetch(self, fragment: Fragment, offer: Offer) -> Fetched:
+        claim, codec, exact = offer.message.claim, self.spec.workers.codec, fragment.exact
+        if claim.codec != codec:
+            raise UnusablePayload(f"codec {claim.codec!r}, the run uses {codec!r} (workers.codec)")
+        expected = encoded_bytes(codec, fragment.size, exact)
+        if claim.bytes != expected:
+            raise UnusablePayload(
+                f"wrong shape: {claim.bytes} bytes, fragment {fragment.index} has {expected} "
+                f"({fragment.size} parameters of {codec})"
+            )
+        data = await (self.payloads or self.store.blobs).get(claim, expected)
+        fail_at("after fetch")
+
+        def verify() -> Verified:
+            flat = decode(codec, data, fragment.size, exact)
+            norms = inspect(fragment, flat, max_norm=self.spec.limits.max_delta_norm or ABSURD_NORM)
+            sample = self._course(fragment).sample(flat)
+            return Verified(offer, flat, norms, data if self.archive is not None else b"", sample)
+
+        verified = await asyncio.get_running_loop().run_in_executor(self._threads, verify)
+        self.buffered[offer.sender, offer.entry] = verified
+        agreement = self._course(fragment).agreement(offer.sender, verified.sample)
+        whole = length(fragment, verified.norms)
+        twin = self._duplicates[fragment.index].twin(offer.sender)
+        return Fetched(offer.message.incarnation, offer.sender, offer.entry, whole, agreement, twin)
+
+    def _course(self, fragment: Fragment) -> Course:
+        if (course := self._courses.get(fragment.index)) is None:  # Racing threads create equal objects.
+            course = self._courses.setdefault(fragment.index, Course(fragment, self._seed))
+        return course
+
+    def drop(self, sender: str, entry: bytes) -> None:
+        self.buffered.pop((sender, entry), None)
+
+    def committed(self, fragment: int, round_number: int, base: int) -> None:
+        self.drop_where(lambda offer: offer.message.fragment == fragment and offer.is_stale(base + 1))
+
+    def drop_where(self, unwanted: Callable[[Offer], bool]) -> None:
+        self.buffered = {key: held for key, held in self.buffered.items() if not unwanted(held.offer)}
+
+    async def merge(self, model: ModelVersions, order: Merge) -> Version | str:
+        fragment, before = model.layout.fragments[order.fragment], list(model.versions)
+        old = before[order.fragment] = await self.store.with_tensors(fragment, before[order.fragment])
+        parts = await self._gather(fragment, [offer for offer, _ in order.parts])
+        weights = [weight for _, weight in order.parts]
+        bounded = [offer.message.parcel > 0 for offer, _ in order.parts]
+
+        merger = merger_for(self.spec, model.description)
+        advance = partial(
+            next_version,
+            merger,
+            fragment,
+            VersionData(old.theta, old.momentum, old.given),
+            [part.delta for part in parts],
+            weights,
+            broadcast=self.spec.workers.broadcast,
+            norms=[part.norms for part in parts],
+            bounded=bounded,
+            map_blocks=self._parts.map,
+        )
+        result = await asyncio.get_running_loop().run_in_executor(self._threads, advance)
+        if isinstance(result, str):
+            return result
+        fail_at("after merge")
+        new = Version(result.theta, result.momentum, exact=fragment.exact, given=result.given)
+        await self.store.upload(new, result.difference)
+        if self.archive is not None:
+            data = [part.data for part in parts]
+            write = partial(self.archive.merged, self.spec, model.layout, merger.rules)
+            await off_loop(sum(map(len, data)), write, order, data, before, new)
+        self._course(fragment).merged(
+            [(part.offer.sender, part.sample, weight) for part, weight in zip(parts, weights, strict=True)]
+        )
+        self._duplicates[fragment.index].merged((part.offer.sender, part.sample) for part in parts)
+        return new
+
+    async def _gather(self, fragment: Fragment, offers: Iterable[Offer]) -> list[Verified]:
+        parts, unread, reason = list[Verified](), list[Unread](), ""
+        for offer in offers:
+            try:
+                if (offer.sender, offer.entry) not in self.buffered:  # Another process verified it.
+                    await self.fetch(fragment, offer)
+                parts.append(self.buffered[offer.sender, offer.entry])
+            except PayloadError as error:
+                unread.append(Unread(offer.sender, offer.entry, gone=isinstance(error, BlobMissing)))
+                reason = reason or str(error)
+        if unread:
+            raise PartsUnread(reason, unread)
+        return parts
+
+    async def load(self, fragment: Fragment, claims: dict[Part, Claim]) -> Version:
+        return await self.store.download(fragment, claims)
+
+    async def upload_again(self, version: Version, only: Collection[Part] | None) -> None:
+        await self.store.upload_again(version, only)

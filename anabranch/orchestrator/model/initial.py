@@ -1,0 +1,94 @@
+"""Reading and verification of the initial model (version 0), from a worker or from a safetensors file."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from pathlib import Path
+from typing import Any, Literal, cast
+
+from numpy.typing import NDArray
+
+from anabranch.errors import CheckpointError, LayoutMismatch, MalformedMessage, SpecError
+from anabranch.merge.fragments import Fragment, Layout
+from anabranch.merge.merger import inspect
+from anabranch.merge.names import Kind
+from anabranch.model import Float32, flatten, layout_for
+from anabranch.orchestrator.model.backend import ABSURD_NORM
+from anabranch.orchestrator.model.version import ModelVersions, Version
+from anabranch.orchestrator.model.version_store import VersionStore
+from anabranch.queue.protocol import messages
+from anabranch.spec import COUNTER, RunSpec, is_running
+
+LAYOUT_LIMIT_BYTES = 64 * 1024 * 1024
+
+
+async def from_worker(store: VersionStore, offer: messages.Init) -> ModelVersions:
+    wire = messages.unpack(bytes(await store.blobs.get(offer.layout, LAYOUT_LIMIT_BYTES)))
+    layout = Layout.from_wire(wire)
+    expected = layout_for(
+        store.spec,
+        [(t.name, t.shape) for t in layout.tensors],
+        {t.name: t.kind for t in layout.tensors if t.is_buffer},
+    )
+    if expected.hash != layout.hash:
+        raise LayoutMismatch(expected.first_difference(layout) or "its tensors are in a different order")
+    claims = messages.read_claims(
+        bytes(await store.blobs.get(offer.fragments, LAYOUT_LIMIT_BYTES)), "initial fragments"
+    )
+    if len(claims) != len(layout.fragments):
+        raise MalformedMessage(f"{len(claims)} fragments sent, {len(layout.fragments)} expected")
+    versions = []
+    for fragment, claim in zip(layout.fragments, claims, strict=True):
+        versions.append(await _verified(fragment, await store.download_fp32(claim, fragment.size)))
+    described = {}
+    if offer.description:
+        described = messages.unpack(bytes(await store.blobs.get(offer.description, messages.DESCRIPTION_LIMIT)))
+    if not isinstance(described, dict):
+        raise MalformedMessage("the model's description is no map")
+    return ModelVersions(layout, versions, described)
+
+
+async def from_file(spec: RunSpec, path: Path) -> ModelVersions:
+    tensors = await asyncio.to_thread(_read_safetensors, path)
+    buffers = {name: _kind_in_file(spec, name, array) for name, array in tensors.items()}
+    shapes = {name: array.shape for name, array in tensors.items() if buffers[name] != "local"}
+    kinds = {name: cast("Kind", kind) for name, kind in buffers.items() if kind is not None}
+    layout = layout_for(spec, list(shapes.items()), kinds)
+    versions = list[Version]()
+    for fragment in layout.fragments:
+        flat = await asyncio.to_thread(flatten, [tensors[t.name] for t in fragment.tensors])
+        versions.append(await _verified(fragment, flat))
+    return ModelVersions(layout, versions, {})
+
+
+async def _verified(fragment: Fragment, flat: Float32) -> Version:
+    await asyncio.to_thread(inspect, fragment, flat, max_norm=ABSURD_NORM)
+    return Version(flat, None, exact=fragment.exact)
+
+
+def _kind_in_file(spec: RunSpec, name: str, array: NDArray[Any]) -> Kind | Literal["local"] | None:
+    """Infer a buffer's kind from its dtype and name, because files do not mark buffers. None means a parameter."""
+    counts = array.dtype.kind in "iu" or name.endswith(COUNTER)
+    buffer = counts or is_running(name)
+    if array.dtype.kind == "b" or (buffer and not spec.merge.carries(name, whole=True)):
+        return "local"
+    return ("counter" if counts else "statistic") if buffer else None
+
+
+def _read_safetensors(path: Path) -> dict[str, NDArray[Any]]:
+    from safetensors import SafetensorError, safe_open
+    from safetensors.numpy import load_file
+
+    try:
+        with safe_open(path, framework="np") as file:
+            types = {name: file.get_slice(name).get_dtype() for name in file.keys()}  # noqa: SIM118 (no mapping)
+        for name, kind in types.items():
+            if not re.fullmatch(r"BF16|F16|F32|F64|[IU]\d+|BOOL", kind):  # of few bits, or complex
+                raise CheckpointError(f"--init {path}: tensor {name!r} is {kind}: write it as F32, BF16 or F16")
+        tensors: dict[str, NDArray[Any]] = load_file(path)
+    except (OSError, SafetensorError) as error:
+        raise CheckpointError(f"--init {path}: not a readable safetensors file: {error}") from None
+    if not tensors:
+        raise SpecError(f"--init {path}: holds no tensor")
+    return tensors
