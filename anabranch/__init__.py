@@ -1,12 +1,12 @@
-"""Anabranch: train one model on machines that come and go.
+"""Fault-tolerant, low-communication distributed training for PyTorch.
 
-`anabranch.join(url, model, optimizer)` joins a PyTorch training loop to a run, and `anabranch.Muon.of(model)` is an
-optimizer for it; `anabranch.evaluator(url, model, loss)` measures what they learn. They are loaded on first use, so
-that `import anabranch` needs no torch.
+`join` connects a training loop to a run and returns a `Participation`. `Muon` is an optional inner optimizer, and
+`evaluator` measures held-out loss. These names load lazily, so `import anabranch` does not need torch.
 """
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from anabranch._version import VERSION as __version__
@@ -15,21 +15,13 @@ if TYPE_CHECKING:
     from anabranch.workers.evaluator import evaluator
     from anabranch.workers.joining import Session, join
     from anabranch.workers.muon import Muon
+    from anabranch.workers.participation import Participation
 
-__all__ = ["Muon", "Session", "__version__", "evaluator", "join"]
+__all__ = ["Muon", "Participation", "Session", "__version__", "evaluator", "join"]
 
 
 def __getattr__(name: str) -> Any:
-    if name in {"Session", "join"}:
-        from anabranch.workers import joining
-
-        return getattr(joining, name)
-    if name == "evaluator":
-        from anabranch.workers.evaluator import evaluator
-
-        return evaluator
-    if name == "Muon":
-        from anabranch.workers.muon import Muon
-
-        return Muon
+    modules = {"Muon": "muon", "Participation": "participation", "Session": "session", "join": "joining"}
+    if name in __all__:
+        return getattr(import_module(f"anabranch.workers.{modules.get(name, name)}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

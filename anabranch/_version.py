@@ -1,3 +1,3 @@
-"""The version of the package; the one place it is written."""
+"""The single source of the package version."""
 
 VERSION = "0.3.0"

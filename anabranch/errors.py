@@ -1,50 +1,31 @@
-"""The exception tree.
+"""The exception hierarchy. A message names the key, the offending value, the allowed values and the remedy.
 
-Every error a person can meet derives from `AnabranchError`; a message names the key, the value seen, what is
-allowed and what to do next::
-
-    AnabranchError
-    ├── UsageError                something a person typed or configured
-    │   ├── SpecError             run.toml, `--set` or a stored spec
-    │   └── UrlError              a run URL
-    ├── ServerError               the Redis or Valkey server
-    │   ├── UnsuitableServer      reached, but too old or evicting
-    │   ├── CommandRefused        reached, but it does not do what we ask: permission, limit, type of a key
-    │   ├── WrongCertificate      reached, but it is not the one that the run URL names
-    │   ├── InvitationOver        reached, but this invitation opens nothing any more
-    │   ├── ReplyTooLong          reached, but it would send more than we want to hold
-    │   └── ServerUnreachable     not reached
-    ├── MessageError              a message from another member that cannot be used
-    │   ├── MalformedMessage      not decodable, or not what the schema says
-    │   ├── OversizedMessage      larger than the limit, found before decoding
-    │   └── SchemaMismatch        a schema version we do not speak
-    ├── PayloadError              the tensors behind a message
-    │   ├── BlobMissing           a chunk expired or was deleted
-    │   ├── BlobCorrupt           size or BLAKE3 differs from the claim
-    │   └── UnusablePayload       wrong length, non-finite values, norm over the limit
-    ├── MemberRefused             the synchronizer does not let this member in (or no longer)
-    │   └── LayoutMismatch        the model's tensors differ from the run's
-    ├── IslandBroken              another rank of the same island is gone, or trains something else
-    ├── LeadershipLost            this process has to load the run again before it may lead again
-    │   ├── Fenced                a newer leader holds the run: this process must stop writing
-    │   ├── ServerChanged         the server was started again, replaced, or lost acknowledged writes
-    │   └── ServerUnfit           the server may evict keys by now: nothing is written until it may not
-    └── CheckpointError           a checkpoint that is missing, incomplete or damaged
+```text
+AnabranchError
+├── UsageError: SpecError, UrlError
+├── ServerError: UnsuitableServer, CommandRefused, WrongCertificate, InvitationOver, ReplyTooLong, ServerUnreachable
+├── MessageError: MalformedMessage, OversizedMessage, SchemaMismatch
+├── PayloadError: BlobMissing, BlobCorrupt, UnusablePayload, StateUnusable
+├── MemberRefused: LayoutMismatch
+├── IslandBroken
+├── LeadershipLost: Fenced, ServerChanged, ServerUnfit
+└── CheckpointError
+```
 """
 
 from __future__ import annotations
 
 
 class AnabranchError(Exception):
-    """Base of everything Anabranch raises on purpose."""
+    """Base class of all errors that Anabranch raises deliberately."""
 
 
 class UsageError(AnabranchError):
-    """Something a person typed or configured cannot be used."""
+    """An argument, input file or setting is invalid."""
 
 
 class SpecError(UsageError):
-    """A run's definition has an unknown key, a wrong type or an impossible combination."""
+    """Settings (`run.toml`, `--set` or stored) have an unknown key, a wrong type or an invalid combination."""
 
 
 class UrlError(UsageError):
@@ -60,24 +41,28 @@ class UnsuitableServer(ServerError):
 
 
 class CommandRefused(ServerError):
-    """The server does not carry out a command, and will not later; the message names command and remedy."""
+    """The server permanently rejected a command because of a permission, a limit or a key's type.
+
+    Args:
+        message: The command and the remedy.
+        code: The first word of the server's reply, such as `NOPERM`. Also available as an attribute.
+    """
 
     def __init__(self, message: str, code: str = "ERR") -> None:
-        """`code`: first word of the server's reply, such as NOPERM."""
         super().__init__(message)
         self.code = code
 
 
 class WrongCertificate(ServerError):
-    """Whoever answers has another certificate than the run URL says; no password was sent."""
+    """The server's certificate does not match the run URL. No password was sent."""
 
 
 class InvitationOver(ServerError):
-    """The invitation that the run URL holds was revoked, or has expired."""
+    """The invitation in the run URL was revoked or has expired."""
 
 
 class ReplyTooLong(ServerError):
-    """More than a connection was to take at once; it is closed, and the rest was never read."""
+    """A reply exceeded the connection's size limit. The connection was closed without reading the rest."""
 
 
 class ServerUnreachable(ServerError):
@@ -89,39 +74,39 @@ class MessageError(AnabranchError):
 
 
 class MalformedMessage(MessageError):
-    """Not decodable, or not what the schema says."""
+    """A message cannot be decoded or does not match the schema."""
 
 
 class OversizedMessage(MessageError):
-    """Larger than the limit; found before decoding."""
+    """A message exceeds the size limit. This is detected before decoding."""
 
 
 class SchemaMismatch(MessageError):
-    """Written in a schema version that this release does not speak."""
+    """A message or record uses a schema version that this release does not support."""
 
 
 class PayloadError(AnabranchError):
-    """The tensors behind a message cannot be used."""
+    """The tensor data that a message refers to cannot be used."""
 
 
 class BlobMissing(PayloadError):
-    """A chunk expired or was deleted."""
+    """A chunk of a payload expired or was deleted."""
 
 
 class BlobCorrupt(PayloadError):
-    """Size or BLAKE3 differs from what the claim check says."""
+    """A payload's size or BLAKE3 digest does not match its blob reference."""
 
 
 class UnusablePayload(PayloadError):
-    """Wrong length, non-finite values, or a norm over the limit."""
+    """A payload has the wrong size, non-finite values, or a norm above the limit."""
 
 
 class StateUnusable(PayloadError):
-    """An optimizer's state that cannot be copied, or is not for this optimizer and model."""
+    """Optimizer state cannot be copied, or does not match this optimizer and model."""
 
 
 class MemberRefused(AnabranchError):
-    """The synchronizer does not let this member in, or no longer."""
+    """A worker or evaluator was rejected, was removed from the run, or has not joined it."""
 
 
 class LayoutMismatch(MemberRefused):
@@ -129,11 +114,11 @@ class LayoutMismatch(MemberRefused):
 
 
 class IslandBroken(AnabranchError):
-    """Another rank of the same island is gone, or trains something else."""
+    """Another rank of a multi-process worker failed or has a different model."""
 
 
 class LeadershipLost(AnabranchError):
-    """This process has to load the run again before it may lead again."""
+    """This synchronizer must reload the run before it can lead again."""
 
 
 class Fenced(LeadershipLost):
@@ -141,11 +126,11 @@ class Fenced(LeadershipLost):
 
 
 class ServerChanged(LeadershipLost):
-    """The server was started again, replaced, or lost writes that it had acknowledged."""
+    """The server restarted, was replaced, or lost acknowledged writes."""
 
 
 class ServerUnfit(LeadershipLost):
-    """The server may evict keys by now; nothing is written until it may not."""
+    """The server was reconfigured to evict keys. Writes are suspended until eviction is disabled."""
 
 
 class CheckpointError(AnabranchError):

@@ -1,4 +1,4 @@
-"""A model as a run sees it: named tensors, the layout they give, and flat fragments of them."""
+"""Conversions between a model's named tensors, its layout and flat fragments."""
 
 from __future__ import annotations
 
@@ -21,11 +21,10 @@ Float32 = NDArray[np.float32]
 def layout_for(
     spec: RunSpec, tensors: Sequence[tuple[str, Sequence[int]]], buffers: Mapping[str, Kind] | None = None
 ) -> Layout:
-    """The run's layout of these (name, shape): every member computes the same one, whatever the order.
+    """Compute the layout of (name, shape) pairs, independently of their order.
 
-    They are sorted by name, since a file (`--init`) has them in another order than the model. `buffers`: which of
-    them are, and of what kind; they come last. A fragment holds whole tensors: of a model with fewer tensors than
-    `rounds.fragments` each is a fragment.
+    Tensors are sorted by name, because an `--init` file orders them differently from the model. `buffers` maps buffer
+    names to kinds; buffers come last. Tensors are never split, so there are at most as many fragments as tensors.
     """
 
     def kind(name: str) -> Kind:
@@ -52,12 +51,12 @@ def merger_for(spec: RunSpec, description: Mapping[str, Any] | None = None) -> M
 
 
 def flatten(arrays: Sequence[NDArray[Any]]) -> Float32:
-    """Tensors of one fragment, in its order, as one flat float32 vector [size]."""
+    """Concatenate a fragment's tensors into one float32 vector."""
     return np.concatenate([np.ascontiguousarray(a, dtype=np.float32).reshape(-1) for a in arrays])
 
 
 def unflatten(layout: Layout, flats: Sequence[Float32]) -> dict[str, Float32]:
-    """Flat fragments back to tensors (views) under the model's own names, in the layout's order."""
+    """Return named tensor views into flat fragments, in layout order."""
     found = {
         tensor.name: flat[start:stop].reshape(tensor.shape)
         for fragment, flat in zip(layout.fragments, flats, strict=True)

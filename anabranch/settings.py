@@ -24,8 +24,8 @@ log = logging.getLogger("anabranch")
 
 ENVIRONMENT_PREFIX = "ANABRANCH_"
 
-#: Options of the built-in tasks that are text, whatever it looks like: a folder may be called 2024. (The tasks
-#: themselves need torch, and whoever starts a run may not have it.)
+#: String options of the built-in tasks, which must not be parsed as numbers: a folder may be called 2024. They are
+#: repeated here because importing the tasks requires torch.
 TEXT_OPTIONS = {
     "gpt": frozenset({"data", "column", "encoding", "optimizer"}),
     "hf": frozenset({"model", "data", "column", "encoding", "checksum", "optimizer", "dtype", "lora_targets"}),
@@ -51,12 +51,12 @@ def load_spec(
 
 
 def changed(spec: RunSpec, overrides: Iterable[str]) -> RunSpec:
-    """A definition with `section.key=value` overrides, of any setting."""
+    """Apply `section.key=value` overrides, including those of immutable settings."""
     return _with(spec.model_dump(mode="json"), [("", *_override(item)) for item in overrides])
 
 
 def from_environment(environment: Mapping[str, str] | None = None) -> list[tuple[str, str, str]]:
-    """Variables that are settings: name, key and text of each. `SpecError` for one with an underscore too few."""
+    """Return (variable, key, text) for each setting. Raises `SpecError` for a variable that lacks an underscore."""
     found = []
     for name, text in sorted((os.environ if environment is None else environment).items()):
         if name.startswith(ENVIRONMENT_PREFIX) and "__" in name:
@@ -75,7 +75,7 @@ def parse_value(text: str) -> object:
         return None
     try:
         return tomllib.loads(f"x = {text}")["x"]
-    except (ValueError, RecursionError):  # no TOML, or more digits or brackets than Python reads
+    except (ValueError, RecursionError):  # not TOML, or beyond Python's digit or nesting limit
         return text
 
 
@@ -93,7 +93,7 @@ def _override(item: str) -> tuple[str, str]:
 
 
 def _with(data: dict[str, Any], typed: Sequence[tuple[str, str, str]], file: TomlFile | None = None) -> RunSpec:
-    """The definition with what was typed, each as who gave it (a variable's name, or ""), key and text."""
+    """Apply overrides of the form (environment variable or "", key, text) and validate the result."""
     for _, key, text in typed:
         _assign(data, key, parse_value(text))
     _keep_text(data, {key: text for _, key, text in typed})
@@ -109,7 +109,7 @@ def _with(data: dict[str, Any], typed: Sequence[tuple[str, str, str]], file: Tom
 
 
 def _keep_text(data: dict[str, Any], typed: Mapping[str, str]) -> None:
-    """Names, and text options of built-in tasks, stay as they were typed, but for quotes and `none`."""
+    """Keep the run name and string task options verbatim, except for quotes and `none`."""
     task = data.get("task")
     options = TEXT_OPTIONS.get(task.get("name", "gpt"), ()) if isinstance(task, dict) else ()
     for key in ("name", *(f"task.options.{name}" for name in options)):
@@ -118,7 +118,7 @@ def _keep_text(data: dict[str, Any], typed: Mapping[str, str]) -> None:
 
 
 def _meant(name: str) -> str | None:
-    """The variable of the setting that one without `__` stands for, if it is nearly one."""
+    """Suggest the correct name for a variable that lacks `__` but resembles a setting."""
     known = dict(_variables())
     plain = re.sub("_+", "_", name)
     options = f"{ENVIRONMENT_PREFIX}TASK_OPTIONS_"
@@ -128,7 +128,7 @@ def _meant(name: str) -> str | None:
 
 
 def _variables() -> Iterator[tuple[str, str]]:
-    """How a setting's variable is got wrong (one underscore, or without its section), and what it is called."""
+    """Yield (misspelling, correct name) pairs: a single underscore, or a missing section."""
     for section, values in RunSpec().model_dump().items():
         for key in values if isinstance(values, dict) else ():
             parts = section.upper(), key.upper()

@@ -1,7 +1,6 @@
-"""The run's typed definition: what `run.toml` may say, its defaults, and what may change while it runs.
+"""The run's typed settings: the schema of `run.toml`, its defaults, and the settings that can change at run time.
 
-An unknown key, a wrong type or an impossible combination is a `SpecError` that names the key, the value seen and what
-is allowed. Where settings come from is in `settings.py`.
+Invalid input raises a `SpecError` that names the key, the value and the allowed values. `settings.py` loads them.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from anabranch.merge.names import COARSE, Codec, Rule
 ID_PATTERN = r"^[A-Za-z0-9._-]{1,64}$"
 ID_ALLOWED = "1 to 64 of A-Z a-z 0-9 . _ -"
 
-#: What `anabranch set` may change while the run goes on; everything else is in the hash joiners compare.
+#: Settings that `anabranch set` can change. All others are part of the hash that joining workers compare.
 MUTABLE = frozenset(
     {
         "rounds.quorum",
@@ -62,8 +61,8 @@ MUTABLE = frozenset(
     }
 )
 
-#: Settings that members of older message schemas do not know, and the first that does. A run of such a
-#: schema stores them apart from its definition (`RunSpec.newer_than`).
+#: The message schema that introduced each setting. Runs on an older schema store these settings separately
+#: (`RunSpec.newer_than`).
 _SINCE: dict[str, int] = {
     "rounds.adaptive": 2,
     "limits.speed_factor": 2,
@@ -72,17 +71,17 @@ _SINCE: dict[str, int] = {
 }
 _NEWEST = max(_SINCE.values())
 
-#: What a definition that does not mention a setting meant before its default changed.
+#: Defaults of earlier releases, which still apply to runs that were created with them.
 FORMER_DEFAULTS: dict[str, Any] = {"workers.codec": "bf16", "workers.broadcast": "bf16", "merge.matrix": "orthogonal"}
 
 AUTO = "auto"
 
 Positive = Annotated[float, Field(gt=0)]
-LONGEST_S = 9e15  # that a server keeps anything which is to run out
+LONGEST_S = 9e15  # the longest TTL that the server accepts
 
 
 def matching(pattern: str, allowed: str) -> AfterValidator:
-    """For text of this form; who gets it wrong reads what is `allowed`, not the pattern."""
+    """Validate a string against `pattern`. Errors show `allowed` instead of the pattern."""
 
     def check(text: str) -> str:
         if not re.fullmatch(pattern, text):
@@ -93,7 +92,7 @@ def matching(pattern: str, allowed: str) -> AfterValidator:
 
 
 class Section(BaseModel):
-    """A table of a file that people write: unknown keys are errors, and numbers may say their unit."""
+    """A TOML table that rejects unknown keys and accepts numbers with units."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
 
@@ -108,8 +107,8 @@ class RoundsSpec(Section):
 
     fragments: Annotated[int, Field(ge=1, le=1024)] = 8  # P; a heartbeat lists them within one envelope
     inner_steps: Annotated[int, Field(ge=1, le=1_000_000)] = 8  # H: every fragment once per H inner steps
-    adaptive: bool = True  # H goes with the networks from there on; a number that is given stays one
-    later_inner_steps: Annotated[int, Field(ge=1, le=1_000_000)] | None = None  # H, once so many tokens are merged:
+    adaptive: bool = True  # H adapts to network speed, unless `inner_steps` is set to a number
+    later_inner_steps: Annotated[int, Field(ge=1, le=1_000_000)] | None = None  # H after `later_from_tokens`
     later_from_tokens: Annotated[int, Field(ge=0, le=2**53)] = 0
     in_flight: Annotated[int, Field(ge=1, le=64)] = 2  # τ: rounds open at the same time
     quorum: Annotated[int, Field(ge=1, le=10_000)] | Literal["all"] = 1  # K; "all": everyone called
@@ -120,8 +119,8 @@ class RoundsSpec(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _by_itself(cls, data: Any) -> Any:
-        """`inner_steps = "auto"`, which is the default: it begins with 8."""
+    def _resolve_auto(cls, data: Any) -> Any:
+        """Resolve the default `inner_steps = "auto"` to an adaptive H that starts at 8."""
         if not isinstance(data, dict):
             return data
         silent = "inner_steps" not in data and data.get("later_inner_steps") is None
@@ -129,7 +128,7 @@ class RoundsSpec(Section):
         return {"adaptive": silent or data.get("inner_steps") == AUTO, **given}
 
     @model_validator(mode="after")
-    def _one_says_h(self) -> Self:
+    def _one_schedule(self) -> Self:
         if self.adaptive and self.later_inner_steps is not None:
             raise ValueError("later_inner_steps has no say with adaptive = true: leave one of them out")
         return self
@@ -153,7 +152,7 @@ class RoundsSpec(Section):
 
 
 COUNTER = "num_batches_tracked"
-_RUNNING = ("running_mean", "running_var", COUNTER)  # what normalisation layers of torch call them
+_RUNNING = ("running_mean", "running_var", COUNTER)  # buffer names of torch's normalization layers
 
 
 def is_running(name: str) -> bool:
@@ -167,55 +166,53 @@ class MergeSpec(Section):
     matrix: Literal["auto", Rule] = "auto"  # "auto" is resolved by `model.merger_for`
     embedding: Rule = "radial"
     embedding_tensors: tuple[str, ...] = ("*embed*", "*emb.weight", "*wte*", "*wpe*")  # shell-style patterns
-    buffers: tuple[str, ...] | None = None  # names, as patterns, of those that travel; None: see `carries`
+    buffers: tuple[str, ...] | None = None  # name patterns of synchronized buffers; None: see `carries`
     weighting: Literal["tokens", "equal", "dataset"] = "tokens"  # what sets a contribution's weight in a merge
     outer_lr: Annotated[float, Field(gt=0, le=10)] = 1.0
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
 
     def is_embedding(self, tensor: str) -> bool:
-        """Whether a tensor of this name is an embedding; a rule of names, so that every member, and the
-        synchronizer without torch, decides alike."""
+        """Classify by name only, so that workers and the torch-free synchronizer agree."""
         return any(fnmatchcase(tensor, pattern) for pattern in self.embedding_tensors)
 
     def carries(self, buffer: str, *, whole: bool = False) -> bool:
-        """Whether a buffer of this name travels. Unless `buffers` says which, all do where the `whole` model is
-        trained; where a part of it is frozen, only what normalisation layers change: others belong to the base, which
-        each member has (and may have quantized)."""
+        """Whether a buffer is synchronized. By default all are if the `whole` model is trained. Otherwise only
+        running statistics are: the rest belong to the frozen base model, which a worker may have quantized."""
         if self.buffers is None:
             return whole or is_running(buffer)
         return any(fnmatchcase(buffer, pattern) for pattern in self.buffers)
 
 
 class WorkersSpec(Section):
-    """What every member follows."""
+    """Settings that apply to all workers and evaluators."""
 
     adoption: Literal["overwrite", "blend", "rebase"] = "rebase"
     blend_alpha: Annotated[float, Field(ge=0, lt=1)] = 0.5  # share of the live parameters that `blend` keeps
-    rebase_above: Annotated[float, Field(ge=0, lt=1)] = 0.1  # share of unmerged work from which on `rebase` keeps it
-    codec: Codec = "int4"  # of contributions
-    broadcast: Literal["int4", "bf16", "fp32"] = "int4"  # of new versions; the run's own Θ is float32 all the same
-    heartbeat_s: Annotated[float, Field(ge=0.05, le=3600)] = 1.0  # gone after 3 without one
+    rebase_above: Annotated[float, Field(ge=0, lt=1)] = 0.1  # smallest unmerged fraction that `rebase` keeps
+    codec: Codec = "int4"  # wire format of contributions
+    broadcast: Literal["int4", "bf16", "fp32"] = "int4"  # wire format of versions; Θ itself stays float32
+    heartbeat_s: Annotated[float, Field(ge=0.05, le=3600)] = 1.0  # a member times out after 3 missed heartbeats
     stuck_after_steps: Annotated[float, Field(ge=2)] = 10.0  # no step for this many usual step times: stuck
     min_step_s: Annotated[float, Field(gt=0)] = 0.0005  # claimed steps are capped at one per this time
 
     @property
     def whole(self) -> Codec:
-        """How a version travels to whoever has none before it."""
+        """The codec of a full version, for workers that cannot apply a difference."""
         return "bf16" if self.broadcast == "int4" else self.broadcast
 
     @model_validator(mode="before")
     @classmethod
     def _codec_by_adoption(cls, data: Any) -> Any:
-        """Where nothing is said of it: what a coarse codec rounds away only `rebase` keeps."""
+        """Default to bf16 without `rebase`, which provides the error feedback that coarse codecs need."""
         if isinstance(data, Mapping) and data.get("adoption", "rebase") != "rebase":
             return {"codec": "bf16", **data}
         return data
 
     @model_validator(mode="after")
-    def _nothing_is_rounded_away(self) -> Self:
+    def _has_error_feedback(self) -> Self:
         if self.codec in COARSE and self.adoption != "rebase":
             msg = (
-                f"codec = {self.codec!r} rounds work away that adoption = {self.adoption!r} discards: "
+                f"codec = {self.codec!r} needs error feedback, which adoption = {self.adoption!r} lacks: "
                 'set adoption to "rebase", or codec to "bf16"'
             )
             raise ValueError(msg)
@@ -223,11 +220,11 @@ class WorkersSpec(Section):
 
 
 class LimitsSpec(Section):
-    """What a member may cost the run."""
+    """Resource limits and defenses against faulty workers."""
 
     max_members: Annotated[int, Field(ge=1, le=8192)] = 1024  # a call names them within one envelope
     max_delta_norm: Positive | None = None
-    speed_factor: Annotated[float, Field(ge=1)] | None = 100.0  # times the median worker's: more tokens do not count
+    speed_factor: Annotated[float, Field(ge=1)] | None = 100.0  # cap on tokens, relative to the median worker
     quarantine: Literal["shared-data", "all", "off"] = "shared-data"  # workers that disagreement can quarantine
     blob_ttl_s: Annotated[float, Field(ge=5, le=LONGEST_S)] = 600.0
     superseded_ttl_s: Annotated[float, Field(ge=1, le=LONGEST_S)] = 60.0
@@ -248,7 +245,7 @@ class DataSpec(Section):
     """How a shared dataset is cut into ranges and handed out (`core/ranges.py`)."""
 
     range_items: Annotated[int, Field(ge=1, le=2**31)] | None = None  # None: by the dataset's size
-    epochs: Annotated[int, Field(ge=1)] | None = None  # the run stops after so many; None: it goes on
+    epochs: Annotated[int, Field(ge=1)] | None = None  # None: unlimited
 
 
 class ServingSpec(Section):
@@ -256,14 +253,14 @@ class ServingSpec(Section):
 
     policy: Literal["workload-aware", "always", "fixed", "gate", "random", "schedule"] = "workload-aware"
     every_s: Positive = 60.0  # budget: a worker synchronizes once in this time, on average
-    max_bytes_per_s: Positive | None = None  # budget: what synchronizing takes of its line, on average
+    max_bytes_per_s: Positive | None = None  # budget: average bandwidth for synchronization
     patience: Annotated[float, Field(ge=0, le=100)] = 3.0  # budgets saved up while pressure is at its highest
     gate: Annotated[float, Field(ge=0, le=1)] = 0.5  # pressure above which `gate` waits, for a second budget at most
-    smoothing_s: Positive = 1.0  # half-life of the average that pressure is expected to stay at
+    smoothing_s: Positive = 1.0  # half-life of the moving average that forecasts pressure
     min_steps: Annotated[int, Field(ge=1, le=2**53)] = 1  # between two synchronizations
-    max_steps: Annotated[int, Field(ge=1, le=2**53)] = 10_000  # no more without one, whatever pressure and budget
+    max_steps: Annotated[int, Field(ge=1, le=2**53)] = 10_000  # forces a sync, regardless of pressure and budget
     schedule: tuple[Annotated[float, Field(ge=0)], ...] = ()  # seconds from a worker's start, for `schedule`
-    schedule_period_s: Positive = 86_400.0  # after which it begins anew
+    schedule_period_s: Positive = 86_400.0  # the schedule repeats with this period
 
     @model_validator(mode="after")
     def _can_act(self) -> Self:
@@ -276,11 +273,11 @@ class ServingSpec(Section):
         return self
 
 
-SYNTHETIC = "synthetic"  # the task that trains no model: for trials of everything else
+SYNTHETIC = "synthetic"  # a task without a model, for testing the infrastructure
 
 
 class TaskSpec(Section):
-    """What workers train; the synchronizer does not look inside."""
+    """The training task. Its options are opaque to the synchronizer."""
 
     name: Annotated[str, matching(r"[A-Za-z0-9._:-]{1,200}", "gpt, hf, synthetic or package.module:Class")] = "gpt"
     options: dict[str, Any] = Field(default_factory=dict)
@@ -303,7 +300,7 @@ class RunSpec(Section):
 
     @model_validator(mode="after")
     def _can_be_stored(self) -> Self:
-        """Limits that are not of a setting but of messages: it is said here, not when a run is to be written."""
+        """Check the limits of the wire format now, so that storing the run cannot fail later."""
         sections = {name: getattr(self, name) for name in type(self).model_fields}
         if wrong := list(_unstorable("", sections)):
             raise ValueError("; ".join(wrong))
@@ -319,8 +316,7 @@ class RunSpec(Section):
         return hashlib.sha256(json.dumps(data, sort_keys=True).encode()).hexdigest()
 
     def as_before(self, stored: RunSpec) -> RunSpec:
-        """This definition as it was meant when the run `stored` began: what it does not mention has the default of
-        that time."""
+        """Fill unspecified settings with the defaults that applied when the run `stored` was created."""
         data = _as_spelled(self.model_dump(), stored.model_dump())
         for key, former in FORMER_DEFAULTS.items():
             section, field = key.split(".")
@@ -330,9 +326,9 @@ class RunSpec(Section):
         return parse_spec(data)
 
     def overruled(self, stored: RunSpec) -> list[str]:
-        """What this definition says of a run that goes on as `stored`, where that is something else by now."""
+        """List explicit mutable settings whose values differ from those in the running run `stored`."""
         found = []
-        for key in sorted(MUTABLE - {"rounds.adaptive"}):  # which follows from what others say
+        for key in sorted(MUTABLE - {"rounds.adaptive"}):  # derived from other settings
             section, _, field = key.partition(".")
             ours, theirs = getattr(self, section), getattr(stored, section)
             if field in ours.model_fields_set and (mine := getattr(ours, field)) != (now := getattr(theirs, field)):
@@ -345,7 +341,7 @@ class RunSpec(Section):
         data = self.model_dump()
         section, field = key.split(".")
         if key == "rounds.inner_steps" or (key == "rounds.later_inner_steps" and value is not None):
-            data[section]["adaptive"] = value == AUTO  # a number stays one
+            data[section]["adaptive"] = value == AUTO  # an explicit number fixes H
             value = self.rounds.inner_steps if value == AUTO else value
         data[section][field] = value
         return parse_spec(data)
@@ -355,19 +351,19 @@ class RunSpec(Section):
         return self.model_copy(update={"rounds": self.rounds.model_copy(update={"inner_steps": inner_steps})})
 
     def mutable(self) -> dict[str, Any]:
-        """What `changed` takes, and what it is now."""
+        """Return the current values of the mutable settings."""
         data = self.model_dump(mode="json")
         return {key: data[key.partition(".")[0]][key.partition(".")[2]] for key in sorted(MUTABLE)}
 
     def to_wire(self, schema: int) -> dict[str, Any]:
-        """Plain values for readers of a message schema: those of an older one know, and refuse, fewer keys."""
+        """Serialize for a message schema. Older readers reject keys that they do not know."""
         data = self.model_dump(mode="json")
         for key, since in _SINCE.items():
             if schema < since:
                 section, _, field = key.partition(".")
                 del data[section][field]
         if schema < 2 and self.workers.broadcast == "int4":
-            data["workers"]["broadcast"] = "bf16"  # they are told of no differences, and fetch every version whole
+            data["workers"]["broadcast"] = "bf16"  # schema 1 has no differences, only full versions
         return data
 
     @property
@@ -380,19 +376,19 @@ class RunSpec(Section):
         return {key: value for key, value in self.mutable().items() if _SINCE.get(key, 1) > schema}
 
     def to_toml(self) -> str:
-        """What is in force, as `run.toml` would say it (`--print-config`)."""
+        """Format the effective settings as `run.toml` (`--print-config`)."""
         return "\n".join(_toml_lines(self.model_dump(mode="json"))) + "\n"
 
 
 def _as_spelled(value: Any, other: Any) -> Any:
-    """With the spelling of the `other` where text differs only in that: macOS writes `ü` as two characters."""
+    """Use the Unicode normalization of `other` for equivalent strings: macOS decomposes `ü`."""
     if isinstance(value, dict) and isinstance(other, dict):
         return {key: _as_spelled(item, other.get(key)) for key, item in value.items()}
     same = isinstance(value, str) and isinstance(other, str) and normalize("NFC", value) == normalize("NFC", other)
     return other if same else value
 
 
-_DEEPEST = 32  # values within values
+_DEEPEST = 32  # nesting depth
 _SHOWN = 100  # characters of a value in a message
 
 
@@ -402,7 +398,7 @@ def _shown(value: object) -> str:
 
 
 def _unstorable(key: str, value: object, depth: int = 0) -> Iterator[str]:
-    """What messages cannot carry of a value and of all within it, and what they can."""
+    """Yield an error for each nested value that the wire format cannot represent."""
     within: Iterable[tuple[str, object]] = ()
     allowed = ""
     if isinstance(value, BaseModel):
@@ -429,7 +425,7 @@ def _unstorable(key: str, value: object, depth: int = 0) -> Iterator[str]:
 
 
 def _is_text(value: object) -> bool:
-    """Bytes of a command line that are no UTF-8 come as surrogates."""
+    """Whether a value is valid Unicode. Non-UTF-8 command-line bytes arrive as surrogates."""
     return not isinstance(value, str) or value.isascii() or not re.search(r"[\ud800-\udfff]", value)
 
 
@@ -441,7 +437,7 @@ def _is_plain(value: object) -> bool:
 
 
 def check_mutable(key: str, value: object, schema: int = _NEWEST) -> None:
-    """`SpecError` if `anabranch set` cannot change this in any run, in a release with this message schema."""
+    """Raise `SpecError` unless `key` is mutable in a release with this message schema."""
     mutable = {name for name in MUTABLE if _SINCE.get(name, 1) <= schema}
     if key in mutable:
         return
@@ -455,7 +451,7 @@ def check_mutable(key: str, value: object, schema: int = _NEWEST) -> None:
     raise SpecError(f"{key} = {value!r}: {why}; allowed: {', '.join(sorted(mutable))}")
 
 
-Place = Callable[[Sequence[str | int]], str]  # where a key got its value; "" where nobody can tell
+Place = Callable[[Sequence[str | int]], str]  # maps a key to its source (file and line, or variable), or to ""
 
 
 def parse_spec(data: Mapping[str, Any], place: Place = lambda key: "") -> RunSpec:
@@ -480,14 +476,14 @@ def _lists_to_tuples(data: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def explain(error: ValidationError, model: type[BaseModel], place: Place = lambda key: "") -> str:
-    """Every offending key of `model`, where it is, its value, and what is allowed there, in one line."""
+    """Format a validation error as one line with each key, its source, its value and the allowed values."""
     lines = []
     items = error.errors(include_url=False)
     for item in items:
         if item["type"] == "too_short" and any(
             item["loc"] == other["loc"][: len(item["loc"])] for other in items[:-1]
         ):
-            continue  # of a list whose items are wrong, as was said
+            continue  # a consequence of invalid items, which were already reported
         parts = [part for part in item["loc"] if not _is_union_tag(part)]
         key = ".".join(map(str, parts)) or "spec"
         said, where = f"{key} = {_shown(item['input'])}", place(parts)
@@ -496,7 +492,7 @@ def explain(error: ValidationError, model: type[BaseModel], place: Place = lambd
         elif item["type"] == "missing":
             line = f"{key} is missing"
         elif item["type"] == "value_error":
-            within = isinstance(item["input"], Mapping | BaseModel)  # the words name what is wrong in it
+            within = isinstance(item["input"], Mapping | BaseModel)  # the message names the offending key
             line = f"{key if within else said}: {item['msg'].removeprefix('Value error, ')}"
             line = line if item["loc"] else line.removeprefix("spec: ")
         else:

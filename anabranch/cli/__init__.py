@@ -1,4 +1,4 @@
-"""The command line. Logging and fault arming belong here and nowhere else, signal handlers in `signals`."""
+"""The command line. Only this package configures logging and fault injection; `signals` installs handlers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["access", "app", "main", "models", "operators", "runs", "studies", "w
 
 
 def main() -> None:
-    """The entry point: what a person can mend is one line on standard error."""
+    """Run the CLI. Errors that the user can fix are printed as one line on standard error."""
     _have_standard_streams()
     try:
         app()
@@ -32,11 +32,11 @@ def main() -> None:
 
 
 def _have_standard_streams() -> None:
-    """Python has none where the descriptor was closed when it began, and whoever writes there would fail."""
+    """Replace streams that are None because their descriptor was closed at startup."""
     fill_standard_descriptors()
     sys.stdout = sys.stdout or os.fdopen(os.open(os.devnull, os.O_WRONLY), "w")
     sys.stderr = sys.stderr or os.fdopen(os.open(os.devnull, os.O_WRONLY), "w")
-    if isinstance(sys.stdout, io.TextIOWrapper):  # a Latin-1 terminal gets a ? for what it has no character for
+    if isinstance(sys.stdout, io.TextIOWrapper):  # print ? for characters that the terminal cannot encode
         sys.stdout.reconfigure(errors="replace")
 
 

@@ -1,4 +1,4 @@
-"""Commands that say who may do what with a run."""
+"""Commands for access control."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from anabranch._util.loops import run_async
 from anabranch.cli.common import (
     AsJson,
     Url,
+    UrlAndName,
     app,
     folder_of,
     join_line,
@@ -23,7 +24,7 @@ from anabranch.queue.client.url import RunUrl
 
 
 def _joining(text: str) -> RunUrl:
-    """What others reach the run by: also where this command, on the machine that leads it, has a shorter way."""
+    """Return the URL that remote workers use, even if this machine has a more direct one."""
     folder = folder_of(text)
     return RunUrl.parse(stored_url(folder)) if folder is not None else run_url(text)
 
@@ -35,15 +36,18 @@ def _note(notes: list[str]) -> None:
 
 @app.command()
 def invite(
-    name: Annotated[str, typer.Option("--name", help="the one name that may be taken part under")],
+    name: Annotated[str, typer.Option("--name", help="The only member name that the invitation allows.")],
     url: Url = "",
-    given: Annotated[str, typer.Option("--url", help="the same as the argument", metavar="URL|DIR")] = "",
+    given: Annotated[str, typer.Option("--url", help="Alternative to the URL argument.", metavar="URL|DIR")] = "",
     expires_s: Annotated[
         float | None,
-        typer.Option("--expires", help="when it ends by itself, as 7d; by default never", min=1.0),
+        typer.Option("--expires", help="Lifetime of the invitation, such as 7d. Default: unlimited.", min=1.0),
     ] = None,
 ) -> None:
-    """Let somebody take part under one name, and do nothing else: prints the line to join with."""
+    """Create credentials for one worker and print its join command.
+
+    The credentials allow joining the run under the given name, and nothing else.
+    """
     from anabranch.commands.invitations import invite as make
 
     where = given or url
@@ -57,12 +61,8 @@ def invite(
 
 
 @app.command()
-def revoke(
-    words: Annotated[
-        list[str], typer.Argument(help="a member's name; URL: or ANABRANCH_URL", metavar="[URL|DIR] NAME")
-    ],
-) -> None:
-    """End an invitation at once: its connections are closed, and its worker ends."""
+def revoke(words: UrlAndName) -> None:
+    """Revoke an invitation, disconnecting and stopping its worker."""
     from anabranch.commands.invitations import revoke as end
 
     url, name = where_and_what(words, "a member's name")
@@ -72,7 +72,7 @@ def revoke(
 
 @app.command()
 def invitations(url: Url = "", as_json: AsJson = False) -> None:
-    """Who is invited to the run, and until when."""
+    """List the run's invitations and their expiry times."""
     from anabranch.commands.invitations import invitations as read
 
     found = run_async(read(running_url(url)))
@@ -90,10 +90,10 @@ def invitations(url: Url = "", as_json: AsJson = False) -> None:
 def acl(
     url: Url = "",
     install: Annotated[
-        bool, typer.Option("--install", help="make them, with new passwords, and print their URLs")
+        bool, typer.Option("--install", help="Create the users with new passwords and print their URLs.")
     ] = False,
 ) -> None:
-    """Users for a server of your own, each with no more rights than its work needs."""
+    """Print least-privilege ACL users for your own server."""
     from anabranch.commands.invitations import install_roles, role_lines
 
     if not install:

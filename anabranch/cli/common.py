@@ -1,4 +1,4 @@
-"""What all commands share: the application, its options, and how a run is named."""
+"""The Typer application, shared options, and resolution of run URLs and directories."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from anabranch.cli.reading import Commands, Group
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 
-HOME = Path("runs/run")  # where `up` keeps a run if nobody names another folder
+HOME = Path("runs/run")  # the default run directory of `up`
 
 app = Commands(
     cls=Group,
     name="anabranch",
-    help="Train one model on machines that come and go. Start here: `anabranch demo`.",
-    epilog="Exit status: 0 done (so is what goes on until Ctrl-C, as `worker`), 1 done and not as it should be (a "
-    "replay that differs, a doctor's finding), 2 not done (one line says why), 130 cut short by Ctrl-C.",
+    help="Fault-tolerant, low-communication distributed training for PyTorch. Start here: `anabranch demo`.",
+    epilog="Exit status: 0 success (including Ctrl-C for commands that run until stopped, such as `worker`), 1 a "
+    "check failed (such as `replay` or `doctor`), 2 error (explained in one line), 130 interrupted by Ctrl-C.",
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
@@ -37,21 +37,26 @@ Url = Annotated[
     str,
     typer.Argument(
         envvar="ANABRANCH_URL",
-        help=f"redis[s]://[user:password@]host[:port]/DB?run=NAME, or the run directory of `up`; by default {HOME}",
+        help=f"Run URL (redis[s]://[user:password@]host[:port]/DB?run=NAME) or run directory. Default: {HOME}.",
         metavar="[URL|DIR]",
         show_default=False,
     ),
 ]
-SpecPath = Annotated[Path | None, typer.Option("--spec", help="run.toml; see --print-config for every setting")]
-Overrides = Annotated[
-    list[str] | None, typer.Option("--set", help="section.key=value, may be repeated", metavar="KEY=VALUE")
+UrlAndName = Annotated[
+    list[str], typer.Argument(help="The run (default: ANABRANCH_URL) and a member's name.", metavar="[URL|DIR] NAME")
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="machine-readable output")]
+SpecPath = Annotated[
+    Path | None, typer.Option("--spec", help="Settings file (run.toml). `up --print-config` prints one.")
+]
+Overrides = Annotated[
+    list[str] | None,
+    typer.Option("--set", help="Override a setting: section.key=value. Repeatable.", metavar="KEY=VALUE"),
+]
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 def run_url(text: str) -> RunUrl:
-    """The run that a URL names, or the one that `up` keeps in a folder; "": the one in `HOME`, if there is one.
-    Every line that is logged from now on says which."""
+    """Resolve a URL or run directory ("" means `HOME`), and tag later log lines with the run name."""
     folder = folder_of(text)
     if folder is None and text and not re.search("[:@?]", text):
         raise UsageError(f"{text}: no such folder, and no URL of a run (redis://host:port/0?run=NAME)")
@@ -61,12 +66,12 @@ def run_url(text: str) -> RunUrl:
 
 
 def running_url(text: str) -> RunUrl:
-    """`run_url` for who looks at a run or steers it. `UsageError` if `up` keeps it in a folder and does not run."""
+    """Like `run_url`, but raise `UsageError` if the directory's embedded server is not running."""
     url, folder = run_url(text), folder_of(text)
     if folder is None or not (folder / "data").is_dir() or (listens := _listens(url)):
         return url
     if (beside := _server_url(folder)) is not None and _listens(beside):
-        return beside  # what encrypts before the server is gone, or this machine has another address by now
+        return beside  # the TLS proxy is down, or this machine's address has changed
     if listens is False:
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(max(item.stat().st_mtime for item in folder.iterdir())))
         again = "anabranch up" if folder == HOME else f"anabranch up --dir {shlex.quote(str(folder))}"
@@ -75,13 +80,13 @@ def running_url(text: str) -> RunUrl:
 
 
 def _server_url(folder: Path) -> RunUrl | None:
-    """The server of `up` itself, which listens on this machine only where members' connections are encrypted."""
+    """Return the local URL of the embedded server behind the TLS proxy, if there is one."""
     path = folder / "server-url"
     return RunUrl.parse(path.read_text(encoding="utf-8")) if path.exists() else None
 
 
 def _listens(url: RunUrl) -> bool | None:
-    """Whether there is a server; None: there may be one that we cannot reach."""
+    """Whether a server is listening, or None if the host is unreachable."""
     parts = urlsplit(url.server)
     try:
         with socket.create_connection((parts.hostname or "", parts.port or 0), timeout=1.0):
@@ -93,15 +98,14 @@ def _listens(url: RunUrl) -> bool | None:
 
 
 def typed_address(text: str) -> str:
-    """What a person types for the run that an argument named, to put into advice: nothing where commands find it by
-    themselves, and `URL` for a URL with a password."""
+    """Format the run argument for suggested commands: "" for the default run, `URL` if it has a password."""
     if not text or text == os.environ.get(URL_VARIABLE):
         return ""
     return RunUrl.parse(text).pasteable if "://" in text else shlex.quote(text)
 
 
 def folder_of(text: str) -> Path | None:
-    """The run directory that an argument names (`HOME` if it is empty); None: it is a URL, or no folder is there."""
+    """Return the named run directory (`HOME` for ""), or None for a URL or a missing folder."""
     if "://" in text:
         return None
     folder = values.folder(values.unquoted(text) or HOME)
@@ -109,7 +113,7 @@ def folder_of(text: str) -> Path | None:
 
 
 def stored_url(folder: Path) -> str:
-    """What others join the run in this folder with, as `up` wrote it; `UsageError` if there was none."""
+    """Read the join URL that `up` wrote to this folder."""
     try:
         return (folder / "url").read_text(encoding="utf-8").strip()
     except OSError:
@@ -121,7 +125,7 @@ def join_line(url: str) -> str:
 
 
 def where_and_what(words: list[str], what: str) -> tuple[str, str]:
-    """Two arguments, the first of which may be in the environment: more than a parser knows."""
+    """Split `[URL] VALUE`. The parser does not support an optional argument before a required one."""
     *where, last = words
     if len(where) > 1:
         raise UsageError(f"{' '.join(map(repr, words))}: expected a URL and {what}")
@@ -137,12 +141,10 @@ def _version(wanted: bool) -> None:
 @app.callback()
 def _options(
     version: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="print the version")
+        bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
     ] = False,
-    debug: Annotated[
-        bool, typer.Option("--debug", "-v", help="log everything, and errors with their traceback")
-    ] = False,
-    log_format: Annotated[logs.Format, typer.Option(help="json: an object a line, for log collectors")] = "text",
+    debug: Annotated[bool, typer.Option("--debug", "-v", help="Show debug logs and tracebacks.")] = False,
+    log_format: Annotated[logs.Format, typer.Option(help="Log format. json writes one object per line.")] = "text",
 ) -> None:
     from anabranch._util.faults import arm_from_environment
 

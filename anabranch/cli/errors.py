@@ -1,4 +1,4 @@
-"""What ended a command, in one line with the remedy. Whatever has none is a fault of ours and keeps its traceback."""
+"""Formats expected errors as one line with a remedy. Any other error is a bug and keeps its traceback."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from importlib.util import find_spec
 
 from anabranch.errors import AnabranchError, UsageError
 
-#: Packages that a plain installation lacks, and the extra that brings them.
+#: Optional dependencies, and the extra that installs each.
 _EXTRAS = {"torch": "worker", "accelerate": "hf", "peft": "hf", "transformers": "hf", "datasets": "datasets"}
 
 _ELSEWHERE = "choose a folder that can be written to"
@@ -26,7 +26,7 @@ _REMEDIES = {
 
 
 def one_line(error: BaseException) -> str | None:
-    """None: it is to be seen with its traceback."""
+    """Return the message for an expected error, or None to show the traceback."""
     from redis.exceptions import RedisError
 
     if isinstance(error, AnabranchError | RedisError):
@@ -41,7 +41,7 @@ def one_line(error: BaseException) -> str | None:
 
 
 def require(package: str) -> None:
-    """`UsageError` if it is not installed: for commands that would begin much before they need it."""
+    """Raise `UsageError` early if a package that the command needs later is missing."""
     if find_spec(package) is None:
         raise UsageError(_missing(package) or f"the package {package} is not installed")
 

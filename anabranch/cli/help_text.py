@@ -1,4 +1,4 @@
-"""`--help`: a command's options in groups, the usual ones first."""
+"""Groups the options in `--help`, with the common ones first."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typer.core import TyperCommand, TyperOption
 
 
 class GroupedCommand(TyperCommand):
-    """Options that name a `rich_help_panel` stand in a section of that name, after those that name none."""
+    """Lists ungrouped options first, then one section for each `rich_help_panel`."""
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         groups: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": []}

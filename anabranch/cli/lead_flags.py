@@ -1,4 +1,4 @@
-"""The options of all commands that lead a run (`up`, `orchestrator`), each named once."""
+"""Options shared by the commands that run a synchronizer (`up`, `orchestrator`)."""
 
 from __future__ import annotations
 
@@ -14,64 +14,63 @@ import typer
 from anabranch._util.values import folder
 from anabranch.orchestrator.options import LeadOptions, PageOptions
 
-PagePort = Annotated[int, typer.Option(help="port of the status page; 0 picks a free one", min=0, max=65535)]
+PagePort = Annotated[int, typer.Option(help="Port of the status page. 0 picks a free port.", min=0, max=65535)]
 
 
 @dataclass(frozen=True)
 class LeadFlags:
-    """What was typed."""
+    """The parsed options."""
 
-    page_host: Annotated[str, typer.Option(help="address of the status page")] = "127.0.0.1"
+    page_host: Annotated[str, typer.Option(help="Address that the status page listens on.")] = "127.0.0.1"
     page_port: PagePort = 0
     page_names: Annotated[
         list[str] | None,
-        typer.Option("--page-name", help="host name a proxy gives the page; may be repeated", metavar="HOST"),
+        typer.Option("--page-name", help="Host name of the page behind a proxy. Repeatable.", metavar="HOST"),
     ] = None
     price: Annotated[
         float | None,
-        typer.Option("--price-per-hour", help="of one worker: the page says what the run has cost", min=0.0),
+        typer.Option(
+            "--price-per-hour", help="Hourly price of one worker, for the cost on the status page.", min=0.0
+        ),
     ] = None
-    init: Annotated[Path | None, typer.Option(help="safetensors file with the initial weights")] = None
+    init: Annotated[Path | None, typer.Option(help="Safetensors file with the initial weights.")] = None
     checkpoints: Annotated[
         str | None,
-        typer.Option(
-            help="where checkpoints are kept: a folder or an fsspec URL (s3://bucket/run); by default in --dir"
-        ),
+        typer.Option(help="Folder or fsspec URL (s3://bucket/run) for checkpoints. Default: inside --dir."),
     ] = None
     payloads: Annotated[
         str,
         typer.Option(
-            help="a second server for workers' contributions, which needs no disk: its URL, or a port of the first "
-            "one's machine; memory: one that `up` starts; none: they go by the run's own server",
+            help="Separate, diskless server for contribution payloads: a URL, a port on the main server's host, "
+            "memory (started by `up`), or none (use the main server).",
             metavar="SERVER",
         ),
     ] = ""
-    drain_s: Annotated[float, typer.Option(help="seconds to finish what is in flight at SIGTERM", min=0.0)] = 10.0
-    journal_mb: Annotated[int, typer.Option(help="what the journal in --dir may grow to; 0: none", min=0)] = (
-        LeadOptions.journal_mb
-    )
+    drain_s: Annotated[float, typer.Option(help="Seconds to finish in-flight work after SIGTERM.", min=0.0)] = 10.0
+    journal_mb: Annotated[
+        int, typer.Option(help="Size limit of the decision journal in --dir. 0 disables it.", min=0)
+    ] = LeadOptions.journal_mb
     tape_mb: Annotated[
-        int, typer.Option(help="what tape.jsonl and its older parts may grow to; 0: without end", min=0)
+        int, typer.Option(help="Size limit of the event log (tape.jsonl and rotated files). 0: unlimited.", min=0)
     ] = LeadOptions.tape_mb
     archive_mb: Annotated[
-        int, typer.Option(help="keep what was merged in --dir, for `replay merges`, up to so much", min=0)
+        int, typer.Option(help="Size limit of the merge archive in --dir, for `replay merges`. 0 disables it.", min=0)
     ] = 0
     alert_url: Annotated[
         str | None,
-        typer.Option(help="post there, as JSON, what goes wrong and when it is over", metavar="https://…"),
+        typer.Option(help="Webhook that receives JSON when a finding appears or is resolved.", metavar="https://…"),
     ] = None
     sinks: Annotated[
         list[str] | None,
         typer.Option(
             "--sink",
-            help="write figures there, too: tensorboard:FOLDER, wandb:PROJECT, trackio:PROJECT or mlflow:EXPERIMENT; "
-            "may be repeated",
+            help="Send metrics to tensorboard:FOLDER, wandb:PROJECT, trackio:PROJECT or mlflow:EXPERIMENT. "
+            "Repeatable.",
             metavar="KIND:WHERE",
         ),
     ] = None
 
     def options(self, *, page: bool = True) -> LeadOptions:
-        """`page`: whether one is served."""
         shown = PageOptions(
             host=self.page_host, port=self.page_port, names=tuple(self.page_names or ()), price_per_hour=self.price
         )
@@ -82,14 +81,13 @@ class LeadFlags:
 
 
 def _sink(text: str) -> str:
-    """With a folder as the shell would give it: none reads the ~ in `tensorboard:~/logs`."""
+    """Expand the ~ in `tensorboard:~/logs`, which shells leave alone."""
     kind, separator, where = text.partition(":")
     return f"{kind}{separator}{folder(where)}" if where.startswith("~") else text
 
 
 def leads(**defaults: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """For a command with a parameter `flags: LeadFlags`: the command line shows one option for each field instead.
-    `defaults` replaces defaults for this command."""
+    """Expand a command's `flags: LeadFlags` parameter into one option per field, with optional new `defaults`."""
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         types = get_type_hints(LeadFlags, include_extras=True)

@@ -1,4 +1,4 @@
-"""What a process says on standard error: lines for people, or one JSON object each."""
+"""Logging to standard error, as text or JSON lines."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from typing import Literal
 
 Format = Literal["text", "json"]
 
-#: What a line may be about, if whoever logs it says so (`extra`).
+#: Structured fields that log calls can pass in `extra`.
 FIELDS = ("event", "epoch", "round", "fragment", "version", "member")
 
-TALKATIVE = ("httpx", "httpx2", "gguf")  # a line for each request, or file
+TALKATIVE = ("httpx", "httpx2", "gguf")  # these log every request or file
 
 log = logging.getLogger("anabranch")
 
-_about: dict[str, str] = {}  # of every line of this process
+_about: dict[str, str] = {}  # added to every JSON line
 
 
 def begin(form: Format, *, debug: bool) -> None:
-    """Log from now on; `debug`: everything, and tracebacks of errors that are one line otherwise."""
+    """Configure logging. `debug` enables debug messages and tracebacks."""
     handler = logging.StreamHandler(sys.stderr)
     text = "%(asctime)s %(levelname)-7s %(name)s %(message)s" if debug else "%(asctime)s %(message)s"
     handler.setFormatter(_JsonLines() if form == "json" else logging.Formatter(text, "%Y-%m-%d %H:%M:%S"))
@@ -32,7 +32,7 @@ def begin(form: Format, *, debug: bool) -> None:
 
 
 def say_why_it_ends(text: str) -> None:
-    """The last line of a process that could not do what it was asked for."""
+    """Print the error that terminates the process."""
     if any(isinstance(handler.formatter, _JsonLines) for handler in logging.getLogger().handlers):
         log.error("%s", text)
     else:
@@ -41,12 +41,12 @@ def say_why_it_ends(text: str) -> None:
 
 
 def about(**fields: str) -> None:
-    """What all lines of this process are about, as `run` and `member`."""
+    """Add fields such as `run` and `member` to all later JSON lines."""
     _about.update(fields)
 
 
 class _JsonLines(logging.Formatter):
-    """`time` (seconds since 1970), `level`, `logger`, `message`, what it is about, `traceback` if there is one."""
+    """Writes `time` (Unix seconds), `level`, `logger`, `message`, context fields and an optional `traceback`."""
 
     def format(self, record: logging.LogRecord) -> str:
         said = {key: getattr(record, key) for key in FIELDS if hasattr(record, key)}

@@ -1,4 +1,4 @@
-"""Commands for what a run has trained."""
+"""Commands that use a trained model."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from anabranch.cli.workers import Lora, Model, TaskName, task_options
 CheckpointPath = Annotated[
     str,
     typer.Argument(
-        help="a checkpoint, or a run directory (its newest one): a folder or an fsspec URL", metavar="CHECKPOINT"
+        help="Checkpoint, or run directory (uses its newest checkpoint), as a path or fsspec URL.",
+        metavar="CHECKPOINT",
     ),
 ]
 
@@ -21,17 +22,17 @@ CheckpointPath = Annotated[
 @app.command()
 def sample(
     where: CheckpointPath,
-    prompt: Annotated[str, typer.Option(help="text to continue")] = "def ",
+    prompt: Annotated[str, typer.Option(help="Text to continue.")] = "def ",
     length: Annotated[
-        int, typer.Option("--bytes", help="how much to generate, in the task's units (gpt: bytes)", min=1, max=65536)
+        int, typer.Option("--bytes", help="Number of tokens to generate (bytes for the gpt task).", min=1, max=65536)
     ] = 400,
-    temperature: Annotated[float, typer.Option(min=0.0)] = 0.8,
-    seed: Annotated[int, typer.Option()] = 0,
+    temperature: Annotated[float, typer.Option(help="Sampling temperature. 0 is greedy.", min=0.0)] = 0.8,
+    seed: Annotated[int, typer.Option(help="Random seed.")] = 0,
     task: TaskName = None,
     model: Model = None,
     lora: Lora = None,
 ) -> None:
-    """Let a checkpointed model write a few lines."""
+    """Generate text from a checkpoint."""
     from anabranch.commands.output.terminal import busy
     from anabranch.export.sample import sample_checkpoint
 
@@ -44,22 +45,22 @@ def sample(
 @app.command()
 def export(
     where: CheckpointPath,
-    out: Annotated[Path, typer.Argument(help="the folder to write: new, or empty", metavar="OUT")],
+    out: Annotated[Path, typer.Argument(help="Output folder. Must be new or empty.", metavar="OUT")],
     format_: Annotated[
         Literal["hf", "safetensors", "gguf", "merged"],
         typer.Option(
             "--format",
-            help="hf: for transformers' from_pretrained, or PEFT's; safetensors: tensors only; gguf: adapters for "
-            "llama.cpp and Ollama; merged: adapters added to their base model",
+            help="hf: for from_pretrained of transformers or PEFT. safetensors: tensors only. gguf: adapters for "
+            "llama.cpp and Ollama. merged: adapters merged into their base model.",
         ),
     ] = "hf",
     config: Annotated[
         Path | None,
-        typer.Option(help="config.json, or a folder with one (its tokenizer comes along); else what the run kept"),
+        typer.Option(help="config.json, or a folder with it and a tokenizer. Default: the config stored in the run."),
     ] = None,
-    max_shard_mb: Annotated[int, typer.Option(help="largest file, in 10⁶ bytes", min=1)] = 5000,
+    max_shard_mb: Annotated[int, typer.Option(help="Maximum size of a weights file, in 10⁶ bytes.", min=1)] = 5000,
 ) -> None:
-    """Write a checkpoint's model as a folder that other programs load."""
+    """Export a checkpoint in a format that other tools load."""
     from anabranch.commands.output.terminal import busy
     from anabranch.export.model_folder import ExportOptions, export_checkpoint
 

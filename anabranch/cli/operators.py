@@ -1,4 +1,4 @@
-"""Commands for who looks after runs."""
+"""Commands that inspect and control a run."""
 
 from __future__ import annotations
 
@@ -11,7 +11,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from anabranch._util.loops import run_async
-from anabranch.cli.common import AsJson, Url, app, folder_of, run_url, running_url, typed_address, where_and_what
+from anabranch.cli.common import (
+    AsJson,
+    Url,
+    UrlAndName,
+    app,
+    folder_of,
+    run_url,
+    running_url,
+    typed_address,
+    where_and_what,
+)
 from anabranch.commands.output.terminal import plain_console, print_line
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
@@ -20,21 +30,24 @@ from anabranch.queue.protocol.actions import ACTIONS, Action
 if TYPE_CHECKING:
     from anabranch.commands.doctor import Check
 
-WATCH_S = 1.0  # as often as the leader stores what is shown
+WATCH_S = 1.0  # the leader stores a status snapshot at this interval
 
-Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="until it is done, and say what came of it")]
+Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the command to finish and print its result.")]
 
 
-# --- looking ------------------------------------------------------------------------------------------------
+# --- inspection ---------------------------------------------------------------------------------------------
 
 
 @app.command()
 def status(
     url: Url = "",
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="go on, until Ctrl-C")] = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh until Ctrl-C.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """What the run is doing, and why. With --watch --json: an object a second."""
+    """Show the run's progress and findings.
+
+    With --watch --json, print one object per second.
+    """
     from anabranch.commands.operate import status as read_status
     from anabranch.commands.output.status_screen import print_status
     from anabranch.orchestrator.core.status.findings import addressed
@@ -52,8 +65,7 @@ def status(
 
 
 def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
-    """Until Ctrl-C, which is how it is meant to end. Without a terminal (a file, a pipe): a line a second, and each
-    finding when it is new."""
+    """Refresh until Ctrl-C. Without a terminal, print one line per second and each new finding."""
     from rich.live import Live
 
     from anabranch.commands.operate import status as read_status
@@ -92,7 +104,7 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
 
 @app.command()
 def workers(url: Url = "", as_json: AsJson = False) -> None:
-    """Everybody in the run, those first who need attention, and who is gone and why."""
+    """List current and departed members, those with findings first."""
     from anabranch.commands.operate import status as read_status
     from anabranch.commands.output.status_screen import gone_lines
     from anabranch.commands.output.tables import members_table
@@ -114,7 +126,7 @@ def workers(url: Url = "", as_json: AsJson = False) -> None:
 
 @app.command()
 def runs(url: Url = "", as_json: AsJson = False) -> None:
-    """What is on this server."""
+    """List the runs on a server."""
     from anabranch.commands.operate import runs as read_runs
     from anabranch.commands.output.tables import runs_table
 
@@ -131,12 +143,17 @@ def runs(url: Url = "", as_json: AsJson = False) -> None:
 def doctor(
     url: Url = "",
     parameters: Annotated[
-        str | None, typer.Option(help="of the model, as 125M or 7B; by default the run's", metavar="N")
+        str | None, typer.Option(help="Model size, such as 125M or 7B. Default: the run's model.", metavar="N")
     ] = None,
-    workers: Annotated[int | None, typer.Option(help="how many there will be; by default those now", min=1)] = None,
+    workers: Annotated[
+        int | None, typer.Option(help="Planned worker count. Default: the current one.", min=1)
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Whether server, network and disk are fit for a run: a line each. Status 1 if something is to be done."""
+    """Check that the server, network and disk suit a run.
+
+    Prints one line per check, and exits with status 1 if a check fails.
+    """
     from anabranch.commands.doctor import examine, parse_count
 
     where, count = run_url(url), parse_count(parameters) if parameters is not None else None
@@ -158,11 +175,11 @@ def doctor(
         raise typer.Exit(1)
 
 
-# --- changing -----------------------------------------------------------------------------------------------
+# --- control ------------------------------------------------------------------------------------------------
 
 
 def _command_of(action: Action) -> None:
-    """A command for an action that takes nothing."""
+    """Register a command for an action without arguments."""
 
     @app.command(action, help=ACTIONS[action].help)
     def send(url: Url = "", wait: Wait = True) -> None:
@@ -171,12 +188,7 @@ def _command_of(action: Action) -> None:
 
 def _command_to_member(action: Action) -> None:
     @app.command(action, help=ACTIONS[action].help)
-    def send(
-        words: Annotated[
-            list[str], typer.Argument(help="a member's name; URL: or ANABRANCH_URL", metavar="[URL|DIR] NAME")
-        ],
-        wait: Wait = True,
-    ) -> None:
+    def send(words: UrlAndName, wait: Wait = True) -> None:
         url, name = where_and_what(words, "a member's name")
         _command(url, action, wait=wait, key=name)
 
@@ -190,7 +202,10 @@ for _action, _kind in ACTIONS.items():
 def set_(
     words: Annotated[
         list[str],
-        typer.Argument(help="for example rounds.quorum=2; URL: or ANABRANCH_URL", metavar="[URL|DIR] KEY=VALUE"),
+        typer.Argument(
+            help="The run (default: ANABRANCH_URL) and a setting, such as rounds.quorum=2.",
+            metavar="[URL|DIR] KEY=VALUE",
+        ),
     ],
     wait: Wait = True,
 ) -> None:
@@ -209,12 +224,15 @@ def set_(
 @app.command()
 def restore(
     where: Annotated[
-        str, typer.Argument(help="a checkpoint, a run directory (its newest one), or a URL", metavar="CHECKPOINT")
+        str, typer.Argument(help="Checkpoint or run directory (its newest), as a path or URL.", metavar="CHECKPOINT")
     ],
     url: Url = "",
-    force: Annotated[bool, typer.Option(help="also where the server holds a model of this run")] = False,
+    force: Annotated[bool, typer.Option(help="Overwrite the run's model if the server already has one.")] = False,
 ) -> None:
-    """Put a checkpoint in the place of what the server holds of a run; continue it with `orchestrator`, or `up`."""
+    """Restore a run on its server from a checkpoint.
+
+    Afterwards, continue the run with `orchestrator` or `up`.
+    """
     from anabranch.commands.output.terminal import busy
     from anabranch.commands.run_directory import has_begun
     from anabranch.commands.up import at_rest
@@ -225,7 +243,7 @@ def restore(
     async def run() -> str:
         if folder is None or not has_begun(folder):
             return await put(there, where, force=force)
-        async with at_rest(folder, there.run) as own:  # which has a server only while `up` leads the run
+        async with at_rest(folder, there.run) as own:  # the embedded server is not running without `up`
             return await put(own, where, force=force)
 
     with busy(f"reading {where}, checking it, uploading it"):
@@ -238,13 +256,14 @@ def remove(
     url: Url = "",
     payloads: Annotated[
         str,
-        typer.Option(
-            help="the second server for contributions, if the run does not name it itself", metavar="SERVER"
-        ),
+        typer.Option(help="Separate payload server, if the run's record does not name it.", metavar="SERVER"),
     ] = "",
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="do not ask")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
-    """Remove a run that is over from its server, and nothing else: checkpoints stay, and `restore` brings it back."""
+    """Delete a finished run from its server.
+
+    Checkpoints are kept, so `restore` can bring the run back.
+    """
     from anabranch.commands.operate import remove as take_away
 
     def agree(what: str) -> None:

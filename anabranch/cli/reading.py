@@ -1,4 +1,4 @@
-"""How commands read what was typed: paths with `~`, and numbers with units, as settings have them (`values`)."""
+"""Argument parsing shared by all commands: paths with `~`, and numbers with units as in settings (`values`)."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from anabranch.cli.help_text import GroupedCommand
 from anabranch.queue.client.url import without_passwords
 
 Command = Callable[..., Any]
-_Complaint: Any = typer.BadParameter.__base__  # of a parser that typer has of its own, or of click
+_Complaint: Any = typer.BadParameter.__base__  # from click, or from typer's vendored copy
 
 
 class Group(TyperGroup):
-    """Complains about what was typed without its passwords: an argument too many may be a URL."""
+    """Redacts passwords in usage errors, since an unexpected argument may be a URL."""
 
     def invoke(self, ctx: Any) -> Any:
         try:
@@ -33,7 +33,7 @@ class Group(TyperGroup):
 
 
 class Commands(typer.Typer):
-    """Commands whose options of type `Path`, and whose numbers with a unit in their name, are all read alike."""
+    """Expands `Path` options, and accepts units for numeric options whose name has a unit suffix."""
 
     def command(self, name: str | None = None, **more: Any) -> Callable[[CommandFunctionType], CommandFunctionType]:
         register = super().command(name, cls=GroupedCommand, **more)
@@ -64,7 +64,7 @@ def _path(value: object) -> object:
 
 
 def _with_unit(name: str, annotation: Any) -> Any:
-    """The annotation of a number, which may now say its unit if `name` has one."""
+    """Add a unit-aware parser to a numeric annotation if `name` has a unit suffix."""
     kind, *infos = get_args(annotation) if get_origin(annotation) is Annotated else (annotation,)
     number = next((of for of in (int, float) if of in (kind, *get_args(kind))), None)
     if number is None or not _has_unit(name) or not infos or not isinstance(infos[0], ParameterInfo):

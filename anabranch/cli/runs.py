@@ -1,4 +1,4 @@
-"""Commands that begin a run, or go on with one."""
+"""Commands that start or resume a run."""
 
 from __future__ import annotations
 
@@ -30,31 +30,30 @@ if TYPE_CHECKING:
     from anabranch.orchestrator.options import LeadOptions
     from anabranch.spec import RunSpec
 
-PrintConfig = Annotated[bool, typer.Option("--print-config", help="print the settings in force as TOML and exit")]
-Directory = Annotated[Path, typer.Option("--dir", help="run directory (mode 0700)")]
+PrintConfig = Annotated[bool, typer.Option("--print-config", help="Print the effective settings as TOML and exit.")]
+Directory = Annotated[Path, typer.Option("--dir", help="Run directory (mode 0700).")]
 
 
 @app.command()
 def demo(
-    minutes: Annotated[float, typer.Option(help="minutes of training", min=0.02)] = 2.0,
+    minutes: Annotated[float, typer.Option(help="Training time in minutes.", min=0.02)] = 2.0,
     workers: Annotated[
-        int, typer.Option(help="worker processes, of duty cycle 1, 1/2, 1/4 in turn", min=1, max=64)
+        int, typer.Option(help="Number of workers. Their duty cycles alternate: 1, 1/2, 1/4.", min=1, max=64)
     ] = 3,
     port: PagePort = 0,
-    directory: Annotated[
-        Path | None, typer.Option("--dir", help="run directory; by default runs/demo-<time>")
-    ] = None,
-    text: Annotated[Path | None, typer.Option(help="train on this folder instead of Python's own sources")] = None,
+    directory: Annotated[Path | None, typer.Option("--dir", help="Run directory. Default: runs/demo-<time>.")] = None,
+    text: Annotated[Path | None, typer.Option(help="Folder of training text. Default: Python's own sources.")] = None,
     adapter: Annotated[
-        bool, typer.Option("--adapter", help="fine-tune a language model with LoRA, and ask it before and after")
+        bool, typer.Option("--adapter", help="Fine-tune a language model with LoRA; show answers before and after.")
     ] = False,
     model: Annotated[
-        str | None, typer.Option(help="which one: a folder, or owner/name on huggingface.co", metavar="MODEL")
+        str | None,
+        typer.Option(help="Model to fine-tune: a folder, or owner/name on huggingface.co.", metavar="MODEL"),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Train a small language model with three unequal workers on this machine, for two minutes."""
-    require("torch")  # for the workers: by then everything else would run
+    """Train a small language model on local workers of unequal speed."""
+    require("torch")  # fail before the server starts, not later in the workers
     if model is not None or adapter:
         from anabranch.commands.demo.adapter import MODEL, fetch
 
@@ -90,30 +89,32 @@ def up(
     directory: Directory = HOME,
     name: Annotated[
         str | None,
-        typer.Option(help="the run's name; by default that of the run in --dir, else run.toml's, else the folder's"),
+        typer.Option(
+            help="Run name. Default: the existing run in --dir, the name in run.toml, or the folder's name."
+        ),
     ] = None,
     spec: SpecPath = None,
     overrides: Overrides = None,
     host: Annotated[
         str | None,
         typer.Option(
-            help="address the server listens on, 127.0.0.1 at first; not loopback: joinable from elsewhere; kept for "
-            "the next time"
+            help="Address that the server listens on (initially 127.0.0.1). Remote workers need a non-loopback "
+            "address. Remembered across restarts."
         ),
     ] = None,
     port: Annotated[
-        int | None, typer.Option(help="port of the server; kept for the next time", min=1, max=65535)
+        int | None, typer.Option(help="Server port. Remembered across restarts.", min=1, max=65535)
     ] = None,
     tls: Annotated[
         bool | None,
         typer.Option(
             "--tls/--no-tls",
-            help="encrypt what members send and receive; by default in a new --dir if --host is not loopback",
+            help="Encrypt connections. Default: on for a new --dir if --host is not loopback.",
         ),
     ] = None,
     print_config: PrintConfig = False,
 ) -> None:
-    """Start (or continue) a run here: embedded server, synchronizer and status page."""
+    """Start or resume a run: embedded server, synchronizer and status page."""
     from anabranch.commands.definition import named, run_in, say_overruled
     from anabranch.commands.run_directory import has_begun
 
@@ -141,7 +142,7 @@ async def _keep_up(
     port: int | None,
     tls: bool | None,
 ) -> None:
-    """Until a signal or a stop of the run; `ServerError` if the embedded server ends by itself."""
+    """Run until a signal arrives or the run stops. Raises `ServerError` if the embedded server exits."""
     from anabranch.commands.up import bring_up, members_left
 
     ending = asyncio.Event()
@@ -149,7 +150,7 @@ async def _keep_up(
         async with bring_up(directory, settings, name, options, host, port, tls) as running:
             dead = asyncio.create_task(running.server.wait_dead(), name="cli: watch the server")
             try:
-                # Who types the next command at once must not hear that there is no such run.
+                # Print the join command only after the run exists on the server.
                 await _first_of(ending, running.synchronizer.known, running.task, dead)
                 typer.echo(f"run directory: {directory}\nstatus page:   {running.page}")
                 typer.echo(f"join with:     {join_line(stored_url(directory))}")
@@ -168,15 +169,15 @@ def url_(
     where: Annotated[
         str,
         typer.Argument(
-            help=f"a run directory, or a URL; by default {URL_VARIABLE}, or {HOME}",
+            help=f"Run directory or URL. Default: {URL_VARIABLE}, or {HOME}.",
             metavar="[URL|DIR]",
             show_default=False,
         ),
     ] = "",
-    directory: Annotated[Path | None, typer.Option("--dir", help="the same as a run directory")] = None,
-    bare: Annotated[bool, typer.Option("--bare", help="the URL alone, for scripts")] = False,
+    directory: Annotated[Path | None, typer.Option("--dir", help="Alternative to the DIR argument.")] = None,
+    bare: Annotated[bool, typer.Option("--bare", help="Print only the URL, for scripts.")] = False,
 ) -> None:
-    """How others join a run: the line that `up` printed when it began."""
+    """Print the command that joins a run."""
     if not where and directory is not None:
         url = stored_url(directory)
     else:
@@ -184,6 +185,7 @@ def url_(
     typer.echo(url if bare else join_line(url))
 
 
+@app.command("synchronizer", help="Alias of `orchestrator`.")
 @app.command()
 @leads(page_port=8765)
 def orchestrator(
@@ -191,11 +193,13 @@ def orchestrator(
     url: Url = "",
     spec: SpecPath = None,
     overrides: Overrides = None,
-    directory: Annotated[Path | None, typer.Option("--dir", help="folder for tape, journal and checkpoints")] = None,
-    page: Annotated[bool, typer.Option(help="serve the status page")] = True,
+    directory: Annotated[
+        Path | None, typer.Option("--dir", help="Folder for event log, journal and checkpoints.")
+    ] = None,
+    page: Annotated[bool, typer.Option(help="Serve the status page.")] = True,
     print_config: PrintConfig = False,
 ) -> None:
-    """Run the synchronizer (and its status page) against a Redis or Valkey server of yours."""
+    """Run the synchronizer on your own Redis or Valkey server."""
     where = run_url(url) if url or not print_config else RunUrl("", "run")
     from anabranch.commands.definition import named, unless_begun
 
@@ -212,7 +216,7 @@ def orchestrator(
         ending = asyncio.Event()
         folder = RunDirectory(directory) if directory is not None else None
         if folder is not None:
-            folder.write("url", str(where))  # so that the folder stands for the run in other commands
+            folder.write("url", str(where))  # lets other commands accept the folder instead of the URL
         given = settings if spec is not None or overrides else await unless_begun(where, settings)
         with set_on_signals(ending):
             async with lead(where, given, folder, options) as led:
@@ -226,9 +230,12 @@ def orchestrator(
 @app.command()
 def merger(
     url: Url = "",
-    name: Annotated[str | None, typer.Option(help="what the leader's log calls it; made up by default")] = None,
+    name: Annotated[str | None, typer.Option(help="Name in the synchronizer's log. Default: generated.")] = None,
 ) -> None:
-    """Merge for whoever leads the run, beside others: for models that one machine cannot hold."""
+    """Merge a share of the fragments for the synchronizer.
+
+    Run several mergers for a model that does not fit on one machine.
+    """
     from anabranch.orchestrator.model.remote.process import MergerProcess
 
     where = run_url(url)
@@ -248,7 +255,7 @@ def _settings(spec: Path | None, overrides: list[str] | None) -> RunSpec:
 
 
 async def _first_of(ending: asyncio.Event, other: asyncio.Event, *works: asyncio.Future[Any]) -> None:
-    """Until a signal, the other event, or the end of one of `works`."""
+    """Wait until either event is set or one of `works` finishes."""
     waits = [asyncio.create_task(event.wait(), name="cli: wait") for event in (ending, other)]
     try:
         await asyncio.wait([*works, *waits], return_when=asyncio.FIRST_COMPLETED)

@@ -1,4 +1,4 @@
-"""Commands that study a fleet before it exists, and a run after it was recorded."""
+"""Commands that simulate a fleet or analyze a recorded run."""
 
 from __future__ import annotations
 
@@ -23,27 +23,29 @@ from anabranch.errors import UsageError
 def simulate(
     table: Annotated[
         Literal["published", "bandwidth", "heterogeneous", "scavenging"] | None,
-        typer.Option(help="figures of the paper beside what the simulator makes of them"),
+        typer.Option(help="Compare a table from the paper with the simulator's results."),
     ] = None,
     workers: Annotated[
-        Path | None, typer.Option(help="your machines as TOML: what they train in a day", metavar="FLEET.TOML")
+        Path | None, typer.Option(help="Simulate one day on the machines in this file.", metavar="FLEET.TOML")
     ] = None,
-    chips: Annotated[int | None, typer.Option(help="a fleet of so many alike: how to train on it", min=1)] = None,
-    mtbf_hours: Annotated[float, typer.Option(help="of one chip, between two failures", min=1e-3)] = 8760.0,
-    slice_chips: Annotated[int, typer.Option(help="chips that fail together", min=1)] = 8,
-    parameters: Annotated[float, typer.Option(help="of the model, for --chips", min=1)] = 1e9,
-    step_s: Annotated[float, typer.Option(help="seconds of a step, for --chips", min=1e-3)] = 5.0,
-    link: Annotated[str, typer.Option(help="between sites, for --chips, as in 10Gbit")] = "10Gbit",
+    chips: Annotated[int | None, typer.Option(help="Compare setups for this many identical chips.", min=1)] = None,
+    mtbf_hours: Annotated[float, typer.Option(help="Mean time between failures of one chip.", min=1e-3)] = 8760.0,
+    slice_chips: Annotated[int, typer.Option(help="Number of chips that fail together.", min=1)] = 8,
+    parameters: Annotated[float, typer.Option(help="Model size, for --chips.", min=1)] = 1e9,
+    step_s: Annotated[float, typer.Option(help="Step time in seconds, for --chips.", min=1e-3)] = 5.0,
+    link: Annotated[str, typer.Option(help="Bandwidth between sites, for --chips.")] = "10Gbit",
     spec: SpecPath = None,
     overrides: Overrides = None,
     sweeps: Annotated[
         list[str] | None,
-        typer.Option("--sweep", help="with --workers: try these values; up to twice", metavar="KEY=VALUE,VALUE"),
+        typer.Option(
+            "--sweep", help="With --workers: values to compare. At most two sweeps.", metavar="KEY=VALUE,VALUE"
+        ),
     ] = None,
-    seed: Annotated[int, typer.Option(min=0)] = 0,
+    seed: Annotated[int, typer.Option(help="Random seed.", min=0)] = 0,
     as_json: AsJson = False,
 ) -> None:
-    """Goodput, tokens and bandwidth of a fleet before it exists."""
+    """Estimate a fleet's goodput, throughput and bandwidth."""
     from anabranch.commands import simulate
     from anabranch.settings import load_spec
     from anabranch.simulate.estimate import Fleet
@@ -69,23 +71,26 @@ def simulate(
 
 @app.command()
 def chaos(
-    workers: Annotated[int, typer.Option(help="worker processes, of speed 1, 1/2, 1/4 in turn", min=1, max=256)] = 8,
-    minutes: Annotated[float, typer.Option(help="of each of two runs: without faults, and with them", min=0.1)] = 3.0,
-    faults_per_hour: Annotated[float, typer.Option(help="of the whole fleet, on average", min=0.0)] = 125.0,
+    workers: Annotated[int, typer.Option(help="Worker count. Speeds alternate: 1, 1/2, 1/4.", min=1, max=256)] = 8,
+    minutes: Annotated[
+        float, typer.Option(help="Duration of each run: one without faults, one with.", min=0.1)
+    ] = 3.0,
+    faults_per_hour: Annotated[float, typer.Option(help="Average fault rate of the whole fleet.", min=0.0)] = 125.0,
     faults: Annotated[
         str,
         typer.Option(
-            help="of kill,stop,partition,slow,nan,kill-synchronizer,stall-synchronizer,restart-server",
+            help="Comma-separated subset of "
+            "kill,stop,partition,slow,nan,kill-synchronizer,stall-synchronizer,restart-server.",
             metavar="KINDS",
         ),
     ] = "kill,stop",
-    seed: Annotated[int, typer.Option(help="the same seed, the same faults", min=0)] = 0,
+    seed: Annotated[int, typer.Option(help="Seed of the fault schedule.", min=0)] = 0,
     directory: Annotated[
-        Path | None, typer.Option("--dir", help="where logs and tapes go; runs/chaos-<time>")
+        Path | None, typer.Option("--dir", help="Folder for process and event logs. Default: runs/chaos-<time>.")
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Kill and stop processes of a real fleet on this machine, and count what it costs."""
+    """Inject faults into a local run and measure their cost."""
     from anabranch.chaos.faults import parse_kinds
     from anabranch.chaos.report import chaos, describe
     from anabranch.chaos.storm import Options
@@ -99,13 +104,16 @@ def chaos(
 
 @app.command()
 def calibrate(
-    runs: Annotated[list[Path], typer.Argument(help="run directories", metavar="RUN…")],
-    out: Annotated[Path, typer.Option(help="where the settings go, for --spec", metavar="FILE")] = Path(
+    runs: Annotated[list[Path], typer.Argument(help="Run directories.", metavar="RUN…")],
+    out: Annotated[Path, typer.Option(help="Settings file to write, for --spec.", metavar="FILE")] = Path(
         "policy.toml"
     ),
     as_json: AsJson = False,
 ) -> None:
-    """Find out from recorded runs when workers should synchronize whose machines also serve requests."""
+    """Tune the serving policy from recorded runs.
+
+    The policy decides when workers synchronize on machines that also serve inference requests.
+    """
     from anabranch.commands import simulate
 
     result, shown = simulate.calibrated(runs)
@@ -120,11 +128,11 @@ def calibrate(
 
 @app.command()
 def hours(
-    run: Annotated[Path, typer.Argument(help="a run directory", metavar="RUN")],
-    out: Annotated[Path, typer.Option(help="a file: .csv or .parquet", metavar="FILE")] = Path("hours.csv"),
-    price_per_hour: Annotated[float, typer.Option(help="of each machine", min=0)] = 0.0,
+    run: Annotated[Path, typer.Argument(help="Run directory.", metavar="RUN")],
+    out: Annotated[Path, typer.Option(help="Output file: .csv or .parquet.", metavar="FILE")] = Path("hours.csv"),
+    price_per_hour: Annotated[float, typer.Option(help="Hourly price of one machine.", min=0)] = 0.0,
 ) -> None:
-    """Cost, requests, latency and synchronizations of machines that also serve, per worker and hour."""
+    """Export hourly cost, requests, latency and syncs of serving workers."""
     from anabranch._util.recordings import segments
     from anabranch.commands.output.spreadsheets import write_rows
     from anabranch.orchestrator.replay.journal import FOLDER
@@ -135,17 +143,21 @@ def hours(
     typer.echo(f"{len(rows)} rows written to {out}")
 
 
+@app.command("events", help="Alias of `tape`: print the run's event log.")
 @app.command()
 def tape(
     where: Url = "",
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="go on with whatever happens, until Ctrl-C")] = False,
-    every: Annotated[bool, typer.Option("--all", help="also what happens in every round")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Print new events until Ctrl-C.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="Include the routine events of every round.")] = False,
     out: Annotated[
-        Path | None, typer.Option(help="write everything to a file: .jsonl, .csv or .parquet", metavar="FILE")
+        Path | None, typer.Option(help="Write all events to a .jsonl, .csv or .parquet file.", metavar="FILE")
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """What happened in a run and why, from its server or, longer ago, from a run directory."""
+    """Print the run's event log.
+
+    The server has the recent events. A run directory has a longer history.
+    """
     from anabranch.commands.operate import tape as read_tape
     from anabranch.commands.output.spreadsheets import write_events
     from anabranch.orchestrator.reporting.tape import ROUTINE, events_in, parts
@@ -182,11 +194,11 @@ def tape(
 @app.command()
 def report(
     runs: Annotated[
-        list[str], typer.Argument(help="run directories, URLs, or a folder of `anabranch chaos`", metavar="RUN…")
+        list[str], typer.Argument(help="Run directories, URLs, or a folder written by `chaos`.", metavar="RUN…")
     ],
-    out: Annotated[Path, typer.Option(help="the file to write", metavar="FILE")] = Path("report.html"),
+    out: Annotated[Path, typer.Option(help="Output file.", metavar="FILE")] = Path("report.html"),
 ) -> None:
-    """What became of a run as one HTML file that needs nothing else; several runs stand side by side."""
+    """Write a self-contained HTML report that compares one or more runs."""
     from anabranch.commands.output.terminal import busy
     from anabranch.report import collect, render
 
@@ -195,15 +207,15 @@ def report(
     typer.echo(f"written to {out}")
 
 
-replay = Commands(help="Go through again what a run recorded.", no_args_is_help=True)
+replay = Commands(help="Replay a recorded run.", no_args_is_help=True)
 app.add_typer(replay, name="replay")
 
 
 @replay.command()
 def decisions(
-    run: Annotated[Path, typer.Argument(help="a run directory", metavar="RUN")], as_json: AsJson = False
+    run: Annotated[Path, typer.Argument(help="Run directory.", metavar="RUN")], as_json: AsJson = False
 ) -> None:
-    """Feed a run's journal to a fresh decision core and compare every decision and reason."""
+    """Replay the journal and verify every decision."""
     from anabranch._util.recordings import segments
     from anabranch.orchestrator.replay.decisions import Replayed, replay_decisions
     from anabranch.orchestrator.replay.journal import FOLDER
@@ -218,12 +230,12 @@ def decisions(
 
 @replay.command()
 def what_if(
-    run: Annotated[Path, typer.Argument(help="a run directory", metavar="RUN")],
+    run: Annotated[Path, typer.Argument(help="Run directory.", metavar="RUN")],
     overrides: Overrides = None,
-    seed: Annotated[int, typer.Option(min=0)] = 0,
+    seed: Annotated[int, typer.Option(help="Random seed.", min=0)] = 0,
     as_json: AsJson = False,
 ) -> None:
-    """Play a recorded run's machines again under other settings, beside its own."""
+    """Simulate a recorded run with other settings and compare the results."""
     from anabranch._util.recordings import segments
     from anabranch.commands import simulate
     from anabranch.orchestrator.replay.journal import FOLDER
@@ -237,13 +249,14 @@ def what_if(
 
 @replay.command()
 def train(
-    run: Annotated[Path, typer.Argument(help="a run directory", metavar="RUN")],
+    run: Annotated[Path, typer.Argument(help="Run directory.", metavar="RUN")],
     diaries: Annotated[
-        Path | None, typer.Option(help="what `worker --diary FOLDER` wrote; RUN/diaries", metavar="FOLDER")
+        Path | None,
+        typer.Option(help="Training traces from `worker --diary`. Default: RUN/diaries.", metavar="FOLDER"),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Train all workers of a recorded run again, here and on the CPU, and compare the bits of what they sent."""
+    """Retrain all workers on this CPU and verify their contributions bit for bit."""
     from anabranch.orchestrator.replay.archive import Index, replay_merges
     from anabranch.workers.replay.retrain import Retrained, retrain
 
@@ -260,9 +273,9 @@ def train(
 
 @replay.command()
 def merges(
-    run: Annotated[Path, typer.Argument(help="a run directory", metavar="RUN")], as_json: AsJson = False
+    run: Annotated[Path, typer.Argument(help="Run directory.", metavar="RUN")], as_json: AsJson = False
 ) -> None:
-    """Compute every version again from the contributions that --archive-mb kept, and compare the bits."""
+    """Recompute the merges kept by --archive-mb and verify them bit for bit."""
     from anabranch.orchestrator.replay.archive import Remerged, replay_merges
 
     def progress(path: Path, done: Remerged) -> None:
@@ -274,7 +287,7 @@ def merges(
 
 
 def _tell(done: Comparison, *, as_json: bool) -> None:
-    """The outcome; status 1 if something is not the same."""
+    """Print the result, and exit with status 1 if the replay differs."""
     typer.echo(json.dumps(vars(done)) if as_json else done.summary)
     if done.difference is not None:
         raise typer.Exit(1)

@@ -1,4 +1,4 @@
-"""Commands that take part in a run."""
+"""Commands that join a run."""
 
 from __future__ import annotations
 
@@ -15,34 +15,32 @@ if TYPE_CHECKING:
     from anabranch.serving.readings import Source
 
 
-#: Sections of `--help`; the usual options stand before them.
-TRAINED, MACHINE, WATCHED = "What it trains", "This machine", "Who watches"
-SERVING = "A machine that also serves requests"
+#: Section titles in `--help`.
+TRAINED, MACHINE, WATCHED = "Task", "This machine", "Monitoring"
+SERVING = "Training alongside inference"
 
-Name = Annotated[str | None, typer.Option(help="this member's name in the run; made up by default")]
-Label = Annotated[str, typer.Option(help="free text for the status page")]
-Device = Annotated[str, typer.Option(help="auto, cpu, cuda, cuda:1, mps, xpu")]
+Name = Annotated[str | None, typer.Option(help="Member name in the run. Default: generated.")]
+Label = Annotated[str, typer.Option(help="Free text for the status page.")]
+Device = Annotated[str, typer.Option(help="Torch device: auto, cpu, cuda, cuda:1, mps or xpu.")]
 Threads = Annotated[
-    int | None, typer.Option(help="torch threads; 1 by default on cpu", min=1, rich_help_panel=MACHINE)
+    int | None, typer.Option(help="Number of torch threads. Default on CPU: 1.", min=1, rich_help_panel=MACHINE)
 ]
 TaskName = Annotated[
     str | None,
-    typer.Option("--task", help="gpt, hf or package.module:Class instead of the run's task", rich_help_panel=TRAINED),
+    typer.Option("--task", help="Override the run's task: gpt, hf or package.module:Class.", rich_help_panel=TRAINED),
 ]
 Model = Annotated[
     Path | None,
     typer.Option(
-        help="task hf: folder of the model and its tokenizer on this machine, instead of task.options.model",
+        help="Local model and tokenizer folder for the hf task. Overrides task.options.model.",
         rich_help_panel=TRAINED,
     ),
 ]
-Data = Annotated[
-    Path | None, typer.Option(help="text on this machine, a folder or a file, instead of task.options.data")
-]
+Data = Annotated[Path | None, typer.Option(help="Local data file or folder. Overrides task.options.data.")]
 Column = Annotated[
     str | None,
     typer.Option(
-        help="of JSON lines or Parquet in --data: which one is the text, instead of task.options.column",
+        help="Text column of JSON lines or Parquet data. Overrides task.options.column.",
         rich_help_panel=TRAINED,
     ),
 ]
@@ -50,94 +48,97 @@ Lora = Annotated[
     bool | None,
     typer.Option(
         "--lora/--no-lora",
-        help="task hf: train adapters only, or everything; else task.options.lora",
+        help="Train LoRA adapters or the full model (hf task). Overrides task.options.lora.",
         rich_help_panel=TRAINED,
     ),
 ]
 DrainS = Annotated[
     float,
     typer.Option(
-        "--drain-s", help="seconds to finish what is in flight at SIGTERM", min=0.0, rich_help_panel=MACHINE
+        "--drain-s", help="Seconds to finish in-flight work after SIGTERM.", min=0.0, rich_help_panel=MACHINE
     ),
 ]
 Serving = Annotated[
     str | None,
     typer.Option(
-        help="this machine also serves requests, and says here how busy it is: the worker synchronizes when that "
-        "hurts least",
+        help="Metrics URL of an inference server on this machine. The worker synchronizes when its load is low.",
         metavar="http://localhost:8000/metrics",
         rich_help_panel=SERVING,
     ),
 ]
 ServingMetrics = Annotated[
-    str, typer.Option(help="whose names the figures have: vllm, sglang, tgi, or a TOML file", rich_help_panel=SERVING)
+    str, typer.Option(help="Metric names: vllm, sglang, tgi, or a TOML file.", rich_help_panel=SERVING)
 ]
 SloS = Annotated[
-    float, typer.Option("--slo-s", help="latency above which an answer is late", rich_help_panel=SERVING)
+    float, typer.Option("--slo-s", help="Latency objective of requests, in seconds.", rich_help_panel=SERVING)
 ]
 PressureFile = Annotated[
     Path | None,
-    typer.Option(help="instead of --serving: a file that has a number from 0 to 1", rich_help_panel=SERVING),
+    typer.Option(help="File with a load from 0 to 1, as an alternative to --serving.", rich_help_panel=SERVING),
 ]
-Yields = Annotated[bool, typer.Option("--yield", help="train less while there are requests", rich_help_panel=SERVING)]
-Duty = Annotated[float, typer.Option(help="share of the time spent training")]
+Yields = Annotated[bool, typer.Option("--yield", help="Train less under inference load.", rich_help_panel=SERVING)]
+Duty = Annotated[float, typer.Option(help="Fraction of the time spent training.")]
 TrainedTask = Annotated[
     str | None,
     typer.Option(
-        "--task", help="gpt, hf or package.module:Class instead of the run's task; or synthetic",
+        "--task", help="Override the run's task: gpt, hf, synthetic or package.module:Class.",
         rich_help_panel=TRAINED,
     ),
 ]  # fmt: skip
-Batch = Annotated[str | None, typer.Option(help="items per step, or auto: what trains most tokens/s of what fits")]
+Batch = Annotated[str | None, typer.Option(help="Items per step, or auto for the fastest size that fits in memory.")]
 OffloadBase = Annotated[
     bool,
     typer.Option(
-        "--offload-base", help="keep the base on the host: saves 4 bytes per parameter", rich_help_panel=MACHINE
+        "--offload-base",
+        help="Keep the base weights in host memory. Saves 4 bytes per parameter on the device.",
+        rich_help_panel=MACHINE,
     ),
 ]
 OwnData = Annotated[
     bool,
     typer.Option(
-        "--own-data", help="train on data of this machine, not on what the run hands out", rich_help_panel=TRAINED
+        "--own-data", help="Sample local data instead of the ranges that the run assigns.", rich_help_panel=TRAINED
     ),
 ]
 WarmStart = Annotated[
     bool,
     typer.Option(
         "--warm-start",
-        help="begin with the optimizer state of another worker, if one has it",
+        help="Start from another worker's optimizer state, if available.",
         rich_help_panel=TRAINED,
     ),
 ]
 MaxUpload = Annotated[
     str | None,
     typer.Option(
-        help="what payloads may take of this machine's network, as 20Mbit; also in the URL", rich_help_panel=MACHINE
+        help="Upload limit for payloads, such as 20Mbit. Can also be set in the URL.", rich_help_panel=MACHINE
     ),
 ]
-MaxDownload = Annotated[str | None, typer.Option(help="the same for what comes in", rich_help_panel=MACHINE)]
+MaxDownload = Annotated[str | None, typer.Option(help="Download limit for payloads.", rich_help_panel=MACHINE)]
 Spot = Annotated[
     str | None,
     typer.Option(
-        help="leave in order when this cloud takes its machine back: aws, azure or gcp", metavar="CLOUD",
+        help="Leave gracefully on a preemption notice from aws, azure or gcp.", metavar="CLOUD",
         rich_help_panel=MACHINE,
     ),
 ]  # fmt: skip
 OnNotice = Annotated[
     str | None,
     typer.Option(
-        help="run this when the worker is asked to leave, beside its last work; ANABRANCH_NOTICE says why",
+        help="Command to run while the worker leaves. ANABRANCH_NOTICE holds the reason.",
         metavar="COMMAND", rich_help_panel=MACHINE,
     ),
 ]  # fmt: skip
 Diary = Annotated[
     Path | None,
-    typer.Option(help="write down there what `replay train` needs", metavar="FOLDER", rich_help_panel=WATCHED),
+    typer.Option(help="Record a training trace here, for `replay train`.", metavar="FOLDER", rich_help_panel=WATCHED),
 ]
 MetricsPort = Annotated[
-    int | None, typer.Option(help="answer Prometheus there", min=1, max=65535, rich_help_panel=WATCHED)
+    int | None, typer.Option(help="Port for Prometheus metrics.", min=1, max=65535, rich_help_panel=WATCHED)
 ]
-MetricsHost = Annotated[str, typer.Option(help="where; 0.0.0.0: from elsewhere, too", rich_help_panel=WATCHED)]
+MetricsHost = Annotated[
+    str, typer.Option(help="Metrics address. 0.0.0.0 allows remote access.", rich_help_panel=WATCHED)
+]
 
 
 @app.command()
@@ -195,22 +196,22 @@ def evaluator(
     label: Label = "",
     device: Device = "auto",
     threads: Threads = None,
-    every_s: Annotated[float, typer.Option(help="seconds between two measurements", min=0.1)] = 5.0,
+    every_s: Annotated[float, typer.Option(help="Seconds between evaluations.", min=0.1)] = 5.0,
     task: TaskName = None,
     model: Model = None,
     data: Data = None,
     column: Column = None,
     lora: Lora = None,
     prompt: Annotated[
-        str | None, typer.Option(help="log how the global model continues this text, at each measurement")
+        str | None, typer.Option(help="Log the global model's continuation of this text at each evaluation.")
     ] = None,
     samples: Annotated[
-        Path | None, typer.Option(help="write these texts there, too, as JSON lines", metavar="FILE")
+        Path | None, typer.Option(help="Also write the continuations here, as JSON lines.", metavar="FILE")
     ] = None,
-    temperature: Annotated[float, typer.Option(help="of these texts; 0: the likeliest", min=0.0)] = 0.8,
+    temperature: Annotated[float, typer.Option(help="Sampling temperature. 0 is greedy.", min=0.0)] = 0.8,
     drain_s: DrainS = 10.0,
 ) -> None:
-    """Join a run without contributing: measure held-out loss of the global model."""
+    """Measure the global model's held-out loss, without training."""
     from anabranch.workers.process.member_options import MemberOptions
     from anabranch.workers.process.run import run_evaluator
 
@@ -222,7 +223,7 @@ def evaluator(
 
 
 def _source(url: str | None, file: Path | None, metrics: str, slo_s: float, yields: bool) -> Source | None:
-    """What `worker` was told about the requests that its machine serves."""
+    """Build the source of inference load from the `worker` options."""
     from anabranch.serving.readings import Source
 
     if url is not None and file is not None:
@@ -237,7 +238,7 @@ def _source(url: str | None, file: Path | None, metrics: str, slo_s: float, yiel
 def task_options(
     model: Path | None, data: Path | None, lora: bool | None, column: str | None = None
 ) -> dict[str, Any]:
-    """What a machine says about the task goes before what the run says."""
+    """Collect the local options that override the run's task options."""
     given = {"model": model, "data": data, "column": column, "lora": lora}
     return {
         key: str(value) if isinstance(value, Path) else value for key, value in given.items() if value is not None
@@ -245,7 +246,7 @@ def task_options(
 
 
 def _ending(drain_s: float, on_notice: str | None = None) -> Any:
-    """What the first signal asks a member for, from now on."""
+    """Install signal handlers that request a graceful shutdown."""
     from anabranch.workers.process.shutdown import Ending
 
     ending = Ending(drain_s, on_notice)

@@ -1,4 +1,4 @@
-"""Numbers that people's programs hand over, checked at once: `UsageError` names key, value and what is allowed."""
+"""Validates numeric API arguments. Each `UsageError` names the argument, its value and the allowed range."""
 
 from __future__ import annotations
 
@@ -10,15 +10,12 @@ from anabranch.errors import UsageError
 if TYPE_CHECKING:
     import torch
 
-STEP_TOKENS = 2**40  # a contribution, of one step or more, may not claim more
-_SHOWN = 80  # characters of a value that is no number
+STEP_TOKENS = 2**40  # the most tokens that one contribution may report
+_SHOWN = 80  # characters of an invalid value in an error message
 
 
 def whole(name: str, value: Any, least: int = 1, most: int | None = None) -> int:
-    """A whole number: an int, numpy's, a tensor of no dimensions, or a float without a fraction; no bool.
-
-    Reading a tensor waits for its device.
-    """
+    """Accept an integral Python, numpy or 0-d tensor value, but no bool. Reading a tensor syncs its device."""
     allowed = f"a whole number, {least:,} to {most:,}" if most is not None else f"a whole number, at least {least:,}"
     number = _plain(value)
     if isinstance(number, float):
@@ -31,7 +28,7 @@ def whole(name: str, value: Any, least: int = 1, most: int | None = None) -> int
 def real(
     name: str, value: Any, *, above: float = -math.inf, least: float = -math.inf, most: float = math.inf
 ) -> float:
-    """A number in a range, not infinite: an int, a float, numpy's, or a tensor of no dimensions; no bool."""
+    """Accept a finite Python, numpy or 0-d tensor value within the bounds, but no bool."""
     number = _plain(value)
     if number is None or not -math.inf < number < math.inf or not (above < number <= most and number >= least):
         bounds = (("above", above), ("at least", least), ("at most", most))
@@ -41,7 +38,7 @@ def real(
 
 
 def one_value(name: str, value: Any) -> torch.Tensor | float | None:
-    """A loss as it is handed over: a tensor of one element (left unread), any number (NaN, too), or None."""
+    """Accept a one-element tensor (without reading it), any number including NaN, or None."""
     if value is None or (_is_tensor(value) and value.numel() == 1 and not value.is_complex()):
         return value  # type: ignore[no-any-return]
     if not _is_tensor(value) and (number := _plain(value)) is not None:
@@ -50,12 +47,12 @@ def one_value(name: str, value: Any) -> torch.Tensor | float | None:
 
 
 def _is_tensor(value: Any) -> bool:
-    """Of torch, which is slow to import and not needed for numbers."""
+    """Use duck typing, because torch is slow to import."""
     return hasattr(value, "numel") and hasattr(value, "detach")
 
 
 def _plain(value: Any) -> int | float | None:
-    """The value as Python's own number; None if it is no number."""
+    """Convert to a Python number, or return None."""
     if hasattr(value, "ndim") and hasattr(value, "item"):
         if value.ndim != 0:
             return None

@@ -22,11 +22,10 @@ Prepare = Callable[[RunRecord], tuple[ParameterStore, Layout]]
 
 
 class Background:
-    """Takes part in a run until it is ended, the run is over, or something fails (`error`). The training thread calls
-    all methods."""
+    """Runs the client until `end`, the end of the run, or an `error`. The training thread calls all methods."""
 
     def __init__(self, client: Client, prepare: Prepare, wake: threading.Event) -> None:
-        """`prepare` gives what is synchronized, once the run's definition is known; `wake` is set when it ends."""
+        """`prepare` builds the parameter store from the run's record. `wake` is set when the thread exits."""
         self._client = client
         self._prepare = prepare
         self._wake = wake
@@ -38,12 +37,11 @@ class Background:
 
     @property
     def is_there(self) -> bool:
-        """Whether it was started, and not ended since."""
+        """Whether `start` was called and `end` was not."""
         return self._thread is not None
 
     @property
     def goes_on(self) -> bool:
-        """Whether the thread runs."""
         return self._thread is not None and self._thread.is_alive()
 
     def start(self) -> None:
@@ -51,19 +49,19 @@ class Background:
         self._thread.start()
 
     def check(self) -> None:
-        """Raise what ended it, if something did."""
+        """Re-raise the thread's error, if any."""
         if self.error is not None:
-            # From where it came, and no more: who trains on alone hears it with each step, and each would stay in it.
+            # Reset the traceback, or it would grow with every step of a loop that catches the error.
             raise self.error.with_traceback(self._came_from)
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Call `function` in the thread. Nothing happens if the thread is not running."""
         if (loop := self._loop) is not None:
-            with suppress(RuntimeError):  # it is closed; to ask before would be no use, as it may close at any moment
+            with suppress(RuntimeError):  # the loop is closed; checking beforehand would be a race
                 loop.call_soon_threadsafe(function)
 
     def wait_for(self, work: Coroutine[Any, Any, object], within_s: float) -> None:
-        """Do some work in the thread, and wait for it, but no longer than that."""
+        """Run `work` in the thread, and wait at most `within_s` for it."""
         if (done := self._begin(work)) is not None:
             with suppress(TimeoutError, CancelledError):  # the thread may have ended meanwhile
                 done.result(max(0.0, within_s))
@@ -78,7 +76,7 @@ class Background:
             return None
 
     def end(self, reason: str, drain_s: float) -> bool:
-        """Leave the run; False if that was done before."""
+        """Leave the run. Returns False if it was already left."""
         thread, self._thread = self._thread, None
         if thread is None:
             return False
@@ -99,14 +97,14 @@ class Background:
 
     async def _serve(self) -> None:
         self._loop, self._closing = asyncio.get_running_loop(), asyncio.Event()
-        if not self.is_there:  # it was ended before there was a loop to say so
+        if not self.is_there:  # `end` was called before the loop existed
             return
         async with AsyncExitStack() as stack:
             serving = asyncio.create_task(self._take_part(stack), name="session: serve")
             closing = asyncio.create_task(self._closing.wait(), name="session: wait for close")
             done, pending = await asyncio.wait({serving, closing}, return_when=asyncio.FIRST_COMPLETED)
             if closing not in done and self._client.stopped is not None:
-                await closing  # the run is over; the loop still answers until the training side lets go
+                await closing  # the run has stopped; keep the loop alive until the session closes
             for task in pending:
                 task.cancel()
             await asyncio.gather(*pending, return_exceptions=True)

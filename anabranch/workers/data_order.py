@@ -28,10 +28,14 @@ def derive_seed(*parts: object) -> int:
 
 
 def reseed(loader: object, data_seed: int) -> bool:
-    """Mix `data_seed` into the shuffling of `loader` and into the global generators of torch, numpy and Python.
+    """Mix `data_seed` into a loader's shuffling and the global generators of torch, numpy and Python.
 
-    Call it on every rank, before iterating over the loader. Returns whether the loader's order was changed, and logs
-    a warning if it was not.
+    Args:
+        loader: The training `DataLoader`. Call this on every rank, before iterating over it.
+        data_seed: The session's `data_seed`.
+
+    Returns:
+        Whether the loader's order changed. If it did not, a warning is logged.
     """
     reseed_globals(data_seed)
     changed = reseed_loader(loader, data_seed)

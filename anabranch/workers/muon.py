@@ -1,4 +1,4 @@
-"""Muon: a momentum whose every matrix is made orthogonal before it is a step; AdamW for all that is no hidden matrix.
+"""The Muon optimizer: orthogonalized momentum for hidden matrices, and AdamW for all other parameters.
 
 For a matrix θ [rows, columns] with gradient g, momentum μ, learning rate η and weight decay λ:
 
@@ -7,17 +7,14 @@ For a matrix θ [rows, columns] with gradient g, momentum μ, learning rate η a
 NS₅ is five quintic Newton-Schulz iterations, which bring all singular values near one (Jordan et al. 2024,
 kellerjordan.github.io/posts/muon). The factor 0.2·√max(rows, columns) gives the step the root mean square that
 AdamW's usually has, so that one learning rate, schedule and weight decay serve both (Liu et al. 2025, arXiv
-2502.16982). `torch.optim.Muon(adjust_lr_fn="match_rms_adamw")` does the same for matrices, and for nothing else. Here
-everything is in one optimizer, as a training loop, a checkpoint and a joining worker expect it, and matrices of one
-shape are iterated together.
+2502.16982). `torch.optim.Muon(adjust_lr_fn="match_rms_adamw")` is equivalent but handles only matrices. Training
+loops, checkpoints and warm starts expect a single optimizer. Matrices of equal shape are processed as a batch.
 
-Of a matrix one buffer is kept (`momentum_buffer`), of everything else AdamW's two averages (`exp_avg`, `exp_avg_sq`)
-and its `step`. Of parameters in half precision these are float32, and the step is computed so and rounded once.
+The state is `momentum_buffer` for matrices, and `exp_avg`, `exp_avg_sq` and `step` otherwise. For half-precision
+parameters, the state and the update are float32, and the result is rounded once. Under FSDP2 the state is sharded,
+but orthogonalization needs full matrices, so every rank gathers them a few at a time.
 
-Of a model that FSDP2 shards each rank keeps the buffers of its share. What is orthogonal is the whole matrix, so each
-rank gathers and iterates all of them, a few at a time.
-
-On the CPU iterations are in float32. On accelerators they are in bfloat16: untested there, compared on a CPU only.
+Iterations use float32 on the CPU and bfloat16 on accelerators (untested there; compared on a CPU only).
 """
 
 from __future__ import annotations
@@ -38,10 +35,10 @@ from anabranch.workers.model.tensors import gathered, local, share_in
 
 _ITERATIONS = 5
 _RMS = 0.2  # of an AdamW step, relative to the learning rate
-_SMALLEST = 1e-7  # norm: below that a gradient is as good as none
-_WIDE = 1.5  # columns per row from which on Gram space takes fewer multiplications: 2·w + 17 against 10·w + 5
+_SMALLEST = 1e-7  # gradients with a smaller norm are effectively zero
+_WIDE = 1.5  # aspect ratio w above which Gram space needs fewer multiplications: 2·w + 17 against 10·w + 5
 _SETTINGS = {"lr", "momentum", "betas", "eps", "weight_decay", "matrices"}
-_AT_ONCE = 1 << 22  # elements that are iterated together, at most, unless one matrix alone has more
+_AT_ONCE = 1 << 22  # maximum elements per batch, unless a single matrix is larger
 
 
 def orthogonal(matrices: torch.Tensor) -> torch.Tensor:
@@ -90,10 +87,19 @@ def _in_gram_space(x: torch.Tensor) -> torch.Tensor:
 
 
 class Muon(torch.optim.Optimizer):
-    """Muon for parameter groups with `matrices = True`, AdamW for those with `matrices = False`.
+    """Muon for parameter groups with `matrices=True`, and AdamW for the others. `Muon.of` builds the groups.
 
-    `Muon.of(model)` makes the groups; whoever makes them by hand puts hidden matrices into the first kind. A weight
-    of more than two dimensions, as convolutions have it, is a matrix of [first, all others].
+    Args:
+        params: Parameters or parameter groups. The other arguments are the groups' defaults.
+        lr: The learning rate of both algorithms.
+        momentum: Muon's momentum.
+        betas: AdamW's decay rates.
+        eps: AdamW's epsilon.
+        weight_decay: Decoupled weight decay of both algorithms, multiplied by `lr`.
+        matrices: Whether to use Muon. Dimensions after the first are flattened, as for convolution weights.
+
+    Raises:
+        UsageError: A value is out of range, a parameter is complex, or a matrix has fewer than two dimensions.
     """
 
     def __init__(
@@ -107,12 +113,6 @@ class Muon(torch.optim.Optimizer):
         weight_decay: float = 0.1,
         matrices: bool = True,
     ) -> None:
-        """`params`: parameters or groups of them; the other arguments are what groups have that do not say otherwise.
-
-        `momentum` is Muon's; `betas` and `eps` are AdamW's; `lr` and `weight_decay` (decoupled, times `lr`) serve
-        both. Raises `UsageError` for values out of range, for a parameter of fewer than two dimensions in a group of
-        matrices, and for complex parameters.
-        """
         defaults = {
             "lr": lr, "momentum": momentum, "betas": betas, "eps": eps, "weight_decay": weight_decay,
             "matrices": matrices,
@@ -121,11 +121,19 @@ class Muon(torch.optim.Optimizer):
 
     @classmethod
     def of(cls, model: torch.nn.Module, lr: float = 1e-3, *, weight_decay: float = 0.1, **settings: Any) -> Self:
-        """For all that is trained of a model: hidden matrices by Muon, the rest by AdamW, and of that what has fewer
-        than two dimensions (biases, gains of norms) without weight decay.
+        """Create an optimizer that uses Muon for a model's hidden matrices and AdamW for its other parameters.
 
-        `hidden_matrices.py` says what a hidden matrix is. `settings` are those of `Muon`. Raises what that does,
-        and `UsageError` if nothing is trained.
+        Args:
+            model: The model. Frozen parameters are ignored.
+            lr: The learning rate.
+            weight_decay: Weight decay for parameters with two or more dimensions. Biases and norm gains get none.
+            **settings: Other arguments of `Muon`.
+
+        Returns:
+            The optimizer.
+
+        Raises:
+            UsageError: The model has no trainable parameters, or `Muon` rejects an argument.
         """
         hidden, rest = divide(model)
         groups: list[dict[str, Any]] = [
@@ -137,7 +145,7 @@ class Muon(torch.optim.Optimizer):
 
     @property
     def state_bytes(self) -> int:
-        """What it keeps once every parameter has had a gradient, without counts of steps."""
+        """The state's size in bytes once every parameter has had a gradient, excluding step counters."""
         return sum(
             parameter.numel() * _kept(parameter).itemsize * (1 if group["matrices"] else 2)
             for group in self.param_groups
@@ -145,7 +153,7 @@ class Muon(torch.optim.Optimizer):
         )
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """As torch does it; raises what `Muon` raises, and then nothing is added."""
+        """Add a parameter group. An invalid group raises `UsageError` and is not added."""
         super().add_param_group(param_group)
         try:
             _check_group(self.param_groups[-1])
@@ -155,10 +163,16 @@ class Muon(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
-        """One step with the gradients that are there; parameters without one stay as they are.
+        """Update all parameters that have a gradient.
 
-        `closure` computes them anew and returns the loss, which is passed on. A sparse or complex gradient is a
-        `UsageError`, and then nothing has changed.
+        Args:
+            closure: Recomputes the gradients and returns the loss.
+
+        Returns:
+            The result of `closure`, or `None` without one.
+
+        Raises:
+            UsageError: A gradient is sparse or complex. No parameter is changed.
         """
         loss = None
         if closure is not None:
@@ -172,8 +186,8 @@ class Muon(torch.optim.Optimizer):
         return loss
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """As torch does it, but float32 averages of half-precision parameters stay float32. `UsageError` for the
-        state of another kind of optimizer."""
+        """Load saved state, keeping it float32 for half-precision parameters. Raises `UsageError` for the state of
+        another optimizer class."""
         for group in state_dict["param_groups"]:
             if missing := _SETTINGS - group.keys():  # torch adds others to `defaults`
                 raise UsageError(
@@ -189,7 +203,7 @@ class Muon(torch.optim.Optimizer):
                             self.state[parameter][key] = value.to(parameter.device, dtype, copy=True)
 
     def _step_matrices(self, group: dict[str, Any], parameters: list[torch.nn.Parameter]) -> None:
-        """All of one shape, device and dtype."""
+        """Apply Muon to parameters of one shape, device and dtype."""
         momentum, rate, decay = (float(group[key]) for key in ("momentum", "lr", "weight_decay"))
         dtype = _kept(parameters[0])
         values, gradients = [local(p).to(dtype) for p in parameters], _gradients(parameters, dtype)
@@ -197,18 +211,18 @@ class Muon(torch.optim.Optimizer):
         torch._foreach_lerp_(buffers, gradients, 1 - momentum)
         ahead = torch._foreach_lerp(gradients, buffers, momentum)
         wholes = [gathered(share, p) for share, p in zip(ahead, parameters, strict=True)]
-        # Not what a conv's weight is like in memory, but [first, all others].
+        # Flatten to [first, all others], regardless of a convolution weight's memory format.
         matrices = torch.stack([tensor.flatten(1) for tensor in wholes])  # [count, rows, columns]
-        length = _RMS * math.sqrt(max(matrices.shape[1:]))
+        scale = _RMS * math.sqrt(max(matrices.shape[1:]))
         steps = orthogonal(matrices).reshape(len(parameters), *parameters[0].shape).unbind()
         if decay:
             torch._foreach_mul_(values, 1 - rate * decay)
         shares = [step[share_in(p)] for step, p in zip(steps, parameters, strict=True)]
-        torch._foreach_add_(values, shares, alpha=-rate * length)
+        torch._foreach_add_(values, shares, alpha=-rate * scale)
         _write(values, parameters)
 
     def _step_others(self, group: dict[str, Any], parameters: list[torch.nn.Parameter]) -> None:
-        """All of one device and dtype."""
+        """Apply AdamW to parameters of one device and dtype."""
         dtype, device = _kept(parameters[0]), parameters[0].device
         values = [local(p).to(dtype) for p in parameters]
         for parameter in parameters:
@@ -221,14 +235,14 @@ class Muon(torch.optim.Optimizer):
             self._averages(parameters, "exp_avg_sq"),
             [],
             [self.state[p]["step"] for p in parameters],
-            fused=True if device.type == "cpu" else None,  # elsewhere it wants steps on the device; torch chooses
+            fused=True if device.type == "cpu" else None,  # on accelerators, fused needs `step` on the device
             amsgrad=False, beta1=beta1, beta2=beta2, lr=float(group["lr"]), weight_decay=group["weight_decay"],
             eps=group["eps"], maximize=False,
         )  # fmt: skip
         _write(values, parameters)
 
     def _averages(self, parameters: list[torch.nn.Parameter], key: str) -> list[torch.Tensor]:
-        """The parameter's averages, which begin as zeros."""
+        """Return a state tensor of each parameter, initialized to zeros."""
         for parameter in parameters:
             if key not in (state := self.state[parameter]):
                 state[key] = torch.zeros_like(parameter, dtype=_kept(parameter))
@@ -245,14 +259,14 @@ def _gradients(parameters: list[torch.nn.Parameter], dtype: torch.dtype) -> list
 
 
 def _write(values: list[torch.Tensor], parameters: list[torch.nn.Parameter]) -> None:
-    """Write the values back. Where a value is its parameter there is nothing to do."""
+    """Copy back the values that do not alias their parameters."""
     for value, parameter in zip(values, parameters, strict=True):
         if value is not (there := local(parameter)):
             there.copy_(value)
 
 
 def _alike(parameters: list[torch.nn.Parameter], *, shapes: bool) -> Iterator[list[torch.nn.Parameter]]:
-    """Parameters in groups of one device and dtype; with `shapes` also of one shape, and not too many of them."""
+    """Group parameters by device and dtype. With `shapes`, also group by shape and limit the batch size."""
     found: dict[tuple[Any, ...], list[torch.nn.Parameter]] = defaultdict(list)
     for parameter in parameters:
         found[parameter.shape if shapes else (), parameter.device, parameter.dtype].append(parameter)
@@ -262,7 +276,7 @@ def _alike(parameters: list[torch.nn.Parameter], *, shapes: bool) -> Iterator[li
 
 
 def _is_due(parameter: torch.nn.Parameter) -> bool:
-    """Whether it has a gradient. `UsageError` for one that cannot be used."""
+    """Whether the parameter has a gradient. Raises `UsageError` for an unsupported one."""
     if (gradient := parameter.grad) is None or parameter.numel() == 0:
         return False
     for odd, what, remedy in (
@@ -278,7 +292,6 @@ def _is_due(parameter: torch.nn.Parameter) -> bool:
 
 
 def _check_group(group: dict[str, Any]) -> None:
-    """`UsageError` names key, value and what is allowed."""
     for key in ("lr", "eps", "weight_decay"):
         real(key, group[key], least=0)
     betas = group["betas"]

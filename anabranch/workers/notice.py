@@ -1,8 +1,6 @@
-"""What SIGTERM (`systemctl stop`, a spot instance that is taken back) and SIGHUP (the terminal is gone) mean to a
-training loop of one's own.
+"""Graceful shutdown of a custom training loop on SIGTERM (`systemctl stop`, preemption) and SIGHUP.
 
-They would end it in the middle of a step, and what it has not sent would be lost. So the loop is told, and ends in
-order.
+By default these signals would kill the process in the middle of a step and lose its unsent work.
 """
 
 from __future__ import annotations
@@ -19,10 +17,11 @@ log = logging.getLogger("anabranch.worker")
 
 
 def is_for_a_fork(number: int, owner: int) -> bool:
-    """Whether we are a fork of `owner`, whose handler was inherited: a worker of a pool or of a DataLoader.
+    """Handle a signal in a fork of `owner`, such as a DataLoader worker. Returns False in `owner` itself.
 
-    SIGTERM is how its parent ends it, and waits for that. Whatever a terminal sends reaches the parent as well, which
-    ends in order and still needs it until then."""
+    SIGTERM kills the fork, as its parent expects. Terminal signals are ignored: they also reach the parent, which
+    needs the fork until it has shut down.
+    """
     if os.getpid() == owner:
         return False
     if number == signal.SIGTERM:
@@ -32,17 +31,17 @@ def is_for_a_fork(number: int, owner: int) -> bool:
 
 
 class Notice:
-    """Notes the first signal while it is heeded; the second ends the process."""
+    """A shutdown request. The first signal sets `reason`, and the second terminates the process."""
 
     def __init__(self, on_notice: Callable[[], object]) -> None:
         """`on_notice` is called in a thread of its own."""
         self.reason: str | None = None
         self._on_notice = on_notice
-        self._owner = 0  # the process that heeds it
+        self._owner = 0  # pid of the process that installed the handlers
 
     @contextmanager
     def heeded(self) -> Iterator[None]:
-        """In this block. Signals that have a handler already keep it; only the main thread can give them one."""
+        """Handle SIGTERM and SIGHUP in this block, unless they have handlers or this is not the main thread."""
         self._owner = os.getpid()
         ours = [number for number in self._signals() if signal.getsignal(number) == signal.SIG_DFL]
         for number in ours:
@@ -54,10 +53,10 @@ class Notice:
                 self.let_go()
 
     def give(self, reason: str) -> None:
-        """Whoever heeds it is to end its loop."""
+        """Ask the training loop to stop after the current step. `reason` becomes the session's `stopped`."""
         if self.reason is None:
             self.reason = reason
-            # A thread: whatever the main one is doing, a signal handler may not take a lock that it holds.
+            # Use a thread, because a signal handler must not take a lock that the main thread may hold.
             threading.Thread(target=self._tell, name="anabranch notice", daemon=True).start()
 
     def _take(self, number: int, _frame: FrameType | None) -> None:
@@ -71,7 +70,7 @@ class Notice:
         self._on_notice()
 
     def let_go(self) -> None:
-        """Heed nothing more. Only the main thread can change handlers: a session may be closed by another one."""
+        """Restore the default handlers. Does nothing outside the main thread, which alone can change them."""
         if threading.current_thread() is not threading.main_thread():
             return
         for number in self._signals():

@@ -1,7 +1,4 @@
-"""How long a worker rests between two steps: for its duty cycle, and for the requests that its machine serves.
-
-Between two steps every moment is a step boundary, so it answers calls and adopts versions while it rests.
-"""
+"""Idle time between steps, for duty cycles and inference load. An idle worker still answers calls and adopts."""
 
 from __future__ import annotations
 
@@ -11,36 +8,35 @@ from collections.abc import Callable
 
 from anabranch.workers.member.heartbeat import Vitals
 
-YIELD_S = 0.2  # between two looks at the pressure while the loop gives way to it
-STOOD_STILL = 10.0  # times the usual step: what took longer was stopped, or waited for something, and needs no rest
-STOOD_STILL_S = 60.0  # and no less than that
-FACTOR = 0.25  # of the usual step's average
-MOST_YIELDED = 0.95  # of the time: a worker that never steps is of no use to anybody
+YIELD_S = 0.2  # interval between pressure checks while yielding
+STOOD_STILL = 10.0  # a step this many times slower than usual was stalled; the excess earns no idle time
+STOOD_STILL_S = 60.0  # lower bound of that threshold
+FACTOR = 0.25  # smoothing factor of the average step time
+MOST_YIELDED = 0.95  # fraction of time; keeps the worker from stalling completely
 
 
 class Rests:
-    """The rests of one session, in the training thread."""
+    """Idles the training thread of one session."""
 
     def __init__(
         self, duty: float, vitals: Vitals, wake: threading.Event, boundary: Callable[[], bool], *, yields: bool
     ) -> None:
-        """`duty`: the share of the time to train; `yields`: whether to rest while requests are served. `boundary` is
-        called whenever `wake` is set, and returns whether training goes on."""
+        """`boundary` is called whenever `wake` is set, and returns whether training continues."""
         self._duty = duty
         self._vitals = vitals
         self._wake = wake
         self._boundary = boundary
         self._yields = yields
         self.hurried = False
-        self._usual_s = 0.0  # what a step takes
+        self._usual_s = 0.0  # average step time
 
     def hurry(self) -> None:
-        """From another thread: rest no more."""
+        """Stop idling. Can be called from any thread."""
         self.hurried = True
         self._wake.set()
 
     def rest(self, trained_s: float, *, first: bool) -> None:
-        """Rest after a step that took `trained_s`. The `first` step warms up, and says nothing of those to come."""
+        """Idle after a step that took `trained_s`. The `first` step includes warm-up and is not representative."""
         if not first:
             if self._usual_s:
                 trained_s = min(trained_s, max(STOOD_STILL_S, STOOD_STILL * self._usual_s))
@@ -50,7 +46,7 @@ class Rests:
             self._give_way(trained_s)
 
     def _pause(self, seconds: float) -> bool:
-        """Rest for so long; whether training goes on."""
+        """Idle, and return whether training continues."""
         started, goes_on = time.monotonic(), True
         while goes_on and not self.hurried and (left := seconds - (time.monotonic() - started)) > 0:
             if self._wake.wait(left):
@@ -60,7 +56,7 @@ class Rests:
         return goes_on
 
     def _give_way(self, trained_s: float) -> None:
-        """Rest for as large a share of the time as the pressure is, which is looked at again and again."""
+        """Idle for a fraction of time equal to the pressure, which is re-read periodically."""
         rested_s, goes_on = 0.0, True
         while goes_on and not self.hurried:
             load = self._vitals.load

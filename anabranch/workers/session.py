@@ -1,13 +1,7 @@
-"""What a torch training loop calls. The training thread never blocks on the network.
+"""The session of a single process. The training thread never blocks on the network.
 
-A background thread owns every connection; snapshots and adoptions happen only inside `Session.step` (and while a
-duty cycle rests), at step boundaries::
-
-    session = anabranch.join(url, model, optimizer)   # adopts the global model
-    for batch in session.batches(loader):
-        loss = ...; loss.backward(); optimizer.step(); optimizer.zero_grad()
-        session.step(tokens=batch.numel(), loss=loss)  # snapshot and adopt here, never waits
-    session.close()                                   # leaves, and loads the latest global model
+A background thread owns all connections. Snapshots and adoption happen only at step boundaries: in `Session.step`,
+and while the worker idles.
 """
 
 from __future__ import annotations
@@ -52,7 +46,7 @@ from anabranch.workers.model.tensors import Buffer, buffers_of, layout_of, names
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.model.unsynchronized import Watch
 from anabranch.workers.notice import Notice
-from anabranch.workers.participation import Companion
+from anabranch.workers.participation import Companion, Participation
 from anabranch.workers.replay.trace import Diary
 from anabranch.workers.rests import Rests
 
@@ -60,14 +54,27 @@ log = logging.getLogger("anabranch.worker")
 
 LOSS_EVERY_S = 0.5  # reading a loss from a GPU waits for it
 JOIN_POLL_S = 0.05
-DATA_POLL_S = 0.05  # between two looks for calls and versions while there is no data
-REWARM_STEPS = 20
+DATA_POLL_S = 0.05  # interval between checks for calls and versions while waiting for data
 
 T = TypeVar("T")
 
 
-class Session:
-    """One worker's (or evaluator's) part in a run. Create it with `join`."""
+class Session(Participation):
+    """The `Participation` of a single process, with additional methods for evaluators.
+
+    Prefer `join`, which also documents the arguments not listed here. The constructor does not connect; `start` does.
+
+    Args:
+        role: `"worker"`, or `"evaluator"` for a member that never contributes.
+        device: The device name shown on the status page.
+        can_init: Whether this model may become the run's initial model.
+        task: The task's name, if `anabranch worker` built the model.
+        companion: Internal hooks for other ranks, called in the training thread.
+        diary: Records a training trace for `anabranch replay train`.
+
+    Raises:
+        UsageError: An argument is invalid.
+    """
 
     def __init__(
         self,
@@ -90,9 +97,6 @@ class Session:
         diary: Diary | None = None,
         serving: Source | None = None,
     ) -> None:
-        """Prepare; `start` joins. Options are those of `anabranch.join`; `warm_start` needs `optimizer`. `can_init`:
-        whether this model may become version 0. `task`: the name of the one that it is part of. `companion`: told
-        what happens at step boundaries, in the training thread. `diary`: where that writes down what it does."""
         if warm_start and optimizer is None:
             raise UsageError("warm_start=True: the session has to be given the optimizer")
         self._timeout_s = timeout_s
@@ -119,28 +123,24 @@ class Session:
         self._noted: Incarnation | None = None
         self._on_adopt = on_adopt
         self._adopter = Adopter()
-        self._buffers: dict[str, Buffer] = {}  # that travel
-        self.layout: Layout | None = None  # the run's, once it has joined
+        self._buffers: dict[str, Buffer] = {}  # synchronized buffers
+        self.layout: Layout | None = None  # set on joining
         self._watch: Watch | None = None
-        self._state: StateStore | None = None  # what the optimizer keeps, once another worker asks or gives
+        self._state: StateStore | None = None  # created at the first warm-start exchange
         self.notice = Notice(self.hurry)
         self._leaving = threading.Lock()  # `close` and `abandon` come from two threads
         self._began = self._last = 0.0
-        self._steps = 0
         self._trained_s = 0.0  # the last step
-        self.cold = False  # joined a run that was under way, with a fresh optimizer
         self._loss_at = 0.0
         self._data_seed: int | None = None
-        self._feed: DataFeed | None = None  # of the shared dataset
+        self._feed: DataFeed | None = None
 
-    # --- life ---------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------
 
     def start(self) -> Self:
-        """Join the run and adopt the global model; blocks until then. Raises `MemberRefused`, `ServerError`, and
-        `UsageError` for a model or an optimizer that cannot take part. Whatever is raised, the run is left."""
         try:
             self._join()
-        except BaseException as error:  # an interrupt, too: a notebook goes on, and the run would wait for us
+        except BaseException as error:  # including Ctrl-C: a notebook stays alive, and the run would wait for it
             self._background.end(f"joining ended: {type(error).__name__}", EXTRA_S)
             raise
         return self
@@ -153,7 +153,7 @@ class Session:
         self._adopter = self._companion.adopter or adopter_for(parameters, self.optimizer, self._on_adopt)
         check_adapters(self._model)
         self._background.start()
-        self.cold = True  # until it turns out that everybody's optimizer is new
+        self.cold = True  # reset below if the run has not trained yet
         while not self._adopted() and not self.stopped:
             self.poll(JOIN_POLL_S)
             if not self._background.is_there:
@@ -194,14 +194,6 @@ class Session:
         contribute: bool = True,
         final_s: float | None = None,
     ) -> None:
-        """Send the last contributions and leave within `drain_s` (10 s), then load the latest global model into the
-        local one within `final_s` (120 s). If it cannot be loaded, the log gives the reason.
-
-        A caller that passes `drain_s` has a deadline, so `final_s` then defaults to 0, which keeps the local model.
-        It is also kept after a signal. Call this at a step boundary; `contribute` False leaves without contributions
-        and keeps the local model, as after an error in the middle of a step. Safe to call twice. Raises what ended
-        the background thread meanwhile, if something did.
-        """
         drain_s, final_s = closing_limits(drain_s, final_s)
         known = self._background.error
         identity, stopped = self._client.identity, self._client.stopped is not None
@@ -222,7 +214,7 @@ class Session:
             if contribute and self._background.is_there:
                 drain_s -= self._hand_over_the_rest(drain_s - farewell_s(drain_s))
             self._background.end(reason, drain_s)
-        self.notice.let_go()  # `batches` may not have been left, and no loop is there that would end
+        self.notice.let_go()  # the `batches` generator may still hold the signal handlers
 
     def _load_global_model(self, within_s: float, *, in_order: bool, left: bool) -> None:
         life = self._client.life
@@ -245,17 +237,14 @@ class Session:
                 log.info("the local model now holds the latest global version")
 
     def abandon(self, reason: str, drain_s: float) -> bool:
-        """From another thread, while a step takes too long: leave without it. False if it was closed before."""
         with self._leaving:
             return self._background.end(reason, drain_s)
 
     def hurry(self) -> None:
-        """From another thread: somebody waits for the next step boundary. Rest no more for a duty cycle, and wait for
-        no data of a shared dataset."""
         self._rests.hurry()
 
     def _hand_over_the_rest(self, within_s: float) -> float:
-        """Hand over the last contributions, one by one if memory is short. Returns how long that waited for them."""
+        """Queue the last contributions, one at a time for a sharded model. Returns the seconds spent."""
         life = self._client.life
         if life is None or self._client.stopped is not None or not self._client.joined.is_set():
             return 0.0
@@ -286,21 +275,11 @@ class Session:
         try:
             self.close(f"{type(error).__name__}: {error}", contribute=False)
         except Exception:
-            log.warning("the session could not be closed in order", exc_info=True)  # `error` is what matters
+            log.warning("the session could not be closed in order", exc_info=True)  # do not mask `error`
 
     # --- training -----------------------------------------------------------------------------------------
 
     def batches(self, source: Shards[T] | Iterable[T], batch: int = 1) -> Iterator[T]:
-        """What to train on, until the run stops.
-
-        `source` is data of your own (any iterable: its items are passed on, and the end of it ends the loop), or a
-        dataset that every worker has a copy of (`Shards`). The run then says who trains on what: each item once per
-        epoch, in batches of `batch` items, or fewer where a range ends. A batch counts as trained on with the next
-        `step`, so take the next one only after that. Raises `UsageError` if the dataset is not the run's, and at once
-        if `batch` is no whole number of at least 1. Another loop over that dataset goes on where the last one ended.
-
-        SIGTERM and SIGHUP end the loop, too, at the next step boundary, unless this process has handlers of its own.
-        """
         batch = whole("batch", batch)
         if isinstance(source, Iterable) and not hasattr(source, "fingerprint"):
             return self._heeding(self._own(source))
@@ -332,28 +311,15 @@ class Session:
                 client.vitals.idle = client.vitals.hungry = False
                 yield shards.batch(items.indices, items.epoch)
                 continue
-            # This is the boundary that somebody waits for; or the session was closed, and nothing will ever come.
+            # Shutdown was requested, or the session is closed and no data will arrive.
             if self._rests.hurried or not self._background.is_there:
                 return
             client.vitals.idle, client.vitals.hungry = feed.idle, True
-            self._boundary(self._trained_s)  # whoever waits is at a step boundary
-            self._last = time.monotonic()  # and does not train
+            self._boundary(self._trained_s)  # waiting for data is a step boundary
+            self._last = time.monotonic()  # and does not count as training time
             self._background.call_soon(client.progressed)
 
-    @property
-    def warmth(self) -> float:
-        """What to multiply the learning rate with: rises from 0.05 to 1 over the first steps in a run that was under
-        way, while the inner optimizer's averages are still those of nothing."""
-        return min(1.0, (self._steps + 1) / REWARM_STEPS) if self.cold else 1.0
-
     def step(self, tokens: SupportsInt, loss: torch.Tensor | float | None = None) -> None:
-        """Call after `optimizer.step()`: counts, snapshots what was called for, adopts what arrived.
-
-        `tokens`: how many this step trained on, 1 to 2⁴⁰: any whole number, also numpy's, a tensor of no dimensions
-        (reading it waits for its device), or a float without a fraction. `loss`: nats per token, a number or a tensor
-        of one element. Both are checked first: `UsageError`, and nothing was counted. Never waits for the network;
-        raises what ended the background thread, if something did.
-        """
         count, loss = whole("tokens", tokens, most=STEP_TOKENS), one_value("loss", loss)
         self._background.check()
         now = time.monotonic()
@@ -375,8 +341,6 @@ class Session:
         self._background.call_soon(self._client.progressed)
 
     def skip(self) -> None:
-        """Call instead of `step` where the optimizer made none, as when fp16's gradient scaler found an overflow:
-        counts nothing, and adopts what arrived. Raises what ended the background thread, if something did."""
         self._background.check()
         self._boundary(self._trained_s)
         self._last = time.monotonic()
@@ -392,15 +356,10 @@ class Session:
         ledger.step(tokens)
 
     def figures(self) -> Mapping[str, float | None]:
-        """What this worker measures now, by the names of docs/metrics.md without their prefix."""
+        """Return this worker's current Prometheus metrics, keyed by name without the prefix."""
         return self._client.figures()
 
     def log(self, figures: Mapping[str, torch.Tensor | float]) -> None:
-        """Show figures of your own (accuracy, gradient norm …) on this member's page, with their curves.
-
-        Each is a number or a tensor of one element, under a name of at most 200 characters; at most 16 names. The
-        newest value of each stays until another comes. `UsageError` for anything else.
-        """
         logged = {**self._client.vitals.logged, **{name: _figure(name, value) for name, value in figures.items()}}
         if len(logged) > MOST_LOGGED:
             raise UsageError(f"log: {len(logged)} names ({', '.join(logged)}); at most {MOST_LOGGED} are shown")
@@ -408,8 +367,6 @@ class Session:
 
     @property
     def stopped(self) -> str | None:
-        """Why to train no more: the run is over, an operator wants this worker to leave, or this process was asked to
-        end (`batches`). None while it goes on."""
         return self._client.over or self.notice.reason
 
     @property
@@ -418,7 +375,6 @@ class Session:
 
     @property
     def tokens(self) -> int:
-        """Tokens the whole run has merged so far: learning-rate schedules follow this."""
         return self._client.tokens
 
     @property
@@ -427,52 +383,61 @@ class Session:
 
     @property
     def data_seed(self) -> int:
-        """A seed for the data order, below 2³¹. It differs between workers and between restarts of one worker, and is
-        constant during a session. Raises `MemberRefused` before the run was joined."""
         if self._data_seed is None:
             raise MemberRefused("the session has not joined; use anabranch.join or `with Session(...)`")
         return self._data_seed
 
     @property
     def record(self) -> RunRecord:
-        """The run's definition. Raises `MemberRefused` before it was joined."""
+        """The run's stored definition, with its settings in `spec`. Raises `MemberRefused` before joining."""
         return self._life().record
 
     @property
     def wants_loss(self) -> bool:
-        """Whether the next `step` will read its loss: that waits for a GPU, so not each does."""
+        """Whether the next `step` will read its loss. Reads are rate-limited because they wait for the GPU."""
         return time.monotonic() - self._loss_at >= LOSS_EVERY_S
 
     # --- evaluation ---------------------------------------------------------------------------------------
 
     def poll(self, timeout_s: float) -> list[int]:
-        """While nothing is trained: wait for something new, adopt it; fragments adopted."""
+        """Wait for global updates and apply them, without training.
+
+        Args:
+            timeout_s: Maximum seconds to wait.
+
+        Returns:
+            The indices of the updated fragments.
+        """
         self._wake.wait(real("timeout_s", timeout_s, least=0))
         self._wake.clear()
         self._background.check()
         return self._boundary()
 
     def versions(self) -> list[int]:
-        """Adopted version of each fragment."""
         report: list[int] = self._life().ledger.report()["adopted"]
         return report
 
     def report_heldout(self, loss: float, tokens: int) -> None:
-        """Publish a held-out loss (nats per token) of the model that `tokens` were merged into, at least 0."""
+        """Publish an evaluation result.
+
+        Args:
+            loss: The held-out loss in nats per token.
+            tokens: The session's `tokens` at the time of the evaluated model.
+        """
         tokens, read = whole("tokens", tokens, 0, most=MOST_TOKENS), one_value("loss", loss)
         told = None if read is None else float(read)
         vitals = self._client.vitals
 
-        def publish() -> None:  # in the thread that reports, so that no heartbeat sees half of it
+        def publish() -> None:  # runs in the I/O thread, so that a heartbeat sees both values or neither
             vitals.measured_tokens, vitals.heldout_loss = tokens, told
             self._client.progressed()
 
         self._background.call_soon(publish)
 
-    # --- inside -------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------
 
     def _prepare(self, record: RunRecord) -> tuple[ParameterStore, Layout]:
-        """Find out which tensors this run synchronizes. In the background thread, while the training thread waits."""
+        """Select the tensors to synchronize. Runs in the background thread while the training thread waits."""
         self._buffers = buffers_of(self._model, record.spec.merge)
         layout = layout_of(record.spec, self._model, self._buffers)
         if record.layout is not None and (difference := layout.first_difference(record.layout)) is not None:
@@ -494,7 +459,7 @@ class Session:
         return self._companion.store(own, layout), layout
 
     def _compare_scale(self, record: RunRecord) -> None:
-        """Warn of what no tensor tells. In the background thread."""
+        """Warn about a LoRA scaling mismatch, which the layout does not reveal. Runs in the background thread."""
         if scale := other_scale(self._model, record.description):
             log.warning(
                 "adapters are scaled otherwise than the run's: %s. What one member learns is too strong or too weak "
@@ -510,7 +475,7 @@ class Session:
         return life
 
     def _boundary(self, step_s: float = 0.0) -> list[int]:
-        """Do what waits for a step boundary. The next one is expected in `step_s`."""
+        """Run the work that requires a step boundary. The next boundary is expected in `step_s`."""
         if (life := self._client.life) is None:
             return []
         self._exchange_state(life.warm_start)
@@ -542,7 +507,7 @@ class Session:
             )  # fmt: skip
 
     def _exchange_state(self, warm: WarmStart) -> None:
-        """Give our optimizer state to a joiner, or take over a peer's."""
+        """Send the optimizer state to a joining worker, or load a peer's."""
         if warm.in_vain and self._state is not None:
             warm.in_vain = False
             self._state.drop()
@@ -554,13 +519,13 @@ class Session:
             assert self.layout is not None
             own = OptimizerState(self._model, self.optimizer, names_in(self.layout), self._adopter.copies.keys)
             self._state = self._companion.state_store(own)
-        cold = self.warmth < 1.0 and self._companion.may_take_over()  # else we have warmed up by ourselves
+        cold = self.warmup_factor < 1.0 and self._companion.may_take_over()  # otherwise warm-up is complete
         if exchange(warm, self._state, self._background.call_soon, wanted=cold):
             self.cold = False
             self._companion.took_over()
 
     def _answer(self) -> bool:
-        """While the session rests: do what waits for a step boundary. Returns whether training goes on."""
+        """Run a step boundary while idle. Returns whether training continues."""
         self._boundary(self._trained_s)
         self._background.check()
         return not self.stopped
@@ -579,7 +544,7 @@ def closing_limits(drain_s: float | None, final_s: float | None) -> tuple[float,
 
 
 def _figure(name: str, value: torch.Tensor | float) -> float | None:
-    """A figure as heartbeats carry it; None if it is not finite."""
+    """Validate a custom metric. Non-finite values become None."""
     if not isinstance(name, str) or not 0 < len(name) <= LABEL_LIMIT:
         raise UsageError(f"log: {name!r:.80} is no name of 1 to {LABEL_LIMIT} characters")
     number = float(cast("torch.Tensor | float", one_value(f"log: {name}", value)))

@@ -1,7 +1,6 @@
-"""Notices of a cloud that takes its spot machine back, from the machine's own metadata service.
+"""Polls a cloud's metadata service for preemption notices, only when enabled by `--spot` or `watch`.
 
-Nobody asks it unless somebody names the cloud: `anabranch worker --spot aws`, or in a training loop of one's own
-`watch("aws", session.notice.give)`. Half a minute (Azure, Google) or two (Amazon) are left then.
+A notice leaves about 30 seconds (Azure, Google) or two minutes (Amazon).
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ log = logging.getLogger("anabranch.worker")
 ASK_EVERY_S = 2.0
 ANSWER_S = 2.0
 
-#: Never through a proxy: it would answer for its own machine.
+#: Bypass proxies, which would return their own machine's metadata.
 _open = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
 def _get(address: str, headers: Mapping[str, str], method: str = "GET") -> str:
-    """The answer's text; "" if there is nothing of that name."""
+    """Return the response body, or "" for a 404."""
     request = urllib.request.Request(address, headers=dict(headers), method=method)
     try:
         with _open(request, timeout=ANSWER_S) as answer:
@@ -44,7 +43,7 @@ def _amazon(address: str) -> str | None:
 
 
 def _azure(address: str) -> str | None:
-    """Events of other machines of a scale set are listed, too: `Resources` has their names."""
+    """Filter by `Resources`, because events of other machines in the scale set are listed too."""
     headers = {"Metadata": "true"}
     said = json.loads(_get(f"{address}/metadata/scheduledevents?api-version=2020-07-01", headers) or "{}")
     ending = [event for event in said.get("Events", []) if event["EventType"] in ("Preempt", "Terminate")]
@@ -65,11 +64,11 @@ CLOUDS: dict[str, tuple[str, Callable[[str], str | None]]] = {
     "azure": ("http://169.254.169.254", _azure),
     "gcp": ("http://metadata.google.internal", _google),
 }
-"""Where each one's service is, and what it says there: why the machine goes, None while it stays."""
+"""Each cloud's metadata address, and a function that returns the preemption reason or None."""
 
 
 def parse_cloud(text: str) -> tuple[str, str]:
-    """Name and address of CLOUD or CLOUD=ADDRESS. `UsageError` for one that is not known."""
+    """Parse CLOUD or CLOUD=ADDRESS into a name and an address."""
     name, _, address = text.partition("=")
     if name not in CLOUDS:
         raise UsageError(f"--spot {text!r}: allowed are {', '.join(CLOUDS)}; or CLOUD=http://… for another address")
@@ -77,8 +76,18 @@ def parse_cloud(text: str) -> tuple[str, str]:
 
 
 def watch(cloud: str, tell: Callable[[str], object]) -> threading.Event:
-    """Ask from now on, in a thread of its own; `tell` is called there, once, with the reason. Set what is returned to
-    end that sooner."""
+    """Poll for a spot preemption notice in a background thread.
+
+    Args:
+        cloud: `aws`, `azure` or `gcp`. Append `=http://...` to override the address of the metadata service.
+        tell: Called once, in that thread, with the reason. Pass `session.notice.give` to leave gracefully.
+
+    Returns:
+        An event that stops the polling when set.
+
+    Raises:
+        UsageError: The cloud is unknown.
+    """
     name, address = parse_cloud(cloud)
     over = threading.Event()
     threading.Thread(target=_watch, args=(name, address, tell, over), name="anabranch spot", daemon=True).start()

@@ -1,13 +1,10 @@
-"""What an operator can ask of a run: command line, page and its API are made of this one table.
-
-What each action does is in `orchestrator/core/operators.py`.
-"""
+"""Operator commands, shared by the CLI, status page and API. `orchestrator/core/operators.py` implements them."""
 
 from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-#: What an action needs to know: nothing, a member's name, or a setting and its value.
+#: An action's argument: nothing, a member's name, or a setting and its value.
 Takes = Literal["nothing", "member", "setting"]
 
 
@@ -19,12 +16,12 @@ class Kind(NamedTuple):
 Action = Literal["pause", "resume", "checkpoint", "stop", "set", "drain", "drop", "admit"]
 
 ACTIONS: dict[Action, Kind] = {
-    "pause": Kind("nothing", "Open no more rounds until `resume`; workers train on."),
-    "resume": Kind("nothing", "Open rounds again."),
-    "checkpoint": Kind("nothing", "Write a checkpoint now, where the synchronizer keeps them."),
-    "stop": Kind("nothing", "End the run: a last checkpoint, then every member leaves."),
-    "set": Kind("setting", "Change a setting while the run goes on (quorum, grace, inner_steps)."),
-    "drain": Kind("member", "Ask a member to finish its step, send its last work and leave; it may come back."),
-    "drop": Kind("member", "Throw a member out at once, refuse what it sent, and keep its name out until `admit`."),
-    "admit": Kind("member", "Let a name join again that was dropped, or count again that was set aside."),
+    "pause": Kind("nothing", "Pause synchronization until `resume`. Workers keep training."),
+    "resume": Kind("nothing", "Resume synchronization."),
+    "checkpoint": Kind("nothing", "Write a checkpoint now."),
+    "stop": Kind("nothing", "Stop the run: write a final checkpoint, and make all members leave."),
+    "set": Kind("setting", "Change a setting at run time, such as rounds.quorum."),
+    "drain": Kind("member", "Ask a member to finish its step, send its last work and leave. It may rejoin."),
+    "drop": Kind("member", "Remove a member now, reject its pending work, and ban its name until `admit`."),
+    "admit": Kind("member", "Lift a member's ban or quarantine."),
 }

@@ -1,8 +1,7 @@
-"""Conversations as people keep them, and as what a model is trained on: only its answers count.
+"""Loads chat data for supervised fine-tuning, with the loss on assistant turns only.
 
-Files are JSON lines, JSON or Parquet with a column `messages` (each with a role and its content), or with a question
-and an answer in two columns; what the question is about may be in a third one. The tokenizer's chat template makes
-text of them; without one they are just joined.
+Files are JSON lines, JSON or Parquet with a `messages` column, or with question, answer and optional context columns.
+Messages are rendered with the tokenizer's chat template, or concatenated if it has none.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ log = logging.getLogger("anabranch.worker")
 
 MESSAGES = "messages"
 PAIRS = (("prompt", "completion"), ("instruction", "output"), ("question", "answer"))
-ABOUT = {"instruction": "input", "question": "context"}  # the column of what a question is about, if there is one
-DAY = date(2024, 7, 26)  # that templates write into a conversation: today's would be another dataset tomorrow
+ABOUT = {"instruction": "input", "question": "context"}  # the optional context column of each question column
+DAY = date(2024, 7, 26)  # fixed date for chat templates, so that the dataset does not change daily
 _TODAY = re.compile(r"""\bstrftime_now\(\s*(['"])(.*?)\1\s*\)""")
-IGNORED = -100  # the target where nothing is learned, as torch's cross entropy has it
+IGNORED = -100  # the `ignore_index` of torch's cross entropy
 
 Message = Mapping[str, str]
 Tokens = NDArray[np.int64]
@@ -44,27 +43,26 @@ Tokens = NDArray[np.int64]
 
 @dataclass(frozen=True, eq=False)
 class AnswerBatch:
-    """A `Batch` of conversations of any length, filled up to the longest."""
+    """A `Batch` of conversations, padded to the longest."""
 
     inputs: torch.Tensor  # int64 [B, T]
-    targets: torch.Tensor  # int64 [B, T]; `IGNORED` where no answer is
-    tokens: int  # that are learned
+    targets: torch.Tensor  # int64 [B, T]; `IGNORED` outside answers
+    tokens: int  # targets that are not ignored
 
     def to(self, device: torch.device) -> Self:
         return type(self)(self.inputs.to(device), self.targets.to(device), self.tokens)
 
 
 class Conversations:
-    """A dataset that a run hands out (`Shards`): a conversation is an item."""
+    """A `Shards` dataset with one (inputs, targets) item per conversation."""
 
     def __init__(self, items: Sequence[tuple[Tokens, Tokens]]) -> None:
-        """`items`: inputs and targets of each."""
         self._items = items
         digest = hashlib.sha256()
         for inputs, targets in items:
             digest.update(inputs.tobytes() + targets.tobytes())
         self.fingerprint = digest.hexdigest()
-        self.largest = max((int(inputs.max()) for inputs, _ in items if inputs.size), default=0)  # of the token ids
+        self.largest = max((int(inputs.max()) for inputs, _ in items if inputs.size), default=0)  # token id
 
     def __len__(self) -> int:
         return len(self._items)
@@ -72,7 +70,7 @@ class Conversations:
     def batch(self, indices: Indices, epoch: int) -> AnswerBatch:
         chosen = [self._items[int(index)] for index in indices]
         longest = max(inputs.size for inputs, _ in chosen)
-        inputs = np.zeros((len(chosen), longest), np.int64)  # what stands behind an item is never looked at
+        inputs = np.zeros((len(chosen), longest), np.int64)  # causal attention never sees the padding
         targets = np.full((len(chosen), longest), IGNORED, np.int64)
         for row, (given, wanted) in enumerate(chosen):
             inputs[row, : given.size], targets[row, : wanted.size] = given, wanted
@@ -83,7 +81,7 @@ class Conversations:
 def load_conversations(
     place: Path, tokenizer: Any, context: int, max_bytes: int
 ) -> tuple[Conversations, Conversations]:
-    """Those to train on and those held out, each cut after `context` tokens. `UsageError` names what is missing."""
+    """Return the training and held-out conversations, truncated to `context` tokens."""
     parts: dict[bool, list[tuple[Tokens, Tokens]]] = {False: [], True: []}
     waiting, count, without = Waiting(), 0, 0
     for count, messages in enumerate(_conversations(place, max_bytes), 1):
@@ -106,7 +104,6 @@ def load_conversations(
 
 
 def _conversations(place: Path, max_bytes: int) -> Iterator[list[Message]]:
-    """Of all files, up to so many bytes of them."""
     for path, columns in _files(place):
         for record, read in rows(path, columns):
             yield _messages(record, columns, path)
@@ -117,7 +114,7 @@ def _conversations(place: Path, max_bytes: int) -> Iterator[list[Message]]:
 
 
 def _files(place: Path) -> list[tuple[Path, list[str]]]:
-    """Those that hold conversations, each with its columns. Others may lie beside them, as `dataset_infos.json`."""
+    """List conversation files with their columns, skipping others such as `dataset_infos.json`."""
     there = columns_of_each(record_files(place))
     found = {path: _columns(names) for path, names in there.items()}
     if others := [path for path, columns in found.items() if not columns]:
@@ -131,7 +128,7 @@ def _files(place: Path) -> list[tuple[Path, list[str]]]:
 
 
 def _columns(there: list[str]) -> list[str]:
-    """Which of them are read; none if they hold no conversations."""
+    """Select the conversation columns, if any."""
     for columns in ([MESSAGES], *map(list, PAIRS)):
         if set(columns) <= set(there):
             about = ABOUT.get(columns[0])
@@ -171,7 +168,7 @@ def _tokens(messages: list[Message], tokenizer: Any, context: int) -> tuple[Toke
 
 
 def _text(messages: list[Message], tokenizer: Any) -> tuple[str, list[tuple[int, int]]]:
-    """A conversation as one text, and from where to where in it the answers go, each with what ends it."""
+    """Render a conversation. Also returns the span of each answer, including its terminator."""
     if getattr(tokenizer, "chat_template", None) is None:
         end = tokenizer.eos_token or ""
         parts = [said["content"] + (end if said["role"] == "assistant" else "") for said in messages]
@@ -187,7 +184,7 @@ def _text(messages: list[Message], tokenizer: Any) -> tuple[str, list[tuple[int,
             text: str = tokenizer.apply_chat_template(
                 messages[:until], tokenize=False, add_generation_prompt=asks, **own
             )
-        except TemplateError as error:  # templates say themselves what they do not take
+        except TemplateError as error:  # templates raise this for unsupported input
             roles = ", ".join(message["role"] for message in messages[:until])
             raise UsageError(
                 f"this model's chat template refuses a conversation of {roles:.120}: {error}; leave out of the data "
@@ -197,7 +194,7 @@ def _text(messages: list[Message], tokenizer: Any) -> tuple[str, list[tuple[int,
 
     whole, answers = written(len(messages)), []
     for number, message in enumerate(messages):
-        if message["role"] == "assistant" and number:  # a greeting answers nobody
+        if message["role"] == "assistant" and number:  # an opening greeting is not an answer
             before, after = written(number, asks=True), written(number + 1)
             if not whole.startswith(after) or not after.startswith(before):
                 raise UsageError("this model's chat template changes what was said before: give it single answers")

@@ -1,7 +1,4 @@
-"""Text as bytes: its encoding, what is trained on and held out, and windows to train on. No torch here.
-
-Which files it comes from is in `text_files.py`.
-"""
+"""A torch-free byte corpus: decoding, the held-out split and training windows. `text_files.py` selects the files."""
 
 from __future__ import annotations
 
@@ -34,15 +31,11 @@ _MARKS = {
 MAX_BYTES = 32 << 20
 SEPARATOR = b"\n"
 _PIECE_BYTES = 1 << 20
-_SHORTEST = 16  # inputs of a window that is measured on
+_SHORTEST = 16  # minimum length of an evaluation window
 
 
 def none_empty(parts: list[NDArray[_Item]], unit: str, directory: Path | None) -> list[NDArray[_Item]]:
-    """Training and held-out `parts`; if the split by files left one empty (very few files), the last twentieth is
-    held out instead.
-
-    UsageError when there is too little text for that.
-    """
+    """Hold out the last 5 % if the split by files left a part empty. Raises `UsageError` for too little text."""
     if not all(part.size for part in parts):
         text = np.concatenate(parts)
         parts = np.split(text, [text.size - int(text.size * HELDOUT_SHARE)])
@@ -53,7 +46,7 @@ def none_empty(parts: list[NDArray[_Item]], unit: str, directory: Path | None) -
 
 
 class Decoder:
-    """One file's bytes as text, piece by piece. `UsageError` names the file and what in it is not in `encoding`."""
+    """Decodes a file incrementally. Invalid input raises `UsageError` with the file and offset."""
 
     def __init__(self, path: Path, encoding: str) -> None:
         self._path = path
@@ -64,7 +57,7 @@ class Decoder:
         self._first = b""
 
     def decode(self, piece: bytes, *, final: bool = False) -> str:
-        """The characters that are whole; one that a border cuts comes with the next piece."""
+        """Return the complete characters, and buffer a partial one for the next piece."""
         self._first = self._first or piece[:4]
         waiting = self._decoder.getstate()[0]
         try:
@@ -76,11 +69,11 @@ class Decoder:
             ) from None
         self._read += len(piece)
         if text and not self._begun:
-            self._begun, text = True, text.removeprefix("\ufeff")  # a mark at the start is no text
+            self._begun, text = True, text.removeprefix("\ufeff")  # byte order mark
         return text
 
     def end(self) -> None:
-        """The whole file was read: nothing may wait for more."""
+        """Check that the file does not end in the middle of a character."""
         self.decode(b"", final=True)
 
     def _refusal(self, place: int, byte: bytes) -> str:
@@ -94,8 +87,7 @@ class Decoder:
 
 
 def encodings(files: Iterable[Path], encoding: str) -> dict[Path, str]:
-    """The encoding of each file: the one that was named, but UTF-8 for what can be nothing else. Other encodings take
-    its bytes for letters and make two of each (`Ã¤`)."""
+    """Assign `encoding` to each file, except to evident UTF-8, which it would garble (`Ã¤`)."""
     files = list(files)
     if codecs.lookup(encoding).name.startswith("utf"):
         return dict.fromkeys(files, encoding)
@@ -109,7 +101,7 @@ def encodings(files: Iterable[Path], encoding: str) -> dict[Path, str]:
 
 
 def _is_utf_8(path: Path) -> bool:
-    """Whether the first piece of the file that is not plain ASCII says so."""
+    """Whether the file's first non-ASCII piece is valid UTF-8."""
     decoder = codecs.getincrementaldecoder("utf-8")()
     with path.open("rb") as file:
         while piece := file.read(_PIECE_BYTES):
@@ -122,7 +114,7 @@ def _is_utf_8(path: Path) -> bool:
 
 
 def check_encoding(encoding: str) -> str | None:
-    """What is wrong with the name; None if it is one of a text encoding."""
+    """Return None for a valid text encoding, or else a description of the allowed values."""
     try:
         "".encode(encoding)
     except (LookupError, ValueError):
@@ -141,11 +133,7 @@ class ByteCorpus:
     def load(
         cls, directory: Path | None = None, max_bytes: int = MAX_BYTES, encoding: str = "", column: str = ""
     ) -> ByteCorpus:
-        """Read the files of `text_files(directory, column)`, at most `max_bytes` in all. UsageError as for
-        `none_empty`.
-
-        `encoding`: of the files, which become UTF-8 (`UsageError` if one is not in it); empty: bytes as they are.
-        """
+        """Read up to `max_bytes` from `text_files`. If `encoding` is set, convert from it to UTF-8."""
         files, beyond = text_files(directory, column), Beyond()
         if column:
             read = [_records(part, limit, column, beyond) for part, limit in sides(files, directory, max_bytes)]
@@ -180,7 +168,7 @@ def load_corpus(
 
 
 def _records(files: Iterable[Path], limit_bytes: int, column: str, beyond: Beyond) -> Iterator[bytes]:
-    """Each text of the column and a separator."""
+    """Yield each text in the column, followed by a separator."""
     for path in files:
         if limit_bytes <= 0:
             beyond.add(path)
@@ -195,7 +183,7 @@ def _records(files: Iterable[Path], limit_bytes: int, column: str, beyond: Beyon
 
 
 def _pieces(files: Iterable[Path], limit_bytes: int, encodings: dict[Path, str], beyond: Beyond) -> Iterator[bytes]:
-    """Each file and a separator. Files that are no UTF-8 and were not said to be are counted in one warning."""
+    """Yield each file and a separator. Warns once about non-UTF-8 files if no encoding was given."""
     odd: list[Path] = []
     for path, text, whole in _texts(files, limit_bytes, beyond):
         if encodings:
@@ -215,7 +203,7 @@ def _pieces(files: Iterable[Path], limit_bytes: int, encodings: dict[Path, str],
 
 
 def _texts(files: Iterable[Path], limit_bytes: int, beyond: Beyond) -> Iterator[tuple[Path, bytes, bool]]:
-    """Each file that is not empty, its bytes, and whether these are all of it."""
+    """Yield (path, bytes, whether complete) for each non-empty file."""
     left = limit_bytes
     for path in files:
         if left <= 0:
@@ -235,7 +223,7 @@ def _texts(files: Iterable[Path], limit_bytes: int, beyond: Beyond) -> Iterator[
 
 
 def heldout_length(text: NDArray[Any], length: int) -> int:
-    """Of the windows to measure on: shorter ones, where one small file is all that is held out."""
+    """Shorten evaluation windows if the held-out text is very small."""
     return min(length, max(_SHORTEST, text.size - 1))
 
 
@@ -250,6 +238,6 @@ def _last_start(text: Bytes, length: int, which: str) -> int:
 
 
 def windows(text: NDArray[_Item], starts: NDArray[np.int64], length: int) -> NDArray[_Item]:
-    """Pieces of `text` that begin at `starts`, each of `length` inputs and what follows: [starts, length + 1]."""
+    """Cut windows of `length` inputs plus the next item: [starts, length + 1]."""
     pieces: NDArray[_Item] = text[starts[:, None] + np.arange(length + 1)]
     return pieces

@@ -1,8 +1,4 @@
-"""Datasets that a run hands out in ranges: every worker has a copy, and is told which items to train on.
-
-Anything with these three members will do (`Shards`). Given are a folder of text, a memory-mapped file of tokens, and
-any map-style dataset (torch's, or Hugging Face's). `TokenBatch` is what one step of next-token prediction trains on.
-"""
+"""Shared datasets (`Shards`): every worker has a copy, and the run assigns ranges of items to train on."""
 
 from __future__ import annotations
 
@@ -25,22 +21,29 @@ from anabranch.workers.data.corpus import ByteCorpus, load_corpus, windows
 
 @dataclass(frozen=True, eq=False)
 class TokenBatch:
-    """A `Batch` for next-token prediction."""
+    """A batch for next-token prediction.
 
-    inputs: torch.Tensor  # int64 [B, T]
-    targets: torch.Tensor  # int64 [B, T]
+    Attributes:
+        inputs: Token ids, int64 `[B, T]`.
+        targets: The next token at each position, int64 `[B, T]`.
+    """
+
+    inputs: torch.Tensor
+    targets: torch.Tensor
 
     @classmethod
     def of(cls, windows: NDArray[Any]) -> Self:
-        """From rows of T + 1 tokens, integers [B, T + 1]: each is predicted from those before it."""
+        """Build a batch from integer `windows` of shape `[B, T + 1]`."""
         tokens = torch.from_numpy(windows.astype(np.int64, copy=False))
         return cls(tokens[:, :-1].contiguous(), tokens[:, 1:].contiguous())
 
     @property
     def tokens(self) -> int:
+        """The number of predictions, `B * T`."""
         return self.targets.numel()
 
     def to(self, device: torch.device) -> Self:
+        """Return this batch on `device`."""
         return type(self)(self.inputs.to(device), self.targets.to(device))
 
 
@@ -49,32 +52,37 @@ T = TypeVar("T")
 
 _PROBES = 256  # pieces of a token file that its fingerprint covers
 _PROBE_TOKENS = 2048
-_ITEMS_LOOKED_AT = 64  # of a map-style dataset
+_ITEMS_LOOKED_AT = 64  # items of a map-style dataset that its fingerprint covers
 _NAME_IT = "give it a name that is the same on every machine: MapStyle(dataset, collate, name)"
 
 
 class Shards(Protocol[T_co]):
-    """A dataset of numbered items. Every worker of a run has the same one, or is refused."""
+    """An indexable dataset for `session.batches`. A worker whose dataset differs from the run's is rejected."""
 
     @property
     def fingerprint(self) -> str:
-        """Hexadecimal, 16 to 64 digits: equal for equal data."""
+        """A string of 16 to 64 hexadecimal digits that is equal for equal data."""
 
     def __len__(self) -> int:
-        """Items."""
+        """Return the number of items."""
 
     def batch(self, indices: Indices, epoch: int) -> T_co:
-        """What these items, int64 [n], make up in this epoch (counted from 0), on the CPU."""
+        """Return a CPU batch of the items at `indices` (int64 `[n]`) for the zero-based `epoch`."""
 
 
 class TokenWindows:
-    """A long row of tokens, cut into windows of `length` inputs, each with the token after it as the last target.
+    """A `Shards` dataset of non-overlapping token windows, whose boundaries shift with each epoch.
 
-    Windows do not overlap. From epoch to epoch their boundaries move, so not every epoch cuts at the same places.
+    Args:
+        tokens: A one-dimensional integer array, such as a `numpy.memmap`.
+        length: Input tokens per window. The following token is the last target.
+        fingerprint: Identifies the data; see `Shards.fingerprint`.
+
+    Raises:
+        UsageError: There are fewer than `2 * length + 1` tokens.
     """
 
     def __init__(self, tokens: NDArray[Any], length: int, fingerprint: str) -> None:
-        """`tokens`: integers [n], for example a `numpy.memmap`. `UsageError` if they are too few."""
         length = whole("length", length)
         self._tokens = tokens
         self._length = length
@@ -89,19 +97,30 @@ class TokenWindows:
         return self._count
 
     def windows(self, indices: Indices, epoch: int) -> NDArray[np.int64]:
-        """[n, length + 1]"""
+        """Return the windows at `indices` as an array of shape `[n, length + 1]`."""
         offset = int(shuffled(self._length, "offset", epoch)[0])
         return windows(self._tokens, indices * self._length + offset, self._length).astype(np.int64)
 
     def batch(self, indices: Indices, epoch: int) -> TokenBatch:
-        """Inputs and targets, int64 [n, length]."""
+        """Return the windows at `indices` as inputs and targets of shape `[n, length]`."""
 
         return TokenBatch.of(self.windows(indices, epoch))
 
 
 def text_folder(directory: str | Path | None, length: int, encoding: str = "") -> TokenWindows:
-    """The training bytes of a folder of text (`workers/data/corpus.py`), in windows of `length`. `encoding`: of its
-    files, which then become UTF-8; empty: bytes as they are."""
+    """Load a folder of text as a byte-level dataset.
+
+    Args:
+        directory: The folder, or `None` for the sources of Python's standard library.
+        length: Input bytes per window.
+        encoding: The files' encoding, for conversion to UTF-8. By default, raw bytes are used.
+
+    Returns:
+        The training split. At most 32 MiB are read, of which about 5 % are held out.
+
+    Raises:
+        UsageError: The folder has too little text, or a file cannot be read or decoded.
+    """
     return text_windows(load_corpus(None if directory is None else folder(directory), encoding=encoding), length)
 
 
@@ -111,10 +130,18 @@ def text_windows(corpus: ByteCorpus, length: int) -> TokenWindows:
 
 
 def token_file(path: str | Path, length: int, dtype: str = "uint16") -> TokenWindows:
-    """A file that holds nothing but token ids, memory-mapped; `dtype` as numpy names it, little endian. One that
-    `numpy.save` wrote says itself what it holds.
+    """Memory-map a file of token ids as a dataset.
 
-    Its fingerprint covers the size and pieces spread evenly over the file: reading all of it could take minutes.
+    Args:
+        path: A raw little-endian array, or a file written by `numpy.save`.
+        length: Input tokens per window.
+        dtype: The numpy dtype of a raw file.
+
+    Returns:
+        The dataset. Its fingerprint covers the size and evenly spaced samples, since a full hash could take minutes.
+
+    Raises:
+        UsageError: The file cannot be mapped or is too short.
     """
     kind, place = np.dtype(dtype).newbyteorder("<"), folder(path)
     try:
@@ -138,10 +165,15 @@ def _begins_with(path: Path, mark: bytes) -> bool:
 
 
 class MapStyle(Generic[T]):
-    """A dataset with `len` and `[index]`, as torch and Hugging Face have them; `collate` makes a batch of items.
+    """Adapts a map-style dataset from torch or Hugging Face to `Shards`.
 
-    It is told from others by its length and some of its items, so a copy on another machine is the same dataset. One
-    whose items change from call to call (augmentation) needs a `name` that is the same everywhere.
+    Args:
+        dataset: An object that supports `len` and indexing. Its length and a sample of items form the fingerprint.
+        collate: Builds a batch from a list of items.
+        name: Replaces the sample in the fingerprint, for example with random augmentation. Must match on all workers.
+
+    Raises:
+        UsageError: No `name` is given, and the items are not deterministic or have an unsupported type.
     """
 
     def __init__(self, dataset: Any, collate: Callable[[Sequence[Any]], T], name: str = "") -> None:
@@ -160,6 +192,7 @@ class MapStyle(Generic[T]):
         return len(self._dataset)
 
     def batch(self, indices: Indices, epoch: int) -> T:
+        """Collate the items at `indices`."""
         return self._collate([self._dataset[int(index)] for index in indices])
 
 
@@ -171,11 +204,11 @@ def _same(one: Any, other: Any) -> bool:
 
 
 def _add(digest: Any, value: Any) -> None:
-    """Take in what an item holds, alike on every machine."""
+    """Hash an item's content in a machine-independent way."""
     if isinstance(value, torch.Tensor):
         value = (value.float() if value.dtype == torch.bfloat16 else value).detach().cpu().numpy()
     if isinstance(value, np.ndarray) and value.dtype.hasobject:
-        value = value.tolist()  # its bytes are addresses: rows of different length, text of pandas
+        value = value.tolist()  # object arrays (ragged rows, pandas strings) contain pointers
     if isinstance(value, np.ndarray | np.generic):
         digest.update(f"{value.dtype.str}{value.shape}".encode())
         digest.update(value.tobytes())

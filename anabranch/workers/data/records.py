@@ -1,4 +1,4 @@
-"""Files of records: JSON lines, JSON and Parquet, of which one column is text."""
+"""Reads records from JSON lines, JSON and Parquet files."""
 
 from __future__ import annotations
 
@@ -17,14 +17,13 @@ log = logging.getLogger("anabranch.worker")
 
 RECORDS = frozenset({".json", ".jsonl", ".ndjson", ".parquet"})
 _TABLES = frozenset({".csv", ".tsv", ".xls", ".xlsx", ".ods"})
-_LOOKED_AT = 100  # records that tell which columns there are
-_ROWS = 1000  # that are read at once
+_LOOKED_AT = 100  # records sampled to find the columns
+_ROWS = 1000  # Parquet rows per read
 _BLANK = codecs.BOM_UTF8 + b" \t\r\n"
 
 
 class Records:
-    """The texts in one column of a file, of which `read` bytes were needed so far. Records without it are passed
-    over."""
+    """Iterates over a text column, skipping records that lack it. `read` counts the bytes consumed."""
 
     def __init__(self, path: Path, column: str) -> None:
         self.read = 0
@@ -39,7 +38,7 @@ class Records:
             without += not record.get(self._column)
             value = record.get(self._column)
             if isinstance(value, str):
-                yield value.encode(errors="replace").decode()  # JSON may hold halves of characters
+                yield value.encode(errors="replace").decode()  # JSON may contain lone surrogates
             elif value is not None:
                 raise UsageError(
                     f"{self._path}: {self._column} = {value!r:.60} is no text: name another column with "
@@ -50,7 +49,6 @@ class Records:
 
 
 def columns_of(path: Path) -> list[str]:
-    """Of a file of records, in their order."""
     if path.suffix.lower() == ".parquet":
         return list(_parquet(path).schema_arrow.names)
     first = itertools.islice(_json(path), _LOOKED_AT)
@@ -58,8 +56,8 @@ def columns_of(path: Path) -> list[str]:
 
 
 def columns_of_each(files: Iterable[Path]) -> dict[Path, list[str]]:
-    """Of each file in a folder. A `.json` that is none is left out, and the log says so: programs keep settings in
-    such files, with comments. `UsageError` if no other is there."""
+    """Return each file's columns. An invalid `.json` file, often a config with comments, is skipped with a warning,
+    unless no file is valid."""
     found, broken = dict[Path, list[str]](), list[UsageError]()
     for path in files:
         try:
@@ -76,12 +74,12 @@ def columns_of_each(files: Iterable[Path]) -> dict[Path, list[str]]:
 
 
 def spelled(name: str, columns: Iterable[str]) -> str | None:
-    """The column of this name, whose accented letters may be written in another way."""
+    """Find a column by name, ignoring Unicode normalization."""
     return next((column for column in columns if normalize("NFC", column) == normalize("NFC", name)), None)
 
 
 def rows(path: Path, columns: list[str]) -> Iterator[tuple[dict[str, Any], int]]:
-    """Each record, of Parquet with these columns alone, and how much of the file was read by then."""
+    """Yield each record with the bytes read so far. `columns` restricts Parquet reads."""
     if path.suffix.lower() != ".parquet":
         yield from _json(path)
         return
@@ -104,7 +102,7 @@ def _parquet(path: Path) -> Any:
 
 
 def _json(path: Path) -> Iterator[tuple[dict[str, Any], int]]:
-    """A record in each line; or one value, which is a record or a list of them."""
+    """Read one record per line, or a single JSON value that is a record or a list of records."""
     if path.suffix.lower() in _TABLES:
         raise UsageError(
             f"{path}: records are read of JSON lines, JSON and Parquet: save the table as one of them (with pandas: "
@@ -114,7 +112,7 @@ def _json(path: Path) -> Iterator[tuple[dict[str, Any], int]]:
     try:
         with path.open("rb") as file:
             if (whole := _whole(file, path)) is not None:
-                for number, record in enumerate(whole, 1):  # as if read one by one: limits hold for all files
+                for number, record in enumerate(whole, 1):  # report progress, so that size limits apply here too
                     if isinstance(record, dict):
                         yield record, size * number // len(whole)
                 return
@@ -130,7 +128,7 @@ def _json(path: Path) -> Iterator[tuple[dict[str, Any], int]]:
 
 
 def _whole(file: BinaryIO, path: Path) -> list[Any] | None:
-    """What a file holds that is one value, over several lines; None if its first line is one: then each is."""
+    """Parse a file that is a single JSON value. Returns None for JSON lines."""
     first = next((line for line in file if line.strip(_BLANK)), b"")
     file.seek(0)
     try:

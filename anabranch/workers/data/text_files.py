@@ -1,9 +1,7 @@
-"""Which files of a folder are text to train on, which of them are held out, and what is left out. No torch here.
+"""Selects a folder's training and held-out files, without torch. The default is Python's standard library source.
 
-Files are known by their endings. Text with other endings or none (`wiki_00`), and what linked folders hold, is read
-where it is the larger part; else it is left out like pictures and archives, and one line names all that is.
-
-Without a folder the text is the Python standard library's own source, which every machine that runs this has.
+Text is recognized by file extension. Other text (`wiki_00`) and symlinked folders are read only if they form the
+majority of the data. Otherwise they are skipped like binary files, with one warning.
 """
 
 from __future__ import annotations
@@ -32,23 +30,20 @@ _TESTS = {"test", "tests", "idle_test", "idlelib", "turtledemo", "lib2to3"}  # a
 _TABLES = {"encodings", "pydoc_data"}  # generated; one of these files would be two thirds of the held-out text
 _STDLIB_SKIPS = frozenset({"site-packages", "dist-packages", "__pycache__"} | _TESTS | _TABLES)
 _FOLDER_SKIPS = frozenset({"__pycache__", ".git", ".venv", ".ipynb_checkpoints", "node_modules", "lost+found"})
-_OF_MACOS = "._"  # what macOS knows of a file, beside it on other disks and in archives: `._a.txt` is no text
+_OF_MACOS = "._"  # prefix of macOS metadata files on foreign disks and in archives
 
-_OF_A_RUN = frozenset({"data", "journal", "checkpoints"})  # folders in a run directory, beside its tape
+_OF_A_RUN = frozenset({"data", "journal", "checkpoints"})  # subfolders that identify a run directory
 
 HELDOUT_SHARE = 0.05
-_HEAD = 4096  # bytes that tell text from what is none
-_TRIES = 3  # files of an ending that are no text, before all of them count as such
+_HEAD = 4096  # bytes inspected to detect text
+_TRIES = 3  # an extension counts as binary after this many binary files
 _NO_TEXT = bytes({*range(32), 127} - set(b"\t\n\v\f\r\x1b"))  # control characters
-_NAMED = 5  # endings in a line
+_NAMED = 5  # extensions listed in the warning
 
 
 def text_files(directory: Path | None, column: str = "") -> list[Path]:
-    """The text files below `directory`, or the standard library's sources for None, in a fixed order. `directory` may
-    be a single file. `column`: only files of records that have it, as `records` reads them.
-
-    UsageError when there are none.
-    """
+    """List the text files in `directory` (a folder, a file, or None for the standard library) in a fixed order. With
+    `column`, list the record files that have it. Raises `UsageError` if there are none."""
     if directory is None:
         if column:
             raise UsageError(
@@ -67,10 +62,7 @@ def text_files(directory: Path | None, column: str = "") -> list[Path]:
 
 
 def record_files(place: Path) -> list[Path]:
-    """The files of records below a folder, in a fixed order; a single file is taken as it is.
-
-    UsageError when there are none.
-    """
+    """List a folder's record files in a fixed order, or the single file. Raises `UsageError` if there are none."""
     if place.is_file():
         return [place]
     _check_folder(place)
@@ -83,17 +75,17 @@ def _check_folder(place: Path) -> None:
 
 
 def is_heldout(name: str) -> bool:
-    """Whether the file of this relative path is held out: by its SHA-256, so alike on every machine."""
+    """Decide by the SHA-256 of the relative path, so that all machines agree."""
     digest = hashlib.sha256(name.encode("utf-8", "surrogateescape")).digest()
     return int.from_bytes(digest[:8], "big") < HELDOUT_SHARE * 2**64
 
 
 def sides(files: list[Path], directory: Path | None, max_bytes: int) -> list[tuple[list[Path], int]]:
-    """The files (of `text_files(directory)`) to train on and those held out, each with the bytes to read at most."""
+    """Split into training and held-out files, each with a byte limit."""
     root = directory or _stdlib()
     root = root.parent if root.is_file() else root
     heldout = {path for path in files if is_heldout(_name(path, root))}
-    if 2 * _size(heldout) >= _size(files):  # one of few files, which is most of the text
+    if 2 * _size(heldout) >= _size(files):  # a held-out file contains most of the text
         heldout = set()  # `none_empty` holds out its end
     return [
         ([path for path in files if path not in heldout], int(max_bytes * (1 - HELDOUT_SHARE))),
@@ -102,26 +94,26 @@ def sides(files: list[Path], directory: Path | None, max_bytes: int) -> list[tup
 
 
 def place_of(directory: Path | None) -> Path:
-    """What messages call the data."""
+    """Return the data path to show in messages."""
     return directory or _stdlib()
 
 
 @dataclass
 class Beyond:
-    """What the limit of bytes cuts off."""
+    """Counts the data that the size limit cuts off."""
 
     files: int = 0
     size: int = 0
     first: Path | None = None
 
     def add(self, path: Path, read: int = 0) -> None:
-        """`read`: bytes of the file that were."""
+        """Record a file of which only `read` bytes were used."""
         self.files += 1
         self.size += max(0, path.stat().st_size - read)
         self.first = self.first or path
 
     def line(self, directory: Path | None, max_bytes: int) -> str:
-        """What to tell; "" if all was read."""
+        """Return the warning, or "" if everything was read."""
         if not self.files:
             return ""
         return (
@@ -132,12 +124,12 @@ class Beyond:
 
 @dataclass
 class _Folder:
-    """The files of a folder: those in it whose endings are known as text's, and all others."""
+    """A folder's files, split into those with known text extensions and the others."""
 
     root: Path
     known: list[Path] = field(default_factory=list)
     others: list[Path] = field(default_factory=list)
-    linked: set[Path] = field(default_factory=set)  # of the others: what a linked folder holds
+    linked: set[Path] = field(default_factory=set)  # the subset of `others` in symlinked folders
 
     @classmethod
     def of(cls, root: Path) -> _Folder:
@@ -155,7 +147,7 @@ class _Folder:
         return folder
 
     def records(self) -> list[Path]:
-        """Files of records, in linked folders, too."""
+        """List the record files, including those in symlinked folders."""
         found = [path for path in (*self.known, *self.others) if path.suffix.lower() in RECORDS]
         if not found:
             raise UsageError(f"no files of records in {self.root}: a column is of {' '.join(sorted(RECORDS))}")
@@ -184,7 +176,7 @@ class _Folder:
         return found
 
     def _tell(self, found: list[Path], left: list[Path], tables: list[Path]) -> None:
-        """One line for all that is left out."""
+        """Log one warning about all skipped files."""
         if not _size(left):
             return
         kinds = Counter("in linked folders" if path in self.linked else path.suffix or "no ending" for path in left)
@@ -206,7 +198,7 @@ def _single(path: Path) -> list[Path]:
 
 
 def _with_column(files: list[Path], column: str) -> list[Path]:
-    """Those that have it; one line names the others."""
+    """Keep the files that have the column, and warn about the others."""
     columns = columns_of_each(files)
     found = [path for path in columns if spelled(column, columns[path])]
     without = next((path for path in columns if not spelled(column, columns[path])), None)
@@ -224,13 +216,13 @@ def _with_column(files: list[Path], column: str) -> list[Path]:
 def _ask_for_column(path: Path) -> str:
     try:
         there = f" (there: {', '.join(columns_of(path))})"
-    except UsageError:  # it may not be what its ending says, or pyarrow is missing
+    except UsageError:  # the extension is wrong, or pyarrow is missing
         there = ""
     return f"task.options.column takes the text of one column{there}"
 
 
 def _readable(files: Iterable[Path]) -> Iterator[Path]:
-    """Those that look like text."""
+    """Yield the files that look like text."""
     texts, others = Counter[str](), Counter[str]()
     for path in files:
         if path.suffix and others[path.suffix] >= _TRIES and not texts[path.suffix]:
@@ -242,7 +234,7 @@ def _readable(files: Iterable[Path]) -> Iterator[Path]:
 
 
 def _is_text(path: Path) -> bool:
-    """By its first bytes: no control characters, or a mark of UTF-16."""
+    """Whether the first bytes have a UTF-16 byte order mark or no control characters."""
     try:
         with path.open("rb") as file:
             head = file.read(_HEAD)
@@ -252,7 +244,7 @@ def _is_text(path: Path) -> bool:
 
 
 def _walk(root: Path, skips: frozenset[str]) -> Iterator[tuple[Path, bool]]:
-    """Every file, and whether a linked folder holds it. Folders are entered once, however many links lead there."""
+    """Yield (file, whether in a symlinked folder), visiting each folder once."""
     starts, seen = [root], set[tuple[int, int]]()
     for start in starts:
         for folder, subfolders, names in os.walk(start, onerror=_tell_unreadable(start)):
@@ -261,7 +253,7 @@ def _walk(root: Path, skips: frozenset[str]) -> Iterator[tuple[Path, bool]]:
                 subfolders.clear()
                 continue
             seen.add((about.st_dev, about.st_ino))
-            if "tape.jsonl" in names and _OF_A_RUN & set(subfolders):  # grows: each look would find another dataset
+            if "tape.jsonl" in names and _OF_A_RUN & set(subfolders):  # a run directory keeps changing
                 subfolders.clear()
                 continue
             subfolders[:] = sorted(name for name in subfolders if name not in skips)  # not even entered
@@ -288,5 +280,5 @@ def _stdlib() -> Path:
 
 
 def _name(path: Path, root: Path) -> str:
-    """Alike on every machine: macOS writes accented letters as two characters."""
+    """Return the normalized relative path: macOS decomposes accented letters."""
     return normalize("NFC", path.relative_to(root).as_posix())

@@ -1,8 +1,7 @@
-"""A folder of text as token ids of a Hugging Face tokenizer: one flat array, made once and kept on disk.
+"""Tokenizes text with a Hugging Face tokenizer and caches it as flat, memory-mapped arrays that processes share.
 
-The file is memory-mapped, so all processes of one machine share it. It lies under
-`$XDG_CACHE_HOME/anabranch/tokens` (`~/.cache` by default), named after tokenizer and text: change either, and a new
-one is made. It may be deleted at any time.
+The cache is `$XDG_CACHE_HOME/anabranch/tokens` (default `~/.cache`), keyed by tokenizer and text. Deleting it is
+safe.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ from anabranch.workers.member.log_lines import Waiting
 log = logging.getLogger("anabranch.worker")
 
 Tokens = NDArray[Any]  # uint16 or uint32
-_PIECE_BYTES = 1 << 20  # of text that is tokenized at once
-_RECORDS = 1000  # that are tokenized at once
+_PIECE_BYTES = 1 << 20  # text per tokenizer call
+_RECORDS = 1000  # records per tokenizer call
 
-_Texts = Iterator[tuple[list[str], int, int]]  # some texts, their bytes, and those of the file that were read by then
+_Texts = Iterator[tuple[list[str], int, int]]  # texts, their size in bytes, and the file offset reached
 
 
 @dataclass(frozen=True, eq=False)
@@ -45,17 +44,14 @@ class TokenCorpus:
 
     train: Tokens
     heldout: Tokens
-    fingerprint: str  # of the training tokens: hexadecimal
+    fingerprint: str  # hexadecimal hash of the training tokens
 
 
 def load_tokens(
     directory: Path | None, tokenizer: Any, max_bytes: int, encoding: str = "utf-8", column: str = ""
 ) -> TokenCorpus:
-    """The files of `text_files(directory, column)`, at most `max_bytes` of them, from the cache if they are there.
-
-    After each file, or record, comes the tokenizer's end token, if it has one. `UsageError` if there is no text, or
-    if a file is not in `encoding` (Python's name).
-    """
+    """Tokenize up to `max_bytes` of `text_files`, or load the cached result. The end token, if any, follows each file
+    or record. Raises `UsageError` if there is no text or a file is not in `encoding`."""
     files = text_files(directory, column)
     place = _cache() / _key(files, tokenizer, max_bytes, encoding, column, directory)
     if (found := _kept(place)) is None:
@@ -76,8 +72,7 @@ def load_tokens(
 
 
 def _kept(place: Path) -> tuple[TokenCorpus, str] | None:
-    """Tokens that are there, and what a limit cut off. None if something is missing, or was not written when the
-    machine went down."""
+    """Return the cached corpus and its truncation warning, or None if the entry is missing or incomplete."""
     try:
         meta = json.loads((place / "meta.json").read_text(encoding="utf-8"))
         train, heldout = (np.load(place / f"{name}.npy", mmap_mode="r") for name in ("train", "heldout"))
@@ -97,8 +92,8 @@ def _cache() -> Path:
 def _key(
     files: list[Path], tokenizer: Any, max_bytes: int, encoding: str, column: str, directory: Path | None
 ) -> str:
-    """A name that changes with the tokenizer, and with the files' sizes and times, and which are held out: a folder
-    and one above it may have the same files. Reading all files would take as long as the cache saves."""
+    """Hash the tokenizer, file sizes and times, and the held-out split, which depends on the root folder. Hashing the
+    contents would cost as much time as the cache saves."""
     digest = hashlib.sha256(f"4 {max_bytes} {tokenizer.eos_token_id} {len(tokenizer)} {encoding} {column}".encode())
     backend = getattr(tokenizer, "backend_tokenizer", None)
     vocabulary = backend.to_str() if backend is not None else json.dumps(sorted(tokenizer.get_vocab().items()))
@@ -132,7 +127,7 @@ def _make(
         (temporary / "meta.json").write_text(json.dumps(meta), encoding="utf-8")
         try:
             temporary.rename(place)
-        except OSError:  # another process of this machine was faster, or what is there is damaged
+        except OSError:  # another process was faster, or the existing entry is damaged
             if _kept(place) is None:
                 shutil.rmtree(place)
                 temporary.rename(place)
@@ -142,7 +137,7 @@ def _make(
             "XDG_CACHE_HOME to a folder that can"
         ) from None
     finally:
-        shutil.rmtree(temporary, ignore_errors=True)  # of what did not fit on the disk
+        shutil.rmtree(temporary, ignore_errors=True)  # left over if the disk was full
 
 
 def _tokens(
@@ -189,7 +184,7 @@ def _texts(path: Path, limit_bytes: int, encoding: str) -> _Texts:
 
 
 def _pieces(path: Path, limit_bytes: int) -> Iterator[bytes]:
-    """The file in pieces that end with a line, where lines are shorter than a piece."""
+    """Yield the file in pieces, ending at line breaks where possible."""
     try:
         with path.open("rb") as file:
             while limit_bytes > 0 and (piece := file.read(min(_PIECE_BYTES, limit_bytes))):

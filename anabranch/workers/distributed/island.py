@@ -1,22 +1,11 @@
-"""Several processes that act as one worker: the ranks of one torch.distributed group.
+"""An island: the ranks of a torch.distributed group acting as one worker. `join` creates one under torchrun.
 
-`anabranch.join` makes an `Island` when torch.distributed is initialised with more than one process (torchrun). Rank 0
-owns the only connection to the run. Every rank calls the same methods in the same order, as with any collective::
+Rank 0 owns the only connection to the run, and all ranks call the same methods in the same order. A step costs two
+messages of a few hundred bytes over gloo, even if gradients use NCCL. Rank 0 broadcasts adopted weights, so all ranks
+stay bitwise equal. With a sharded model, each rank handles only its shard (`sharded_store.py`).
 
-    torch.distributed.init_process_group()
-    model = DistributedDataParallel(Model())         # equal gradients on all ranks
-    with anabranch.join(url, model) as session:      # rank 0 adopts the global model, and passes it on
-        for batch in session.batches(loader):        # each rank its own; ends on all ranks together
-            ...
-            session.step(tokens=batch.numel(), loss=loss)  # tokens are summed, losses averaged over ranks
-
-A step costs two messages of a few hundred bytes between the ranks (over gloo, also where gradients go over NCCL), and
-whatever was adopted travels from rank 0 to the others, so that all ranks hold the same bits. Where the model is
-sharded (`fully_shard`: FSDP2, HSDP) each rank gives and adopts its share only: see `sharded_store.py`.
-
-What goes wrong on rank 0 is raised on all ranks. A rank that dies takes the island with it: the others' next call
-raises `IslandBroken`, rank 0 leaves the run without a last contribution, and what was not merged is lost. Start the
-island again; it joins like any other worker.
+Errors on rank 0 are raised on all ranks. If a rank dies, the others raise `IslandBroken` at their next call and
+unmerged work is lost. A restarted island joins like any other worker.
 """
 
 from __future__ import annotations
@@ -52,29 +41,28 @@ from anabranch.workers.model.optimizer_state import OptimizerState, forget_spoil
 from anabranch.workers.model.tensors import Buffer, buffers_of, is_sharded, names_in, shapes, trainable
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.notice import Notice
-from anabranch.workers.participation import Companion
-from anabranch.workers.session import REWARM_STEPS, Session, closing_limits
+from anabranch.workers.participation import Companion, Participation
+from anabranch.workers.session import Session, closing_limits
 
 log = logging.getLogger("anabranch.worker")
 
 T = TypeVar("T")
 
 _ANY_BUFFER = MergeSpec(buffers=("*",))
-# Error, stopped, paused, global tokens, whether the next step should tell its loss, whether training diverged; then
-# the fragments.
+# Flags before the per-fragment ones: error, stopped, paused, global tokens, loss wanted, diverged.
 _FLAGS = 6
 
 
 class _Others(Companion):
-    """What rank 0 still has to tell the other ranks. It collects that also while a duty cycle rests."""
+    """Collects the changes that rank 0 has yet to broadcast, including those made while idle."""
 
     def __init__(self) -> None:
         self._adopted: set[int] = set()
         self._recovered = False
         self._begun = False
         self._took_over = False
-        self.sharded: ShardedStore | None = None  # if every rank has a share of the model
-        self.state: ShardedState | None = None  # and of what the optimizer keeps
+        self.sharded: ShardedStore | None = None  # set if the model is sharded
+        self.state: ShardedState | None = None  # likewise, for the optimizer state
 
     @property
     def has_shares(self) -> bool:
@@ -96,7 +84,7 @@ class _Others(Companion):
         self._recovered = self.sharded is None  # else all ranks have done it together
 
     def may_take_over(self) -> bool:
-        return not self._begun  # or ranks would go different ways
+        return not self._begun  # otherwise the ranks would diverge
 
     def took_over(self) -> None:
         self._took_over = self.sharded is None  # else all ranks have done it together
@@ -113,14 +101,14 @@ class _Others(Companion):
         return adopted
 
     def take_recovered(self) -> bool:
-        """Whether rank 0's optimizer forgot values that were not finite, since the last call."""
+        """Whether rank 0 has reset non-finite optimizer state since the last call."""
         recovered, self._recovered = self._recovered, False
         return recovered
 
 
 @dataclass(frozen=True)
 class _Introduction:
-    """What every rank has to know once rank 0 has joined."""
+    """The information that rank 0 broadcasts after joining."""
 
     name: str
     fragments: list[list[str]]  # names of the tensors in each
@@ -130,7 +118,7 @@ class _Introduction:
 
 
 class _Numbers:
-    """A shared dataset of which only the numbers are wanted: (indices, epoch)."""
+    """Wraps a shared dataset to return (indices, epoch) instead of batches."""
 
     def __init__(self, shards: Shards[Any]) -> None:
         self._shards = shards
@@ -144,17 +132,17 @@ class _Numbers:
 
 
 def share_of(indices: Indices, rank: int, ranks: int) -> Indices:
-    """One rank's part of a batch: each item once, or, where there are fewer than ranks, one item for each rank."""
+    """Return one rank's part of a batch. Items repeat only if there are fewer items than ranks."""
     return np.resize(indices, max(indices.size, ranks))[rank::ranks]
 
 
-class Island:
-    """One worker on all ranks of `group` (by default of the whole world). Every public method is a collective call
-    unless it says otherwise; figures such as `tokens` are those of the last `step`, equal on all ranks."""
+class Island(Participation):
+    """The `Participation` of all ranks in `group` (default: the world). Attributes such as `tokens` are updated at
+    each `step` and are equal on all ranks."""
 
     stopped: str | None = None
     paused: bool = False
-    tokens: int = 0  # that the whole run has merged so far
+    tokens: int = 0
 
     def __init__(
         self,
@@ -175,7 +163,7 @@ class Island:
         self._group = group if group is not None else dist.group.WORLD
         self._ranks = Ranks(self._group)
         self._leader: Session | None = None  # rank 0 has one
-        self.notice = Notice(self.hurry)  # rank 0's is its session's, once it has one
+        self.notice = Notice(self.hurry)  # rank 0 replaces it with its session's
         self._others = _Others()
         self._offload_base = offload_base
         self._make_leader = partial(
@@ -184,20 +172,18 @@ class Island:
         )  # fmt: skip
         self._introduced: _Introduction | None = None
         self._tell_loss = True
-        self._steps = 0
         self._closed = False
         self._signalled = False  # some rank was asked to end
 
-    # --- life ---------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------
 
     def start(self) -> Self:
-        """Rank 0 joins and adopts; then all ranks hold the global model. Raises on all ranks what `Session.start`
-        raises, and `IslandBroken` if the ranks' models differ."""
         self._compare_models()
         self._find_copies()
         if any(is_sharded(parameter) for _, parameter in trainable(self._model)):
             self._begin_sharded()
         self._introduced = introduction = self._ranks.from_rank_0(self._lead)
+        self.cold = introduction.cold
         if introduction.took_over:
             self._take_over(introduction.fragments)
         parameters, buffers = dict(trainable(self._model)), buffers_of(self._model, _ANY_BUFFER)
@@ -254,16 +240,13 @@ class Island:
         self.notice.let_go()
 
     def abandon(self, reason: str, drain_s: float) -> bool:
-        """See `Session.abandon`; False on other ranks than 0."""
         return self._leader is not None and self._leader.abandon(reason, drain_s)
 
     def log(self, figures: Mapping[str, torch.Tensor | float]) -> None:
-        """See `Session.log`: rank 0's are shown. Not a collective call."""
         if self._leader is not None:
             self._leader.log(figures)
 
     def hurry(self) -> None:
-        """See `Session.hurry`."""
         if self._leader is not None:
             self._leader.hurry()
 
@@ -281,12 +264,10 @@ class Island:
     # --- training -----------------------------------------------------------------------------------------
 
     def batches(self, source: Shards[T] | Iterable[T], batch: int = 1) -> Iterator[T]:
-        """What this rank trains on. Ends on all ranks together: when the run stops, or when one rank's own data ends.
-        An error that one rank's own data raises is raised there, and as `IslandBroken` on the others. A signal to one
-        rank (see `Session.batches`) ends the loop on all.
+        """Iterate over this rank's batches. The loop ends on all ranks when one runs out of data or gets a signal.
 
-        Of a shared dataset (`Shards`) each rank gets other items, `batch` of them; where a range ends there are
-        fewer, and if fewer than there are ranks, some are given twice.
+        A data error is raised on its rank, and as `IslandBroken` on the others. Batches of `Shards` are split by
+        `share_of`.
         """
         return self._until_the_end(source, whole("batch", batch))
 
@@ -296,7 +277,7 @@ class Island:
                 yield from self._own(source)
             else:
                 yield from self._shared_out(cast("Shards[T]", source), batch)
-        self._share()  # why it ended
+        self._share()  # broadcast the reason for stopping
 
     def _own(self, source: Iterable[T]) -> Iterator[T]:
         items = iter(source)
@@ -321,7 +302,7 @@ class Island:
         taken = self._leader.batches(_Numbers(shards), batch * self._ranks.size) if self._leader is not None else None
 
         def take() -> tuple[Indices, int, list[int], bool] | None:
-            """Numbers and epoch, and which fragments rank 0 adopted while it waited for them."""
+            """Return the indices, the epoch, and the changes that rank 0 made while waiting for them."""
             items = next(taken, None) if taken is not None else None
             if items is None:
                 return None
@@ -336,12 +317,8 @@ class Island:
             yield shards.batch(mine, epoch)
 
     def step(self, tokens: SupportsInt, loss: torch.Tensor | float | None = None) -> None:
-        """Call on all ranks after `optimizer.step()`. `tokens`: of this rank; the island's step counts their sum.
-
-        `loss`: this rank's mean; the island's is weighted by tokens. Both are what `Session.step` takes; else
-        `UsageError` on this rank, `IslandBroken` on the others. Raises on all ranks what rank 0's session raises, and
-        `IslandBroken` if a rank is gone.
-        """
+        """Sum `tokens` over the ranks, and average `loss` weighted by tokens. An invalid argument raises `UsageError`
+        on its rank and `IslandBroken` on the others."""
         refused: UsageError | None = None
         try:
             count, loss = whole("tokens", tokens, most=STEP_TOKENS), one_value("loss", loss)
@@ -364,12 +341,11 @@ class Island:
         self._at_boundary(lambda leader: leader.step(int(everybody), told_loss), asked_to_end=asked_to_end > 0)
 
     def skip(self) -> None:
-        """See `Session.skip`. Call on all ranks, whose gradients are the same."""
         [asked_to_end] = self._ranks.sum([float(self.notice.reason is not None)])
         self._at_boundary(lambda leader: leader.skip(), asked_to_end=asked_to_end > 0)
 
     def _at_boundary(self, act: Callable[[Session], None], *, asked_to_end: bool) -> None:
-        """Have rank 0 do this, and give what it adopted to all ranks."""
+        """Run `act` on rank 0, then broadcast the adopted fragments."""
         error: Exception | None = None
         self._signalled = asked_to_end
         if self._leader is not None and asked_to_end:
@@ -384,7 +360,7 @@ class Island:
             self._spread(fragment)
 
     def follow(self, models: Callable[[Session], Iterator[int]]) -> Iterator[int]:
-        """For an evaluator: what `models` gives on rank 0, on all ranks, whose models are the same by then."""
+        """For evaluators: iterate `models` on rank 0, and yield on all ranks once their weights are updated."""
         found = models(self._leader) if self._leader is not None else iter(())
         while (tokens := self._ranks.from_rank_0(lambda: next(found, None))) is not None:
             for fragment in self._share():
@@ -392,7 +368,7 @@ class Island:
             yield tokens
 
     def report_heldout(self, loss: float, tokens: int) -> None:
-        """See `Session.report_heldout`: the mean of what the ranks measured."""
+        """Report the mean of the ranks' held-out losses."""
         mean = self._ranks.sum([float(loss)])[0] / self._ranks.size
         if self._leader is not None:
             self._leader.report_heldout(mean, tokens)
@@ -403,15 +379,9 @@ class Island:
 
     @property
     def data_seed(self) -> int:
-        """See `Session.data_seed`. It is equal on all ranks."""
         return self._introduction().data_seed
 
-    @property
-    def warmth(self) -> float:
-        return min(1.0, (self._steps + 1) / REWARM_STEPS) if self._introduction().cold else 1.0
-
     def versions(self) -> list[int]:
-        """Adopted version of each fragment; on rank 0 only."""
         if self._leader is None:
             raise UsageError("only rank 0 of an island knows the fragments' versions")
         return self._leader.versions()
@@ -431,7 +401,6 @@ class Island:
             )
 
     def _begin_sharded(self) -> None:
-        """Let every rank keep its share of the model."""
 
         def own(layout: Layout) -> TorchStore:
             return TorchStore(self._model, layout, offload_base=self._offload_base, adopter=self._adopter)
@@ -447,7 +416,7 @@ class Island:
         self._ranks.meanwhile = sharded.meanwhile
 
     def _find_copies(self) -> None:
-        """Find the optimizer's copies on each rank, so that an error of one can be told to all of them."""
+        """Find the optimizer's parameter copies on each rank. If one rank fails, all raise."""
         error: UsageError | None = None
         try:
             parameters = dict(trainable(self._model))
@@ -468,7 +437,7 @@ class Island:
         )
 
     def _take_over(self, fragments: list[list[str]]) -> None:
-        """Give the peer's optimizer state that rank 0 has to the other ranks, one fragment after the other."""
+        """Broadcast the warm-start optimizer state from rank 0, one fragment at a time."""
         own = OptimizerState(self._model, self.optimizer, fragments, self._adopter.copies.keys)
         given = own.parts() if self._leader is not None else None
         error: PayloadError | None = None
@@ -491,7 +460,7 @@ class Island:
         return self._introduced
 
     def _share(self, error: Exception | None = None) -> list[int]:
-        """Give what rank 0 knows to all ranks. Returns the fragments it adopted since; raises `error` everywhere."""
+        """Broadcast rank 0's status and return the newly adopted fragments. Raises `error` on all ranks."""
         flags = torch.zeros(_FLAGS + len(self._parts), dtype=torch.int64)
         leader = self._leader
         if leader is not None:
@@ -510,7 +479,7 @@ class Island:
         return [int(fragment) for fragment in flags[_FLAGS:].nonzero().flatten()]
 
     def _forget_spoilt(self, recovered: bool) -> None:
-        """Forget averages that are not finite, as rank 0 did: gradients are the same on all ranks."""
+        """Reset non-finite optimizer state as rank 0 did, since all ranks have the same gradients."""
         if recovered and self._leader is None:
             forget_spoilt(self.optimizer, self._adopter.copies.keys)
 
@@ -538,13 +507,13 @@ class Island:
         parts = [buffer.value for buffer in buffers]
         flat = torch.cat(
             [
-                torch.full((buffer.shape.numel(),), math.nan, device=where)  # something else is there by now
+                torch.full((buffer.shape.numel(),), math.nan, device=where)  # the buffer was replaced
                 if part is None
                 else part.detach().reshape(-1).to(where, torch.float32)
                 for buffer, part in zip(buffers, parts, strict=True)
             ]
         )
-        group = self._ranks.group if where.type == "cpu" else self._group  # NCCL takes nothing that is offloaded
+        group = self._ranks.group if where.type == "cpu" else self._group  # NCCL cannot send CPU tensors
         self._ranks.together(partial(dist.broadcast, flat, self._ranks.first, group=group))
         pieces = torch.split(flat, [buffer.shape.numel() for buffer in buffers])
         for buffer, piece in zip(buffers, pieces, strict=True):

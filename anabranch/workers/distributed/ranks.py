@@ -1,8 +1,4 @@
-"""The processes of one torch.distributed group, and what they tell each other.
-
-All of it goes over gloo, by the host, also where gradients go over NCCL. A rank that is gone is an `IslandBroken` on
-the others; what fails on rank 0 is raised on all of them.
-"""
+"""Control messages between ranks, always over gloo. A dead rank raises `IslandBroken` on the others."""
 
 from __future__ import annotations
 
@@ -24,12 +20,12 @@ T = TypeVar("T")
 # Rank 0 may wait long: for a run to begin, for data, for the rest of a duty cycle. A rank that dies is noticed by its
 # closed connection, one that hangs by the timeout of the model's own collectives.
 PATIENCE = timedelta(days=1)
-MEETING = timedelta(minutes=10)  # for all ranks to call us; one may have to read its model first
+MEETING = timedelta(minutes=10)  # rendezvous timeout; a rank may still be loading its model
 _MEETING_TAG = 7
 
 
 def group_beside(numbers: list[int]) -> dist.ProcessGroup:
-    """Another group of these ranks, over gloo. Every one of them has to ask for it."""
+    """Create an additional gloo group. All of its ranks must call this."""
     try:
         made = dist.new_group(numbers, timeout=MEETING, backend="gloo", use_local_synchronization=True)
     except RuntimeError as error:
@@ -37,24 +33,24 @@ def group_beside(numbers: list[int]) -> dist.ProcessGroup:
             f"the ranks of this island did not find each other ({error}); start it again, with "
             "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 if torchrun restarts ranks"
         ) from error
-    _set_pg_timeout(PATIENCE, made)  # torch has no other way to set it after they have met
+    _set_pg_timeout(PATIENCE, made)  # torch has no public way to change it after the rendezvous
     group: dist.ProcessGroup = made
     return group
 
 
 class Ranks:
-    """One on each rank. Every method is a collective call, but for `send` and `receive`."""
+    """One rank's view of the group. All methods except `send` and `receive` are collective."""
 
     def __init__(self, group: dist.ProcessGroup | None) -> None:
         numbers = dist.get_process_group_ranks(group)
         self.rank, self.size = dist.get_rank(group), len(numbers)
-        self.first = numbers[0]  # rank 0's number in the whole world
+        self.first = numbers[0]  # global rank of the group's rank 0
         self.group = group_beside(numbers)
-        # What all ranks do while rank 0 alone has something to do, and the others would only wait for it.
+        # Entered by all ranks while rank 0 works alone, so that the others can serve its requests.
         self.meanwhile: Callable[[], AbstractContextManager[None]] = nullcontext
 
     def together(self, collective: Callable[[], object]) -> None:
-        """Take part in a collective of torch."""
+        """Run a torch collective, converting its failure to `IslandBroken`."""
         try:
             collective()
         except RuntimeError as error:
@@ -63,7 +59,7 @@ class Ranks:
             ) from error
 
     def meet(self, within_s: float) -> bool:
-        """Whether all ranks are here within that time. If not, they may not call each other any more."""
+        """Whether all ranks reach this barrier in time. After a timeout, the group is unusable."""
         try:
             dist.monitored_barrier(self.group, timedelta(seconds=max(0.1, within_s)))
         except RuntimeError:
@@ -85,25 +81,25 @@ class Ranks:
         return True
 
     def sum(self, values: list[float]) -> list[float]:
-        total = torch.tensor(values, dtype=torch.float64)  # whole up to 2⁵³
+        total = torch.tensor(values, dtype=torch.float64)  # exact for integers up to 2⁵³
         self.together(lambda: dist.all_reduce(total, group=self.group))
         result: list[float] = total.tolist()
         return result
 
     def tell(self, value: Any) -> Any:
-        """Give rank 0's `value` to all ranks."""
+        """Broadcast rank 0's `value`."""
         box = [value if self.rank == 0 else None]
         self.together(lambda: dist.broadcast_object_list(box, self.first, group=self.group))
         return box[0]
 
     def told_by_all(self, value: T) -> list[T]:
-        """Every rank's `value`."""
+        """Gather every rank's `value`."""
         box: list[Any] = [None] * self.size
         self.together(lambda: dist.all_gather_object(box, value, group=self.group))
         return box
 
     def send(self, value: object, rank: int, group: dist.ProcessGroup | None = None) -> None:
-        """Give `value` to one rank, which calls `receive`. Returns when it has it."""
+        """Send `value` to a rank, blocking until it calls `receive`."""
         self.together(lambda: dist.send_object_list([value], group=group or self.group, group_dst=rank))
 
     def receive(self, rank: int, group: dist.ProcessGroup | None = None) -> Any:
@@ -112,12 +108,12 @@ class Ranks:
         return box[0]
 
     def tell_error(self, error: Exception | None) -> Exception:
-        """Give rank 0's `error` to all ranks."""
+        """Broadcast rank 0's `error`."""
         told = self.tell(_wire(error) if error is not None else None)
         return error if error is not None else _from_wire(told)
 
     def from_rank_0(self, work: Callable[[], T]) -> T:
-        """Do `work` on rank 0, and give its result to all ranks. What it raises is raised on all of them."""
+        """Run `work` on rank 0, and broadcast its result or exception."""
         told: Any = None
         error: Exception | None = None
         with self.meanwhile():

@@ -1,5 +1,4 @@
-"""What the callbacks for other people's trainers share: they join when training begins, and leave once, however it
-ends."""
+"""The base of the trainer callbacks: joins when training begins, and leaves exactly once."""
 
 from __future__ import annotations
 
@@ -20,11 +19,10 @@ from anabranch.workers.participation import Participation
 
 
 class Membership:
-    """One worker's part in a run, while a trainer trains.
+    """Owns the session while a trainer trains.
 
-    As a context manager it also leaves the run when training fails: without contributions, since what broke in the
-    middle of a step is nobody's model. Otherwise a failed worker is gone once its process has ended, or when the
-    callback trains again.
+    As a context manager, it leaves without contributing if training fails, since a half-finished step is
+    inconsistent. Otherwise a failed worker stays in the run until its process exits or the callback trains again.
     """
 
     def __init__(
@@ -39,8 +37,6 @@ class Membership:
         reseed: bool = True,
         final_s: float = FINAL_S,
     ) -> None:
-        """`reseed`: whether to give this worker its own data order and dropout masks (`data_order.py`). `final_s`: as
-        for `Session.close`. The other options are those of `anabranch.join`."""
         self._reseed = reseed
         self._final_s = real("final_s", final_s, least=0)
         self.session: Participation | None = None
@@ -49,10 +45,9 @@ class Membership:
         self._options: dict[str, Any] = {
             "name": name, "label": label, "duty": duty, "warm_start": warm_start, "on_adopt": on_adopt
         }  # fmt: skip
-        self._heeding = ExitStack()  # signals, while it trains
+        self._heeding = ExitStack()  # holds the signal handlers during training
 
     def _join(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) -> Participation:
-        """Join and adopt the global model. Raises what `anabranch.join` raises."""
         session = self.session = join(self._url, model, optimizer, **self._options)
         self._heeding.enter_context(session.notice.heeded())
         return session
@@ -66,7 +61,7 @@ class Membership:
             self.session.log({DATASET_SIZE: size})
 
     def close(self, reason: str = "done") -> None:
-        """Leave the run without a last contribution, if training did not end in order. Safe to call twice."""
+        """Leave the run without contributing, if training did not end normally. Safe to call twice."""
         self._leave(reason, contribute=False)
 
     def __enter__(self) -> Self:
@@ -90,7 +85,7 @@ class Membership:
             session.close(reason, contribute=contribute, final_s=self._final_s)
 
     def _let_go(self) -> Participation | None:
-        """The session, which is to be left."""
+        """Detach and return the session, for the caller to close."""
         self._heeding.close()
         session, self.session = self.session, None
         return session

@@ -1,4 +1,4 @@
-"""How many tokens a batch trains on, where nobody says: the labels that the loss is made of."""
+"""The default token count of a batch: the labels that contribute to the loss."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ import torch
 from anabranch.errors import UsageError
 
 Count = int | torch.Tensor  # a scalar; reading it waits for the device, so that is left for the end of the step
-IGNORED = -100  # a label that is no prediction
+IGNORED = -100  # a label that the loss ignores
 
 
 def predictions(model: torch.nn.Module) -> Callable[[Mapping[str, Any]], Count]:
-    """How to count the predictions in this model's batches, which are given by name."""
+    """Build a function that counts the predictions in this model's named inputs."""
     shifted = _shifts_labels(model)
 
     def count(inputs: Mapping[str, Any]) -> Count:

@@ -1,1 +1,1 @@
-"""What a worker can train."""
+"""Training tasks for `anabranch worker`."""

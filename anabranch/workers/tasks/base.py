@@ -1,4 +1,4 @@
-"""What a training loop needs to know about a task: the model, its data, its loss, its learning rate."""
+"""The task interface (model, data, loss, learning rate) and helpers for the built-in tasks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from anabranch.workers.tasks.options import require
 
 
 class Batch(Protocol):
-    """The data of one step, whatever it is made of; `tokens` is how many predictions its loss averages over."""
+    """The data of one step. `tokens` is the number of predictions that its loss averages over."""
 
     @property
     def tokens(self) -> int: ...
@@ -27,28 +27,30 @@ class Batch(Protocol):
 
 
 class Task(Protocol):
-    """One kind of training job. Every member of a run builds it from the same options in the run's spec.
+    """A training job for `anabranch worker`, selected with `task.name = "package.module:Class"`.
 
-    Batches are `Batch`es; only the task itself looks inside them.
+    Every member constructs the class with one argument, the dictionary `task.options`. A batch can be any object with
+    a `tokens` count and a `to(device)` method.
     """
 
     def build_model(self, device: torch.device | str = "cpu") -> torch.nn.Module:
-        """A freshly initialised model. The caller seeds torch; only version 0 of a run keeps these values."""
+        """Return a new model on `device`. The caller seeds torch; only the run's initial model keeps these
+        weights."""
 
     def build_optimizer(self, model: torch.nn.Module) -> torch.optim.Optimizer:
-        """The inner optimizer. The loop sets each group's `lr` from `learning_rate` before every step."""
+        """Return the inner optimizer. The loop sets each group's `lr` from `learning_rate` before every step."""
 
     def batches(self, seed: int, worker: str) -> Iterator[Any]:
-        """Endless training batches on the CPU: repeatable for (seed, worker), different for every worker."""
+        """Yield CPU batches forever, deterministic in the run's `seed` and different for each `worker` name."""
 
     def loss(self, model: torch.nn.Module, batch: Any) -> torch.Tensor:
-        """Mean loss in nats per token, a scalar; `batch` is on the model's device."""
+        """Return the scalar mean loss in nats per token. `batch` is already on the model's device."""
 
     def heldout_batches(self) -> list[Any]:
-        """Fixed batches, on the CPU, of text that no worker trains on."""
+        """Return fixed CPU batches that no worker trains on."""
 
     def learning_rate(self, global_tokens: int) -> float:
-        """The inner learning rate once the whole run has merged this many tokens."""
+        """Return the inner learning rate after the whole run has merged `global_tokens`."""
 
 
 @runtime_checkable
@@ -63,11 +65,11 @@ class SharedTask(Task, Protocol):
         """Items per step."""
 
     def dataset(self) -> Shards[Any]:
-        """The shared dataset; its `batch(indices, epoch)` gives what `loss` takes."""
+        """Return the shared dataset, whose batches are passed to `loss`."""
 
 
 def generator_of(seed: int, worker: str) -> np.random.Generator:
-    """For a worker's own batches: repeatable for (seed, worker), different for every worker."""
+    """Return a deterministic random generator that differs between workers."""
     digest = hashlib.sha256(f"{seed}:{worker}".encode()).digest()
     return np.random.default_rng(np.frombuffer(digest, dtype=np.uint32))
 
@@ -75,10 +77,8 @@ def generator_of(seed: int, worker: str) -> np.random.Generator:
 def continued(
     logits: Callable[[list[int]], torch.Tensor], tokens: list[int], length: int, temperature: float, seed: int
 ) -> list[int]:
-    """`length` tokens after `tokens`. `logits` gives those of the next one, [vocabulary], for all tokens so far.
-
-    The same seed gives the same ones on one machine. At temperature 0 the likeliest is always taken.
-    """
+    """Sample `length` tokens after `tokens`, greedily at temperature 0. `logits` maps a prefix to the next token's
+    scores. The result is reproducible on one machine."""
     generator = torch.Generator().manual_seed(seed)
     text = list(tokens)
     for _ in range(length):
@@ -102,7 +102,7 @@ class Recipe:
     learning_rate: float
     final_learning_rate: float
     warmup_tokens: int
-    total_tokens: int  # merged by the whole run, when the schedule reaches its end
+    total_tokens: int  # the schedule ends when the run has merged this many
     beta1: float
     beta2: float
     weight_decay: float
@@ -117,12 +117,11 @@ class Recipe:
             require(getattr(self, name) >= 0, name, getattr(self, name), "at least 0")
 
     def rate(self, global_tokens: int) -> float:
-        """The learning rate once the run has merged so many tokens."""
         lengths = self.warmup_tokens, self.total_tokens
         return CosineSchedule(self.learning_rate, self.final_learning_rate, *lengths).at(global_tokens)
 
     def build_optimizer(self, model: torch.nn.Module, *, fused: bool | None = None) -> torch.optim.Optimizer:
-        """The one chosen, over what is trained; biases and norms' gains are not decayed. `fused` is AdamW's."""
+        """Build the configured optimizer, without decay on biases and norm gains. `fused` applies to AdamW."""
         rate, betas = self.rate(0), (self.beta1, self.beta2)
         if self.optimizer == "muon":
             return Muon.of(model, rate, weight_decay=self.weight_decay, betas=betas)
@@ -144,7 +143,7 @@ class CosineSchedule:
     total_tokens: int
 
     def at(self, global_tokens: int) -> float:
-        """The learning rate after `global_tokens`; never zero, or a run could not leave its first token."""
+        """Return the learning rate. It is never zero, so that the first steps make progress."""
         if global_tokens < self.warmup_tokens:
             return self.peak * max(0.05, global_tokens / self.warmup_tokens)
         span = max(1, self.total_tokens - self.warmup_tokens)

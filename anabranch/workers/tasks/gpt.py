@@ -1,11 +1,11 @@
-"""A byte-level GPT of about one million parameters: what the demo trains, on any machine, from nothing.
+"""A byte-level GPT of about one million parameters, which the demo trains from scratch.
 
-The shape was chosen by held-out loss per CPU second on one thread, one seed (1) and a busy machine: 1.86
-nats/byte after 30 s, 1.69 after 60, 1.57 after 120, at 62 ms a step. Clear, alone: summing the embeddings of
-the last three bytes, which costs no multiplication (30 s: 1.87 against 2.10 with one). Clear, but changed
-together: small weights (std 0.02) instead of large embeddings and zeroed outputs (20 s: 2.02 against 2.61).
-Other settings differed too: windows of 64 beat 128, untied embeddings beat tied ones. Squared ReLU and rotary
-positions were tried only with the poor initial weights, where they gained 0.06 and 0.13.
+The architecture was tuned for held-out loss per CPU second (one thread, seed 1, a busy machine): 1.86 nats/byte after
+30 s, 1.69 after 60 s and 1.57 after 120 s, at 62 ms per step. Summing the embeddings of the last three bytes needs no
+multiplication and helped in isolation (30 s: 1.87 against 2.10). Small weights (std 0.02) beat large embeddings with
+zeroed outputs (20 s: 2.02 against 2.61; changed together). In less controlled comparisons, context 64 beat 128 and
+untied embeddings beat tied ones. Squared ReLU and rotary positions gained 0.06 and 0.13, measured only with the worse
+initialization.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ class GPTConfig(Recipe):
     beta2: float = 0.98
     weight_decay: float = 0.1
     data: str = ""  # a folder of text, or a file; empty: the Python standard library's sources
-    column: str = ""  # of JSON lines, JSON and Parquet: which one is the text; empty: text files
-    encoding: str = ""  # of the folder's files, to make them UTF-8; empty: their bytes as they are
+    column: str = ""  # text column of JSON lines, JSON or Parquet; empty: plain text files
+    encoding: str = ""  # files are converted from this to UTF-8; empty: raw bytes
     max_mb: float = MAX_BYTES / 1e6  # 10⁶ bytes of text that are read at most
 
     def __post_init__(self) -> None:
@@ -120,7 +120,7 @@ class GPT(nn.Module):
         self._initialise()
 
     def _initialise(self) -> None:
-        # What writes to the residual stream starts smaller, the more blocks write to it.
+        # Scale down the residual projections with depth.
         residual = _INIT_STD / math.sqrt(2 * self.config.layers)
         for name, parameter in self.named_parameters():
             if parameter.ndim == 2:
@@ -151,7 +151,6 @@ class GPTTask:
         return GPT(self.config).to(device)
 
     def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
-        """AdamW or Muon; norms' gains are not decayed."""
         return self.config.build_optimizer(model, fused=True)
 
     def batches(self, seed: int, worker: str) -> Iterator[TokenBatch]:
@@ -179,11 +178,10 @@ class GPTTask:
         return [TokenBatch.of(windows[at : at + HELDOUT_BATCH]) for at in range(0, HELDOUT_WINDOWS, HELDOUT_BATCH)]
 
     def learning_rate(self, global_tokens: int) -> float:
-        """Warm-up and cosine over the run's merged tokens."""
         return self.config.rate(global_tokens)
 
     def sample(self, model: nn.Module, prompt: str, length: int, temperature: float, seed: int) -> str:
-        """`length` bytes that the model continues `prompt` with, as text; what is no UTF-8 is replaced."""
+        """Generate `length` bytes after `prompt`, replacing invalid UTF-8."""
         return generate(model, self.config, prompt.encode(), length, temperature, seed).decode(errors="replace")
 
     def _corpus(self) -> ByteCorpus:
@@ -196,10 +194,7 @@ class GPTTask:
 def generate(
     model: nn.Module, config: GPTConfig, prompt: bytes, max_new_bytes: int, temperature: float = 0.8, seed: int = 0
 ) -> bytes:
-    """`max_new_bytes` bytes that the model continues `prompt` with (the prompt itself is not returned).
-
-    See `base.continued`. An empty prompt starts from a newline, as if at the start of a file.
-    """
+    """Generate a continuation, without the prompt. An empty prompt becomes a newline, as at the start of a file."""
     device = next(model.parameters()).device
 
     def logits(text: list[int]) -> torch.Tensor:

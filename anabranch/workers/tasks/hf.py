@@ -1,10 +1,8 @@
-"""The task `hf`: fine-tune a causal language model of Hugging Face, whole or with LoRA adapters.
+"""The task `hf`: full or LoRA fine-tuning of a Hugging Face causal language model.
 
-The model is a folder that `save_pretrained` of a model and its tokenizer wrote, or its name on the hub. Every member
-needs the same one. What it holds decides the run only where it is not trained: with LoRA the frozen weights, and
-always the tokenizer. `task.options.checksum` lets members with another one be refused (see `checksum_of`).
-
-Needs the extra `hf` (transformers; peft for LoRA), which is imported only when something is built.
+The model is a `save_pretrained` folder with a tokenizer, or a hub name. The tokenizer and frozen weights are not
+synchronized, so all members need the same ones; `task.options.checksum` enforces this. The `hf` extra (transformers,
+and peft for LoRA) is imported lazily.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ from anabranch.workers.tasks.options import read_options, require
 
 log = logging.getLogger("anabranch.worker")
 
-_LOADING = threading.Lock()  # transformers patches its classes meanwhile: what two threads put back stays patched
+_LOADING = threading.Lock()  # transformers patches its classes while loading, which is not thread-safe
 
 HELDOUT_WINDOWS = 64
 _ON_THE_HUB = re.compile(r"[\w.-]+/[\w.-]+")
@@ -52,12 +50,12 @@ _HASHED = (
 class HFConfig(Recipe):
     """The options of the task `hf`, as in `[task.options]` of run.toml. Lengths are in tokens of the tokenizer."""
 
-    model: str = ""  # folder of model and tokenizer, or owner/name on the hub; each member may have another: --model
+    model: str = ""  # model and tokenizer folder, or owner/name on the hub; --model overrides it
     data: str = ""  # folder of text, or a file, --data; empty: the Python standard library's sources
-    column: str = ""  # of JSON lines, JSON and Parquet, --column: which one is the text; empty: text files
-    encoding: str = "utf-8"  # of the folder's files
-    chat: bool = False  # the data are conversations, of which only answers are learned, and `sample` answers
-    checksum: str = ""  # of the model's folder; members with another one are refused. Empty: not compared
+    column: str = ""  # text column of JSON lines, JSON or Parquet (--column); empty: plain text files
+    encoding: str = "utf-8"
+    chat: bool = False  # train on the answers in conversations; `sample` then answers a question
+    checksum: str = ""  # required checksum of the model folder; empty: not checked
     context: int = 128  # inputs per window
     batch: int = 4  # windows per step
     optimizer: str = "adamw"  # or muon
@@ -68,7 +66,7 @@ class HFConfig(Recipe):
     beta1: float = 0.9
     beta2: float = 0.98
     weight_decay: float = 0.01
-    dtype: str = "float32"  # of forward and backward passes, and of frozen weights; what is trained is float32
+    dtype: str = "float32"  # compute dtype, also used for frozen weights; trainable weights are float32
     max_mb: float = 256  # 10⁶ bytes of text that are read at most
     lora: bool = False
     lora_r: int = 8
@@ -88,19 +86,19 @@ class HFConfig(Recipe):
 
     @property
     def targets(self) -> str | list[str]:
-        """As PEFT takes them."""
+        """The target modules in PEFT's format."""
         if self.lora_targets == "all-linear":
             return self.lora_targets
         return [name.strip() for name in self.lora_targets.split(",") if name.strip()]
 
 
 class HFTask:
-    """A `base.SharedTask`. Text is packed: windows run over the ends of files, where the end token is."""
+    """A `base.SharedTask` with packed text: windows span files, which are separated by the end token."""
 
     def __init__(self, options: Mapping[str, Any] | None = None) -> None:
-        """Reads no file but checks that the model's folder is there; `SpecError` names what is wrong."""
+        """Validate the options and the model's location, without loading anything."""
         self.config = read_options(HFConfig, options or {}, "hf")
-        self._embedded: int | None = None  # how many tokens the model knows, once it was built
+        self._embedded: int | None = None  # the model's vocabulary size, once built
         model = folder(self.config.model)
         if not self.config.model or not (model / "config.json").is_file():
             require(
@@ -116,12 +114,9 @@ class HFTask:
     # --- the model ----------------------------------------------------------------------------------------
 
     def build_model(self, device: torch.device | str = "cpu") -> nn.Module:
-        """The folder's model, with fresh adapters if `lora` is set; what is trained is float32.
-
-        Raises `SpecError` if the folder is another one than the run's, or no causal language model.
-        """
+        """Load the model, with new adapters if `lora` is set. Raises `SpecError` for a wrong or unusable model."""
         transformers = _needed("transformers")
-        transformers.utils.logging.disable_progress_bar()  # of reading a file, in each worker's log
+        transformers.utils.logging.disable_progress_bar()  # it would clutter each worker's log
         dtype = getattr(torch, self.config.dtype) if self.config.lora else torch.float32
         try:
             with _LOADING:
@@ -136,13 +131,13 @@ class HFTask:
             limit is None or self.config.context <= limit,
             "context", self.config.context, f"at most the model's max_position_embeddings = {limit}",
         )  # fmt: skip
-        model.config.use_cache = False  # of past keys and values: not for training
+        model.config.use_cache = False  # training needs no KV cache
         self._embedded = getattr(model.get_input_embeddings(), "num_embeddings", None)
         return (self._with_adapters(model) if self.config.lora else model).to(device)
 
     @property
     def folder(self) -> Path:
-        """Where the model's files lie on this machine, once they were fetched."""
+        """The local folder of the model's files, after any download."""
         if isinstance(self._place, Path):
             return self._place
         return Path(str(import_module("transformers.utils").cached_file(self._place, "config.json"))).parent
@@ -160,14 +155,13 @@ class HFTask:
         )
         try:
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore", FutureWarning)  # to PEFT, of what transformers will call otherwise
+                warnings.simplefilter("ignore", FutureWarning)  # PEFT uses names that transformers has deprecated
                 adapted: nn.Module = peft.get_peft_model(model, settings)
         except ValueError as error:
             raise SpecError(f"task.options.lora_targets = {self.config.lora_targets!r}: {error}") from error
         return adapted
 
     def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
-        """AdamW or Muon over what is trained; biases and norms' gains are not decayed."""
         return self.config.build_optimizer(model)
 
     def loss(self, model: nn.Module, batch: TokenBatch) -> torch.Tensor:
@@ -182,7 +176,6 @@ class HFTask:
         return torch.autocast(device, getattr(torch, self.config.dtype))
 
     def learning_rate(self, global_tokens: int) -> float:
-        """Warm-up and cosine over the run's merged tokens."""
         return self.config.rate(global_tokens)
 
     # --- the data -----------------------------------------------------------------------------------------
@@ -249,8 +242,7 @@ class HFTask:
         return found
 
     def _check_known(self, largest: Callable[[], int]) -> None:
-        """`SpecError` if the data has tokens that the model does not know: looked up in the middle of training, they
-        end it. A tokenizer may have more than the model as long as they are not used."""
+        """Reject token ids beyond the embedding table, which would crash training later. Unused ones are allowed."""
         if self._embedded is None or len(self.tokenizer) <= self._embedded or (token := largest()) < self._embedded:
             return
         raise SpecError(
@@ -261,7 +253,6 @@ class HFTask:
 
     @cached_property
     def tokenizer(self) -> Any:
-        """Of the model's folder."""
         try:
             return _needed("transformers").AutoTokenizer.from_pretrained(self._place)
         except (OSError, ValueError) as error:
@@ -269,12 +260,11 @@ class HFTask:
                 f"task.options.model = {self.config.model!r} has no tokenizer that can be loaded: {error}"
             ) from error
 
-    # --- use ----------------------------------------------------------------------------------------------
+    # --- generation ---------------------------------------------------------------------------------------
 
     @torch.inference_mode()
     def sample(self, model: nn.Module, prompt: str, length: int, temperature: float, seed: int) -> str:
-        """`length` new tokens that the model continues `prompt` with, as text without the prompt. With `chat` its
-        answer, which may be shorter."""
+        """Generate `length` tokens after `prompt`. With `chat`, generate an answer of at most that length."""
         device = next(model.parameters()).device
         if self.config.chat and self.tokenizer.chat_template is not None:
             return self._answer(model, prompt, length, temperature, seed)
@@ -289,7 +279,7 @@ class HFTask:
         return text
 
     def _answer(self, model: Any, question: str, length: int, temperature: float, seed: int) -> str:
-        """On a line below the question."""
+        """Generate an answer, prefixed with a newline."""
         asked = [{"role": "user", "content": question}]
         text = self.tokenizer.apply_chat_template(asked, tokenize=False, add_generation_prompt=True)
         given = self.tokenizer(text, add_special_tokens=False, return_tensors="pt").to(
@@ -305,10 +295,7 @@ class HFTask:
 
 
 def checksum_of(folder: Path) -> str:
-    """Of names and bytes of a model folder's weights, config and tokenizer: 16 hexadecimal digits.
-
-    The same weights in other shards give another one: copy the folder, do not save it anew.
-    """
+    """Hash the weights, config and tokenizer files. Resharding changes the hash: copy the folder, do not re-save."""
     digest = hashlib.sha256()
     for path in sorted({path for pattern in _HASHED for path in folder.glob(pattern) if path.is_file()}):
         with path.open("rb") as file:

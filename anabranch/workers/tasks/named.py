@@ -1,4 +1,4 @@
-"""Tasks by their names."""
+"""Loads a task by name."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ BUILT_IN = {"gpt": "anabranch.workers.tasks.gpt:GPTTask", "hf": "anabranch.worke
 
 
 def load_task(task: TaskSpec, override: str | None = None, options: Mapping[str, Any] | None = None) -> Task:
-    """The run's task: a built-in name or `package.module:Class`, called with the run's options, of which `options`
-    replace some on this machine."""
+    """Instantiate a built-in task or `package.module:Class`. Local `options` override the run's."""
     name = override or task.name
     path = BUILT_IN.get(name, name)
     module_name, _, class_name = path.partition(":")

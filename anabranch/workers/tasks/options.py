@@ -1,4 +1,4 @@
-"""A task's options from the run's spec into a dataclass, checked: unknown names, wrong types, impossible values."""
+"""Validates a task's options against a dataclass."""
 
 from __future__ import annotations
 
@@ -17,7 +17,19 @@ _EXACT = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
 
 
 def read_options(kind: type[T], options: Mapping[str, Any], task: str) -> T:
-    """`kind` is a dataclass whose fields have defaults. `SpecError` names the key, the value and what is allowed."""
+    """Validate `task.options` and convert them to a dataclass.
+
+    Args:
+        kind: A dataclass whose fields all have defaults.
+        options: The options passed to the task's constructor.
+        task: The task's name, for error messages.
+
+    Returns:
+        An instance of `kind`.
+
+    Raises:
+        SpecError: An option is unknown or has the wrong type.
+    """
     types, fields = get_type_hints(kind), dataclasses.fields(kind)  # type: ignore[arg-type]
     wanted: Any = {field.name: (types[field.name], field.default) for field in fields}
     given: dict[str, Any] = {}
@@ -28,7 +40,7 @@ def read_options(kind: type[T], options: Mapping[str, Any], task: str) -> T:
         except ValueError as error:
             raise SpecError(f"task.options.{name} = {value!r}: {error}") from None
         if types.get(name) is str and isinstance(read, str):
-            texts[name] = read  # a path of this machine need not be UTF-8, which is all that the model takes
+            texts[name] = read  # bypass pydantic, which rejects paths that are not UTF-8
         elif types.get(name) is int and isinstance(read, float) and read.is_integer():
             given[name] = int(read)  # 1e7 is a float to TOML
         else:
@@ -46,13 +58,13 @@ def read_options(kind: type[T], options: Mapping[str, Any], task: str) -> T:
 
 
 def require(holds: bool, name: str, value: object, allowed: str) -> None:
-    """`SpecError` unless it `holds`."""
+    """Raise `SpecError` unless the condition holds."""
     if not holds:
         raise SpecError(f"task.options.{name} = {value!r}: it must be {allowed}")
 
 
 def _text(value: object) -> object:
-    """Text is not typed with quotes by everybody, and `none` is none."""
+    """Accept unquoted integers as text, and `none` as the empty string."""
     if value is None or value == "none":
         return ""
     return str(value) if type(value) is int else value
