@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. What is wrong says the diagnosis itself; docs/runbook.md has an entry for each kind.
+# Alert rules for Prometheus. The synchronizer exports its findings; docs/runbook.md has an entry for each kind.
 groups:
   - name: anabranch
     rules:
@@ -7,21 +7,21 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: no synchronizer leads the run; workers train on, nothing is merged
+          summary: no synchronizer leads the run; workers keep training, but nothing is merged
       - alert: AnabranchNeedsSomebody
         expr: anabranch_finding{tone="bad"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.kind }}: the status page of {{ $labels.instance }} says what to do"
+          summary: "{{ $labels.kind }}: the status page of {{ $labels.instance }} shows the remedy"
       - alert: AnabranchIsNotAsItShouldBe
         expr: anabranch_finding{tone="warn"} == 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.kind }}: the status page of {{ $labels.instance }} says what to do"
+          summary: "{{ $labels.kind }}: the status page of {{ $labels.instance }} shows the remedy"
       - alert: AnabranchCheckpointIsOld
-        # What was saved already is not saved again: a run that merges nothing needs no new one.
+        # An unchanged model is not saved again, so a run that merges nothing needs no new checkpoint.
         expr: >-
           time() - anabranch_checkpoint_timestamp_seconds > 3600 and anabranch_leader == 1
           and increase(anabranch_tokens_merged_total[1h]) > 0
@@ -34,4 +34,4 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: the synchronizer's event loop is late by half a second; give its machine more processor time
+          summary: the synchronizer's event loop lags by half a second; give its machine more CPU

@@ -1,1 +1,1 @@
-"""A real fleet on this machine under real faults, beside what a barrier would make of the same ones."""
+"""Fault injection on a real local fleet, compared with synchronous training under the same faults."""

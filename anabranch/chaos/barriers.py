@@ -1,7 +1,7 @@
-"""What training with a barrier in every step would have made of the faults that a fleet went through.
+"""The goodput that synchronous training would reach under a fleet's recorded faults.
 
-Computed, not run: from when each worker was away, as it was measured. Generous to the barrier: batches are in
-proportion to speed, so that nobody waits for a slow machine, communication is free, and a checkpoint takes no time.
+It is computed from measured downtimes, under favorable assumptions: batches are in
+proportion to speed, so that there are no stragglers, communication is free, and a checkpoint takes no time.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-CHECKPOINT_S = 10.0  # between two of them
+CHECKPOINT_S = 10.0  # checkpoint interval
 NOTICED_S = 3.0  # until the others know that a worker is gone: as long as our synchronizer takes
-JOINS_S = 1.0  # that everybody waits when a worker comes or goes: a new group, the model sent to the newcomer
+JOINS_S = 1.0  # pause per membership change, to regroup and send the model
 
 
 class Away(NamedTuple):
-    """One worker, in seconds since the beginning. `lost`: with its memory."""
+    """A worker's downtime, in seconds from the start. `lost` means that it lost its memory."""
 
     since: float
     until: float
@@ -37,8 +37,7 @@ def rigid(away: Sequence[Away], seconds: float) -> float:
 
 
 def elastic(away: Sequence[Away], workers: int, seconds: float) -> float:
-    """Goodput if the others go on without a worker that is away: once they notice, and after a new group is made; and
-    again when it is back."""
+    """Return goodput if the others regroup when they detect a missing worker, and again when it returns."""
     blocked: list[tuple[float, float]] = []
     absent = 0.0
     for fault in away:
@@ -53,7 +52,7 @@ def elastic(away: Sequence[Away], workers: int, seconds: float) -> float:
 
 
 def _covered(spans: Sequence[tuple[float, float]], end: float) -> float:
-    """Length of what spans cover before `end`, overlaps once."""
+    """Return the length of the spans' union before `end`."""
     total = reached = 0.0
     for since, until in sorted(spans):
         since, until = max(since, reached), min(until, end)

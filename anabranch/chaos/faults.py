@@ -1,4 +1,4 @@
-"""Which process fails when: Poisson arrivals from a seed, the same again for the same arguments."""
+"""Reproducible fault schedules with Poisson arrivals."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ KINDS: dict[Kind, str] = {
     "stop": "SIGSTOP of a worker for a while",
     "partition": "a worker's network is cut for a while",
     "slow": "a worker's network has 1 Mbit/s for a while",
-    "nan": "a worker's parameters are not finite any more",
+    "nan": "a worker's parameters become non-finite",
     "kill-synchronizer": "kill -9 of the synchronizer",
     "stall-synchronizer": "SIGSTOP of the synchronizer for a while",
-    "restart-server": "the server is started again",
+    "restart-server": "the server is restarted",
 }
 OF_WORKERS: tuple[Kind, ...] = ("kill", "stop", "partition", "slow", "nan")
-OF_LINES: tuple[Kind, ...] = ("partition", "slow")
-LASTING: tuple[Kind, ...] = ("stop", *OF_LINES, "stall-synchronizer")
+OF_LINKS: tuple[Kind, ...] = ("partition", "slow")
+LASTING: tuple[Kind, ...] = ("stop", *OF_LINKS, "stall-synchronizer")
 LASTS_S = (1.0, 8.0)  # evenly
 
 
@@ -40,7 +40,7 @@ class Fault:
 
 
 def parse_kinds(text: str) -> tuple[Kind, ...]:
-    """Of a list with commas; `UsageError` for one that is none."""
+    """Parse a comma-separated list. Raise `UsageError` for an unknown kind."""
     found = []
     for word in text.split(","):
         kind = next((kind for kind in KINDS if kind == word.strip()), None)

@@ -1,6 +1,6 @@
 """A worker of a chaos fleet, without torch: `python -m anabranch.chaos.member NAME STEP_S`.
 
-The URL is in the environment. It ends with the run, or with whoever started it. SIGUSR1 spoils its parameters.
+The URL is in the environment. It ends with the run, or with its parent. SIGUSR1 makes its parameters non-finite.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from anabranch._util.loops import run_async
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticWorker, decay
 
-TOKENS = 64  # of a step
+TOKENS = 64  # per step
 
 
-class Spoiled:
+class PoisonedStep:
     """A training step that goes wrong when it is told to."""
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ class Spoiled:
 
 
 def main(name: str, step_s: str) -> None:
-    train = Spoiled()
+    train = PoisonedStep()
     signal.signal(signal.SIGUSR1, lambda *_: setattr(train, "next", True))
     pace = Pace(step_s=float(step_s), tokens=TOKENS)
     run_async(SyntheticWorker(RunUrl.parse(os.environ[URL_VARIABLE]), name, pace, train=train).run())

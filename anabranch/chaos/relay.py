@@ -1,4 +1,4 @@
-"""One worker's line to the server: a relay on loopback that can be cut and slowed.
+"""One worker's link to the server: a relay on loopback that can be cut and slowed.
 
 Bytes that are under way when it is cut arrive later, as with a real partition, whose packets are sent again.
 """
@@ -9,7 +9,7 @@ import asyncio
 from contextlib import AsyncExitStack, suppress
 
 SLOW_BYTES_PER_S = 125_000.0  # 1 Mbit/s
-SLOW_DELAY_S = 0.1  # of every piece
+SLOW_DELAY_S = 0.1  # per chunk
 
 
 class Relay:

@@ -1,4 +1,4 @@
-"""What a storm came to, beside the same fleet without faults and what barriers would have made of the faults."""
+"""Results of a chaos run, compared with a fault-free run and with synchronous baselines."""
 
 from __future__ import annotations
 
@@ -14,30 +14,28 @@ from anabranch.chaos.storm import Options, Storm
 from anabranch.orchestrator.reporting.tape import events_in
 
 
-async def chaos(options: Options, say: Callable[[str], None]) -> dict[str, Any]:
-    """The same fleet twice, without faults and with them; what came of it."""
-    return summary(await left_alone(options, say), await under_faults(options, say))
+async def chaos(options: Options, log_line: Callable[[str], None]) -> dict[str, Any]:
+    """Run the same fleet without and with faults, and summarize both."""
+    return summary(await left_alone(options, log_line), await under_faults(options, log_line))
 
 
-async def left_alone(options: Options, say: Callable[[str], None]) -> Storm:
-    """What the fleet does when it is left alone."""
-    say(f"{options.minutes:g} minutes without faults")
-    fleet = Storm(replace(options, directory=options.directory / "calm"), (), say)
+async def left_alone(options: Options, log_line: Callable[[str], None]) -> Storm:
+    log_line(f"{options.minutes:g} minutes without faults")
+    fleet = Storm(replace(options, directory=options.directory / "calm"), (), log_line)
     await fleet.run()
     return fleet
 
 
-async def under_faults(options: Options, say: Callable[[str], None]) -> Storm:
-    """The same under faults, which the seed decides."""
+async def under_faults(options: Options, log_line: Callable[[str], None]) -> Storm:
     faults = plan(options.faults, options.workers, 60 * options.minutes, options.faults_per_hour, options.seed)
-    say(f"{options.minutes:g} minutes with {len(faults)} faults, seed {options.seed}")
-    fleet = Storm(replace(options, directory=options.directory / "storm"), faults, say)
+    log_line(f"{options.minutes:g} minutes with {len(faults)} faults, seed {options.seed}")
+    fleet = Storm(replace(options, directory=options.directory / "storm"), faults, log_line)
     await fleet.run()
     return fleet
 
 
 def summary(calm: Storm, storm: Storm) -> dict[str, Any]:
-    """With stable keys. Shares in %, times in seconds."""
+    """Return the results under stable keys, with shares in percent and times in seconds."""
     options, seconds = storm.options, 60 * storm.options.minutes
     recovery = sorted(death.back_at - death.at for death in storm.deaths if death.back_at is not None)
     away = [barriers.Away(d.at, d.there_at or seconds, lost=True) for d in storm.deaths]
@@ -82,16 +80,15 @@ def _quantile(values: Sequence[float], share: float) -> float | None:
 
 
 def describe(found: Mapping[str, Any]) -> str:
-    """For people."""
     recovery = found["recovery_s"]
     barrier, elastic = (found["baselines"][name]["goodput"] for name in ("barrier", "elastic"))
     parts = [
-        f"goodput {found['goodput']:.0f} %, without faults {found['goodput_fault_free']:.0f} %; of the same faults "
-        f"a barrier would have made {barrier:.0f} %, an elastic one {elastic:.0f} % (computed)",
+        f"goodput {found['goodput']:.0f} %, without faults {found['goodput_fault_free']:.0f} %; under the same "
+        f"faults synchronous training would reach {barrier:.0f} %, elastic training {elastic:.0f} % (computed)",
         f"{found['rounds_committed']} rounds and {found['tokens_merged']:,} tokens merged, "
         f"without faults {found['rounds_committed_fault_free']} and {found['tokens_merged_fault_free']:,}",
-        f"{found['participation_mean']:.0f} % of the live workers took part, on average; {found['live_mean']:.1f} of "
-        f"{found['workers']} were live",
+        f"{found['participation_mean']:.0f} % of the live workers contributed, on average; {found['live_mean']:.1f} "
+        f"of {found['workers']} were live",
         f"{found['kills_recovered']} of {found['kills']} killed workers came back"
         + (f", half of them within {recovery['median']:.1f} s" if recovery["median"] is not None else ""),
         "the ledger is balanced" if found["ledger_balanced"] else "the ledger is NOT balanced",

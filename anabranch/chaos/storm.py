@@ -1,4 +1,4 @@
-"""One storm: a server, a synchronizer and workers as processes of their own, and what the faults do to them."""
+"""One chaos run: server, synchronizer and worker processes, and the injection of faults into them."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from pathlib import Path
 from typing import Any
 
 from anabranch._util.children import Child, end, start
-from anabranch.chaos.faults import OF_LINES, Fault, Kind
+from anabranch.chaos.faults import OF_LINKS, Fault, Kind
 from anabranch.chaos.relay import Relay
 from anabranch.commands.operate import status
 from anabranch.errors import AnabranchError
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
 
-STEP_S = 0.1  # of the fastest workers
+STEP_S = 0.1  # step time of the fastest workers
 SPEEDS = (1.0, 0.5, 0.25)
 SETTINGS = ("task.name=synthetic", "checkpoint.every_s=60")
 BACK_S = 1.0  # until a supervisor, such as systemd, starts a process again that was killed
 LOOK_S = 0.5
-JOIN_S = 90.0  # for everybody, on a busy machine
+JOIN_S = 90.0  # timeout for all workers to join on a busy machine
 REACH_S = 60.0  # for the last ones to be merged again after the end of the storm
 
 
@@ -44,7 +44,7 @@ class Options:
 
 @dataclass
 class Death:
-    """A worker was killed. `there_at`: when its successor was a member; `back_at`: when work of that was merged."""
+    """A killed worker. Its successor joined at `there_at` and was first merged at `back_at`."""
 
     worker: int
     at: float
@@ -55,14 +55,14 @@ class Death:
 
 @dataclass
 class Sample:
-    """What the run said at one moment."""
+    """The run's status at one moment."""
 
     at: float
     tokens: int
     rounds: int
     live: int
     participating: int
-    loss: float | None  # of the workers, on average; None if one of them is not finite
+    loss: float | None  # mean over workers; None if any is not finite
 
 
 @dataclass
@@ -71,7 +71,7 @@ class Storm:
 
     options: Options
     faults: Sequence[Fault]
-    say: Callable[[str], None]
+    log_line: Callable[[str], None]
     children: dict[str, Child] = field(default_factory=dict)
     deaths: list[Death] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
@@ -90,20 +90,20 @@ class Storm:
         return self.options.directory
 
     async def run(self) -> None:
-        """Run until the time is over and the worker that was killed last takes part again."""
+        """Run until the time is up and all killed workers contribute again."""
         self.directory.mkdir(parents=True, exist_ok=True)
         async with EmbeddedServer(ServerOptions(self.directory / "data")) as server, AsyncExitStack() as stack:
             self.url = RunUrl.parse(f"{server.url}?run=chaos")
-            for number in {fault.worker for fault in self.faults if fault.kind in OF_LINES}:
-                line = Relay("127.0.0.1", server.port)
-                self.lines[number] = line, await line.open(stack)
+            for number in {fault.worker for fault in self.faults if fault.kind in OF_LINKS}:
+                link = Relay("127.0.0.1", server.port)
+                self.lines[number] = link, await link.open(stack)
             try:
                 self._start_synchronizer()
                 for number in range(self.options.workers):
                     self._start_worker(number)
                 await self._everybody_takes_part()
                 self.began = time.monotonic()
-                await self._weather(server)
+                await self._inject_faults(server)
                 await self._recover()
             finally:
                 await asyncio.to_thread(end, list(self.children.values()))
@@ -133,24 +133,24 @@ class Storm:
             with suppress(ProcessLookupError):
                 os.kill(pid, what)
 
-    # --- the weather --------------------------------------------------------------------------------------
+    # --- fault injection ----------------------------------------------------------------------------------
 
     async def _everybody_takes_part(self) -> None:
-        """Wait until all workers take part: before that, a fault would disturb nothing."""
-        began, said = time.monotonic(), -1
+        """Wait until all workers contribute, because an earlier fault would disturb nothing."""
+        began, reported = time.monotonic(), -1
         while True:
             shown = await self._look() or {}
             merged = len({m["name"] for m in shown.get("members", []) if m["applied"] > 0})
-            if merged != said:
-                self.say(f"{merged} of {self.options.workers} workers take part")
-                said = merged
+            if merged != reported:
+                self.log_line(f"{merged} of {self.options.workers} workers are contributing")
+                reported = merged
             if merged == self.options.workers:
                 return
             if time.monotonic() - began > JOIN_S:
-                raise AnabranchError(f"only {merged} workers took part in {JOIN_S:.0f} s; see {self.directory}")
+                raise AnabranchError(f"only {merged} workers contributed within {JOIN_S:.0f} s; see {self.directory}")
             await asyncio.sleep(LOOK_S)
 
-    async def _weather(self, server: EmbeddedServer) -> None:
+    async def _inject_faults(self, server: EmbeddedServer) -> None:
         seconds, left = 60 * self.options.minutes, list(self.faults)
         async with asyncio.TaskGroup() as tasks:
             while self.now < seconds:
@@ -161,7 +161,7 @@ class Storm:
 
     async def _strike(self, fault: Fault, server: EmbeddedServer) -> None:
         name = _name(fault.worker) if fault.worker >= 0 else "synchronizer"
-        self.say(f"{fault.kind}: {name if fault.kind != 'restart-server' else 'server'}")
+        self.log_line(f"{fault.kind}: {name if fault.kind != 'restart-server' else 'server'}")
         match fault.kind:
             case "kill":
                 self.deaths.append(Death(fault.worker, self.now, self._incarnation(fault.worker)))
@@ -177,15 +177,15 @@ class Storm:
                 await asyncio.sleep(fault.lasts_s)
                 self._signal(name, signal.SIGCONT)
             case "partition":
-                line, _ = self.lines[fault.worker]
-                line.cut()
+                link, _ = self.lines[fault.worker]
+                link.cut()
                 await asyncio.sleep(fault.lasts_s)
-                line.mend()
+                link.mend()
             case "slow":
-                line, _ = self.lines[fault.worker]
-                line.slow = True
+                link, _ = self.lines[fault.worker]
+                link.slow = True
                 await asyncio.sleep(fault.lasts_s)
-                line.slow = False
+                link.slow = False
             case "nan":
                 self._signal(name, signal.SIGUSR1)
             case "restart-server":
@@ -194,7 +194,7 @@ class Storm:
                     await asyncio.to_thread(server.start)
 
     async def _recover(self) -> None:
-        """Wait until workers that were killed are back. Nobody helps them."""
+        """Wait until the killed workers have recovered unaided."""
         deadline = time.monotonic() + REACH_S
         while any(death.back_at is None for death in self.deaths) and time.monotonic() < deadline:
             await self._sample(keep=False)
@@ -205,10 +205,10 @@ class Storm:
         first, last = (getattr(self.samples[place], what) for place in (0, -1))
         return int(last - first)
 
-    # --- looking ------------------------------------------------------------------------------------------
+    # --- sampling -----------------------------------------------------------------------------------------
 
     async def _look(self) -> dict[str, Any] | None:
-        """None while server or synchronizer cannot say."""
+        """Return the run's status, or None during an outage."""
         with suppress(AnabranchError, OSError, TimeoutError):
             return await status(self.url)
         return None
@@ -230,7 +230,6 @@ class Storm:
             )
 
     def _incarnation(self, worker: int) -> int:
-        """The newest incarnation of a worker that was seen."""
         lives = [m["incarnation"] for m in self.shown.get("members", []) if m["name"] == _name(worker)]
         return max(lives, default=0)
 

@@ -1,1 +1,1 @@
-"""Checkpoints as files: where they lie, what makes one complete, and reading one. No torch, no decisions."""
+"""Checkpoint files: storage locations, verification and reading, without torch."""

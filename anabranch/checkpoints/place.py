@@ -1,4 +1,4 @@
-"""Where checkpoints lie: a local folder, or a prefix of an object store (any fsspec URL).
+"""Checkpoint locations: a local folder, or a prefix of an object store (any fsspec URL).
 
 A checkpoint is a group of files under one name, `00000012-0-1a2b3c4d`: a sequence number and the timeline. Numbers
 only grow, so the order of names is the order of writing, whatever happened to versions in between.
@@ -21,12 +21,12 @@ from anabranch._util import locks, values
 from anabranch.errors import UsageError
 
 MANIFEST = "manifest.json"
-FOLDER = "checkpoints"  # of a run directory
+FOLDER = "checkpoints"  # inside a run directory
 ABANDONED_AFTER = timedelta(days=1)
 
 log = logging.getLogger("anabranch.checkpoint")
 
-_LOST = (errno.EIO, errno.ENOSPC, errno.EDQUOT)  # what was written is not there
+_LOST = (errno.EIO, errno.ENOSPC, errno.EDQUOT)  # errors that mean lost data
 
 _NAME = re.compile(r"(\d{8,18})-[A-Za-z0-9._-]+")
 _PARTIAL = re.compile(r"\.(\d{8,18})\.partial")
@@ -58,7 +58,6 @@ def above(where: str | Path) -> tuple[str | Path, str] | None:
 
 
 def below(where: str | Path, name: str) -> str | Path:
-    """The folder `name` in `where`."""
     if isinstance(where, Path):
         return where / name
     return f"{where}{name}" if where.endswith("/") else f"{where}/{name}"
@@ -76,21 +75,20 @@ class Folder:
     """A local folder. A checkpoint appears by one rename of a finished, synced folder: final names are never partial.
 
     The unfinished folder is `.NUMBER.partial`: making it reserves the number among all processes, and its writer
-    holds an flock on it, which the kernel gives back however the writer dies. So whoever gets that lock knows that
-    nobody writes there any more. (Where the file system has no flock, leftovers stay: they are never mistaken for
-    checkpoints.)
-    """
+    holds an flock on it, which the kernel gives back however the writer dies. Acquiring that lock therefore proves
+    that the writer is gone. (Where the file system has no flock, leftovers stay: they are never mistaken for
+    checkpoints.)"""
 
     def __init__(self, path: Path) -> None:
         self._path = path.absolute()
-        self.where = _said(self._path)
+        self.where = _printable(self._path)
 
     def names(self) -> list[str]:
         """Names of all checkpoints, complete or not, oldest first; [] if the folder does not exist."""
         return _checkpoints(self._listed())
 
     def location(self, name: str) -> str:
-        return _said(self._path / name)
+        return _printable(self._path / name)
 
     def size(self, name: str, file: str) -> int | None:
         """Bytes of a file; None if it is not there."""
@@ -124,7 +122,7 @@ class Folder:
 
     def abandoned(self, name: str, newest: str) -> bool:
         """Whether the incomplete checkpoint `name` has no living writer. `newest` is a later, complete one."""
-        return True  # final names are complete when they appear: what lacks something lost it later
+        return True  # Checkpoints appear complete, so this one was damaged later.
 
     def remove(self, name: str) -> None:
         folder = self._path / name
@@ -144,7 +142,7 @@ class Folder:
         return max((int(match.group(1)) for match in found if match), default=0) + 1
 
     def _reserve(self) -> tuple[int, Path, int]:
-        """A number that nobody else has, the folder that says so, and our lock on it."""
+        """Reserve a unique number, and return it with its temporary folder and lock."""
         while True:
             number = self._next_number()
             temporary = self._path / f".{number:08d}.partial"
@@ -153,7 +151,7 @@ class Folder:
                 lock = os.open(temporary, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             except (FileExistsError, FileNotFoundError):  # another writer was faster, or swept before we had the lock
                 if not self._path.is_dir():
-                    raise  # somebody deletes the whole folder: there will be no number
+                    raise  # The whole folder is being deleted.
                 continue
             taken = any(number_of(name) >= number for name in self.names())  # renamed since we looked
             ours = locks.take(lock) is not False and _is(temporary, lock)
@@ -164,7 +162,7 @@ class Folder:
             os.close(lock)
 
     def _sweep(self) -> None:
-        """Remove what writers left that died in the middle."""
+        """Remove the partial checkpoints of dead writers."""
         for name in self._listed():
             if not _PARTIAL.fullmatch(name):
                 continue
@@ -221,8 +219,7 @@ class ObjectStore:
         yield name, lambda file: self._created(name, file)
 
     def abandoned(self, name: str, newest: str) -> bool:
-        """Whether nobody writes the incomplete checkpoint any more: it was complete once and was damaged since, or
-        nothing had touched it for a day when `newest` was written (by the store's own clock)."""
+        """Whether an incomplete checkpoint was once complete, or idle for a day before `newest` (store's clock)."""
         if self.size(name, MANIFEST) is not None:
             return True
         with _as_os_errors(self.location(name)), suppress(FileNotFoundError, NotImplementedError):
@@ -239,13 +236,13 @@ class ObjectStore:
                 self._fs.rm(self._key(name), recursive=True)
 
     def _check_bucket(self) -> None:
-        """Raises OSError if there is none: clients would make one of a mistyped name, and a run begin anew there."""
+        """Raise OSError for a missing bucket. Clients would create a mistyped one, and the run would start over."""
         bucket = self._root.partition("/")[0]
         protocols = {self._fs.protocol} if isinstance(self._fs.protocol, str) else set(self._fs.protocol)
         if not bucket or not protocols & _WITH_BUCKETS or self._fs.exists(bucket):
             return
         try:
-            self._fs.ls(bucket)  # `exists` is false also for what we may not ask
+            self._fs.ls(bucket)  # `exists` is also false when access is denied.
         except FileNotFoundError:
             raise OSError(f"there is no bucket {bucket!r}: correct the name, or make the bucket first") from None
         except PermissionError:
@@ -304,8 +301,8 @@ def _created(path: Path) -> Iterator[BinaryIO]:
         os.fsync(descriptor)
 
 
-def _said(path: Path) -> str:
-    """A path as messages and people get it: its name need not be UTF-8."""
+def _printable(path: Path) -> str:
+    """Format a path that may not be valid UTF-8."""
     return os.fsencode(path).decode(errors="backslashreplace")
 
 
@@ -326,8 +323,7 @@ def _sync_folder(path: Path) -> None:
 
 
 def _sync(folder: int) -> None:
-    """fsync of an open folder. File systems that have none for folders (SMB, some in user space) refuse it, each with
-    an error of its own: then there is nothing to wait for."""
+    """Fsync an open folder, ignoring the various errors of file systems that cannot (SMB, some FUSE)."""
     try:
         os.fsync(folder)
     except OSError as error:

@@ -1,7 +1,7 @@
-"""Reading checkpoints: what makes one complete, and the newest one that is.
+"""Reading and verification of checkpoints.
 
 A checkpoint is complete exactly if its manifest is there and every file in it has the size and the SHA-256 that the
-manifest says. Nothing is handed out before that was checked.
+manifest lists. No data is returned before that is verified.
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ class Restored:
     thetas: list[Float32]  # per fragment: [size]
     momenta: list[Float32]
     state: bytes
-    given: list[memoryview | None] = field(default_factory=list)  # what members hold, as `Version` has it; not saved
-    claims: list[dict[Any, Any]] = field(default_factory=list)  # of tensors that are elsewhere, whose Θ has [0]
+    given: list[memoryview | None] = field(default_factory=list)  # the workers' copies, as in `Version`; not saved
+    claims: list[dict[Any, Any]] = field(default_factory=list)  # blob references of remote tensors, whose Θ is empty
 
     @property
     def description(self) -> dict[str, Any]:
-        """What kind of model it is, as far as its libraries said (since 0.2.0): `workers/model/description.py`."""
+        """Model metadata, stored since 0.2.0 (`workers/model/description.py`)."""
         found = self.manifest.get("description")
         return found if isinstance(found, dict) else {}
 
@@ -90,7 +90,7 @@ def newest(place: Place, *, momenta: bool = True) -> Restored | None:
     CheckpointError if all are damaged, or if the newest was written by a later release: that is no damage, and
     something older must not quietly take its place. OSError if the place cannot be reached, for the same reason.
 
-    A run that goes on may remove all that are there while they are read; it has written newer ones then.
+    If a live run prunes the checkpoints during reading, its newer ones are read instead.
     """
     names: list[str] = []
     while set(there := place.names()).difference(names):
@@ -99,8 +99,8 @@ def newest(place: Place, *, momenta: bool = True) -> Restored | None:
             return restored
     if names:
         raise CheckpointError(
-            f"{place.where}: all of its {len(names)} checkpoints are damaged (the warnings say how); bring back a "
-            "copy of one, or name another folder to begin anew"
+            f"{place.where}: all of its {len(names)} checkpoints are damaged (see the warnings); restore one from a "
+            "backup, or choose another folder to start over"
         )
     return None
 
@@ -140,22 +140,23 @@ def load_manifest(place: Place, name: str) -> dict[str, Any]:
         with place.open(name, MANIFEST) as file:
             manifest = json.loads(file.read())
     except (FileNotFoundError, NotADirectoryError):
-        raise CheckpointError(f"{MANIFEST} is missing: it was not completely written, or lost it") from None
+        raise CheckpointError(f"{MANIFEST} is missing: the checkpoint is incomplete or damaged") from None
     except ValueError as error:
         raise CheckpointError(f"{MANIFEST} is not JSON: {error}") from None
     if not isinstance(manifest, dict) or type(manifest.get("format")) is not int:
-        raise CheckpointError(f"{MANIFEST} has no `format`, a whole number: it is not one of a checkpoint")
+        raise CheckpointError(f"{MANIFEST} has no integer `format`: it is not a checkpoint manifest")
     if is_readable(manifest):
         for key, kind in _KEYS.items():
             if not isinstance(manifest.get(key), kind):
-                raise CheckpointError(f"{MANIFEST}: {key} = {manifest.get(key)!r:.100} is no {kind.__name__}")
+                raise CheckpointError(
+                    f"{MANIFEST}: {key} = {manifest.get(key)!r:.100} is not of type {kind.__name__}"
+                )
         for file_name in (THETA, MOMENTUM, STATE):
             _file_entry(manifest, file_name)
     return manifest
 
 
 def is_readable(manifest: dict[str, Any]) -> bool:
-    """Whether this release knows the format."""
     return bool(manifest["format"] <= FORMAT)
 
 
@@ -211,7 +212,7 @@ def _read(place: Place, name: str, manifest: dict[str, Any], momenta: bool) -> R
 
 
 def _verified(place: Place, name: str, file: str, manifest: dict[str, Any], read: Callable[[Source], T]) -> T:
-    """What `read` makes of the file, once its size and digest were found right."""
+    """Return the result of `read`, after verifying the file's size and digest."""
     _check_size(place, name, file, manifest)
     try:
         with place.open(name, file) as opened:
@@ -223,11 +224,11 @@ def _verified(place: Place, name: str, file: str, manifest: dict[str, Any], read
     except FileNotFoundError:
         raise CheckpointError(f"{file} is missing") from None
     except OSError as error:
-        if error.errno != errno.EIO:  # of a disk: what it cannot read is damaged; of a network: it may come back
+        if error.errno != errno.EIO:  # A disk error means damage, but a network error may pass.
             raise
         raise CheckpointError(f"{file} cannot be read: {error}") from error
     if source.hexdigest() != manifest["files"][file]["sha256"]:
-        raise CheckpointError(f"{file} is damaged: its SHA-256 is not the one in {MANIFEST}")
+        raise CheckpointError(f"{file} is damaged: its SHA-256 does not match {MANIFEST}")
     return result
 
 
@@ -250,5 +251,5 @@ def _file_entry(manifest: dict[str, Any], file: str) -> dict[str, Any]:
 def _too_new(location: str, manifest: dict[str, Any]) -> CheckpointError:
     return CheckpointError(
         f"{location} has format {manifest['format']}, this release ({VERSION}) reads formats up to {FORMAT}: "
-        f"install anabranch {manifest.get('release', 'of a later release')} or later"
+        f"upgrade to release {manifest.get('release', '(unknown)')} or later"
     )

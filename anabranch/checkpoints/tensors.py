@@ -22,26 +22,20 @@ if TYPE_CHECKING:
     from anabranch.merge.fragments import Layout
     from anabranch.model import Float32
 
-PIECE_BYTES = 8 * 1024 * 1024  # what passes at a time: an object store's client keeps a copy of it
+PIECE_BYTES = 8 * 1024 * 1024  # I/O size, limited because object store clients copy each piece
 _HEADER_LIMIT_BYTES = 100_000_000  # safetensors' own
 _DTYPES = {("f", 4): "F32", ("i", 8): "I64"}
 
 
 class Sink(Protocol):
-    """What tensors are written to."""
-
     def write(self, data: bytes | memoryview, /) -> object: ...
 
 
 class Source(Protocol):
-    """What tensors are read from."""
-
     def readinto(self, target: Any, /) -> int | None: ...
 
 
 class HashedSink:
-    """Counts and hashes what is written through it."""
-
     def __init__(self, sink: Sink) -> None:
         self._sink = sink
         self._sha256 = hashlib.sha256()
@@ -58,8 +52,6 @@ class HashedSink:
 
 
 class HashedSource:
-    """Hashes what is read through it."""
-
     def __init__(self, source: Source) -> None:
         self._source = source
         self._sha256 = hashlib.sha256()
@@ -82,8 +74,7 @@ def write_tensors(sink: Sink, tensors: Mapping[str, NDArray[Any]], metadata: Map
 
 
 def begin_fragments(sink: Sink, layout: Layout) -> None:
-    """Begin a file with all tensors of a layout. Its fragments have to follow, one after the other, each by
-    `write_array`."""
+    """Write the header for a layout. The caller then writes each fragment in order with `write_array`."""
     tensors = [tensor for fragment in layout.fragments for tensor in fragment.tensors]
     _write_header(sink, [(t.name, "F32", t.shape, BYTES_PER_ELEMENT * t.size) for t in tensors])
 
@@ -152,13 +143,13 @@ def _read_header(source: Source) -> list[tuple[str, Any]]:
     """(name, row) in the order of their bytes."""
     length = int.from_bytes(read_all(source, 8), "little")
     if length > _HEADER_LIMIT_BYTES:
-        raise CheckpointError(f"is no safetensors file: its header would have {length} bytes")
+        raise CheckpointError(f"is not a safetensors file: its header would have {length} bytes")
     try:
         header = json.loads(read_all(source, length))
         header.pop("__metadata__", None)
         return sorted(header.items(), key=lambda item: item[1]["data_offsets"][0])
     except (ValueError, AttributeError, TypeError, LookupError) as error:
-        raise CheckpointError(f"is no safetensors file: its header cannot be read: {error!r}") from None
+        raise CheckpointError(f"is not a safetensors file: its header cannot be read: {error!r}") from None
 
 
 def _fill(source: Source, target: memoryview) -> None:
@@ -166,5 +157,5 @@ def _fill(source: Source, target: memoryview) -> None:
     while filled < target.nbytes:
         count = source.readinto(target[filled : filled + PIECE_BYTES])
         if not count:
-            raise CheckpointError("ends too early")
+            raise CheckpointError("is truncated")
         filled += count

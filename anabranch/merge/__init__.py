@@ -1,5 +1,5 @@
-"""Pure numerics on numpy arrays: no I/O, no torch, no clock.
+"""Pure numpy numerics without I/O, torch or a clock.
 
-`fragments` says which tensors travel together, `codecs` how they travel, `average` what comes out of a round, `outer`
-what that does to the global model. `merger` does all of it for one fragment, and says what may enter.
+`fragments` groups tensors, `codecs` encodes them, `average` aggregates updates and `outer` applies the result.
+`merger` validates updates and combines these steps for one fragment.
 """

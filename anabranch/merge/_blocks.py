@@ -42,8 +42,7 @@ _areas = threading.local()
 
 
 def scratch(dtype: type[_Scalar], size: int, name: str = "") -> NDArray[_Scalar]:
-    """This thread's work area of that type and name, [size <= BLOCK]. The next caller overwrites it. It is kept,
-    because page faults cost more than the arithmetic."""
+    """Return a thread-local buffer [size <= BLOCK], reused because page faults cost more than the arithmetic."""
     key = dtype.__name__ + name
     if not hasattr(_areas, key):
         setattr(_areas, key, np.empty(BLOCK, dtype))

@@ -1,10 +1,7 @@
-"""Whether contributions go the way that the model goes: cosines on a sample of a fragment's elements.
+"""Cosine similarity between updates and recent merges, on a cheap, secret sample of a fragment's elements.
 
-Gradients of honest workers are nearly orthogonal, but each has a little in common with the steps that were merged
-lately, also if its data is another. What was turned around has less than nothing in common with them, noise has
-nothing. One cosine says little; what follows from many is the core's business (`core/members/agreement.py`).
-
-A sample is enough, and costs next to nothing. Members cannot know which elements are in it.
+Honest updates are nearly orthogonal, but correlate slightly with recent merges, even on different data. Inverted
+updates correlate negatively, and noise not at all. `core/members/agreement.py` decides from many such cosines.
 """
 
 from __future__ import annotations
@@ -20,20 +17,20 @@ from anabranch.merge._blocks import Float32
 from anabranch.merge.fragments import Fragment
 
 SAMPLED = 1 << 14  # elements: chance alone then gives cosines of 0.008
-LEAST = 1 << 10  # weights of a fragment, of which cosines say anything
-RUN = 64  # of these side by side: single ones are slow to fetch
-SENDERS = 64  # whose last contribution is known
-NOTHING = 1e-6  # length of a sum of samples that cancel
+LEAST = 1 << 10  # minimum fragment size for meaningful cosines
+RUN = 64  # contiguous elements per draw, because scattered reads are slow
+SENDERS = 64  # senders whose last sample is kept
+NOTHING = 1e-6  # norm below which a sum of samples has cancelled
 SAME = 0.99  # cosine of a contribution that repeats the one before
-STRAIGHT = 0.9  # cosine with what was merged lately, of training without chance
+STRAIGHT = 0.9  # cosine with recent merges that indicates noise-free training
 RECENT = 0.1  # share of the newest merge in the running mean
 
 
 class Course:
-    """Where one fragment went lately."""
+    """The recent direction of one fragment's updates."""
 
     def __init__(self, fragment: Fragment, seed: int) -> None:
-        """`seed` chooses the sample. A synchronizer keeps its own to itself."""
+        """`seed` selects the sample and must be kept from workers."""
         count = fragment.weights
         self._runs: NDArray[np.intp] | None = None  # None: all
         ends = [stop for _, _, stop in fragment.segments if stop <= count]
@@ -42,15 +39,14 @@ class Course:
             self._runs = np.sort(chosen)
             places = (self._runs[:, None] * RUN + np.arange(RUN)).ravel()
             ends = np.searchsorted(places, ends).tolist()
-        self._spans = list(pairwise([0, *ends]))  # of each tensor, in a sample
-        self._says = count >= LEAST
+        self._spans = list(pairwise([0, *ends]))  # each tensor's range in a sample
+        self._large_enough = count >= LEAST
         self._recent: Float32 | None = None  # running mean of merged steps
         self._last: dict[str, Float32] = {}  # by sender
 
     def sample(self, delta: Float32) -> Float32 | None:
-        """Of a contribution, at length 1; each tensor counts by its size, however long it is. None: it says
-        nothing."""
-        if not self._says:
+        """Return a unit-norm sample in which tensors count by size, not by norm, or None if it is uninformative."""
+        if not self._large_enough:
             return None
         if self._runs is None:
             taken = delta[: self._spans[-1][1]].copy()
@@ -59,30 +55,25 @@ class Course:
         with np.errstate(all="ignore"):
             for start, stop in self._spans:
                 part = taken[start:stop]
-                if (length := math.sqrt(_dot(part, part))) > 0:
-                    part *= np.float32(math.sqrt(part.size) / length)
-            length = math.sqrt(_dot(taken, taken))
-        if not 0 < length < math.inf:
+                if (norm := math.sqrt(_dot(part, part))) > 0:
+                    part *= np.float32(math.sqrt(part.size) / norm)
+            norm = math.sqrt(_dot(taken, taken))
+        if not 0 < norm < math.inf:
             return None
-        taken /= np.float32(length)
+        taken /= np.float32(norm)
         return taken
 
     def agreement(self, sender: str, sample: Float32 | None) -> float | None:
-        """How far a contribution goes the way of what was merged lately, its sender's part in that included: a model
-        learns from everybody, and other data leads another way. Who only repeats itself has nothing new: 0.0, unless
-        the whole model goes on that way. None if there is nothing to compare with."""
-        if (
-            sample is None
-            or self._recent is None
-            or (length := math.sqrt(_dot(self._recent, self._recent))) < NOTHING
-        ):
+        """Return the cosine with recent merges, if any. They include the sender's own updates, because its data may
+        differ. A repeated update scores 0.0, unless the whole model keeps moving in that direction."""
+        if sample is None or self._recent is None or (norm := math.sqrt(_dot(self._recent, self._recent))) < NOTHING:
             return None
-        cosine, last = _dot(sample, self._recent) / length, self._last.get(sender)
+        cosine, last = _dot(sample, self._recent) / norm, self._last.get(sender)
         repeats = last is not None and _dot(sample, last) > SAME
         return 0.0 if repeats and abs(cosine) < STRAIGHT else cosine
 
     def merged(self, parts: Sequence[tuple[str, Float32 | None, float]]) -> None:
-        """Take in what a merge was made of: senders, samples and weights."""
+        """Update the direction from a merge's senders, samples and weights."""
         largest = max((weight for _, _, weight in parts), default=0.0) or 1.0
         total = np.zeros(self._spans[-1][1] if self._spans else 0, np.float32)
         for sender, sample, weight in parts:
@@ -92,8 +83,8 @@ class Course:
                 self._last[sender] = sample
         for sender in list(self._last)[:-SENDERS]:
             del self._last[sender]
-        if (length := math.sqrt(_dot(total, total))) > NOTHING:
-            step = total / np.float32(length)
+        if (norm := math.sqrt(_dot(total, total))) > NOTHING:
+            step = total / np.float32(norm)
             self._recent = step if self._recent is None else self._recent + np.float32(RECENT) * (step - self._recent)
 
 

@@ -7,12 +7,12 @@ Deltas are d_k = Θ_base − θ_k, weights w_k (`token_weight`), φ(x) = x/‖x�
     orthogonal   m · φ(O),  O = U·Vᵀ of the singular value decomposition U·S·Vᵀ = Σ w φ(d)
     lift         U·max(S, rms(S))·Vᵀ, where U·S·Vᵀ is the radial average; contested directions are damped
 
-Source of the first two: Decoupled DiLoCo (arXiv 2604.21428), whose length is the mean. Outer gradients of different
+Source of the first two: Decoupled DiLoCo (arXiv 2604.21428), which uses the mean norm. Outer gradients of different
 workers are nearly orthogonal, so an average shrinks their norm like 1/√M; radial keeps it. That is so in many
 dimensions: a tensor of a few elements (`RADIAL_FROM`) is averaged under any rule.
 
-Of the median a minority cannot make anything: one delta that is a million times too long has its say in where a
-tensor goes, and none in how far. An average has no such length, so each delta is cut to `LONGEST` medians first.
+The median is robust to a minority: a delta with a huge norm affects the direction of the result, but not its norm. A
+plain average lacks this protection, so each delta is first clipped to `LONGEST` times the median norm.
 
 `orthogonal` gives every direction the same step, as Muon and IsoLoCo (Horoi et al. 2026) do. That shrinks the few
 strong directions on which fine-tuning depends, so `lift` only raises the weak ones. Both are in `merge/spectrum.py`;
@@ -59,7 +59,7 @@ def token_weight(tokens: int, steps: int) -> float:
     Raises ValueError for a negative count.
     """
     if tokens < 0 or steps < 0:
-        raise ValueError(f"tokens and steps are counts, seen {tokens} and {steps}: both must be 0 or more")
+        raise ValueError(f"tokens = {tokens}, steps = {steps}: both must be 0 or more")
     if tokens == 0 or steps == 0:
         return 0.0
     return tokens * (tokens / steps)
@@ -69,14 +69,13 @@ CANCELLED = 1e-6
 """Below this ‖Σ w φ(d)‖ / Σ w the direction is noise, and the weighted average is used."""
 
 RADIAL_FROM = 16
-"""Elements below which the radial rule averages, too. Of a scalar the direction is a sign: +0.1, +0.1, −1.0 would
-give +0.4, away from where the workers went on average. Measured (benchmarks/quality/small_tensors.py): with one or
-two elements a radial merge points worse than the average, and up to one in seven points against it; its gain in
-direction grows until 16, where the average's norm has shrunk evenly, too (to within 15 %): that is what radial makes
-good."""
+"""Elements below which the radial rule averages, too. A scalar's direction is a sign: +0.1, +0.1, −1.0 would give
++0.4, away from where the workers went on average. Measured (benchmarks/quality/small_tensors.py): with one or two
+elements a radial merge points worse than the average, and up to one in seven points against it; its gain in direction
+grows until 16, where the average's norm has shrunk evenly, too (to within 15 %), which the radial rule corrects."""
 
 LONGEST = 4.0
-"""Medians that a delta may be long in an average. Honest ones are as long as the median, or as their weight."""
+"""Norm limit in an average, as a multiple of the median. Honest norms are near the median or scale with weight."""
 
 _DELICATE = 1 / 32  # below this ratio the direction is computed in float64, lest float32's rounding shows
 _EVEN = 1e-9  # halves that differ by less weigh the same: sums are rounded
@@ -85,11 +84,11 @@ _SAFE_LOW, _SAFE_HIGH = 2.0**-60, 2.0**60  # coefficients and norms the float32 
 
 @dataclass(frozen=True)
 class MergeRules:
-    """Which average for embedding tensors and which for all others. Raises SpecError for an unknown one."""
+    """The merge rules for embeddings and for all other tensors. An unknown rule raises SpecError."""
 
     matrix: Rule = "orthogonal"
     embedding: Rule = "radial"
-    means: bool = False  # of lengths, and no limit to any: how releases merged whose archives are computed again
+    means: bool = False  # mean norms without clipping, to replay archives of early releases
     whole_tensors: bool = False  # every tensor is one matrix, as in archives from before release 0.3.0
     embeddings: frozenset[str] = frozenset()  # names of embeddings that match no pattern of the settings
 
@@ -100,14 +99,13 @@ class MergeRules:
                 raise SpecError(f"merge.{key} = {rule!r}: allowed are {allowed}; choose one of them")
 
     def rule(self, tensor: TensorSpec) -> Rule:
-        """The rule for this tensor."""
         if tensor.size < RADIAL_FROM or tensor.is_buffer:
             return "average"
         return self.embedding if tensor.kind == "embedding" or tensor.name in self.embeddings else self.matrix
 
 
 Finish = Callable[[int, Float32], object]
-"""Of where a block begins, and the block, which it may change. Blocks come in any order, from several threads."""
+"""Receives a block's offset and the block, which it may modify. Calls come in any order, from several threads."""
 
 
 def merge_fragment(
@@ -125,25 +123,23 @@ def merge_fragment(
 ) -> Float32 | None:
     """Merge contributions to one fragment into its outer gradient.
 
-    `deltas`: one flat float32 vector [fragment.size] per contributor, finite (`merger.inspect` sees to
-    that; what comes of a non-finite one is unspecified). `weights`: as many finite numbers >= 0; only their
-    ratios matter. Returns a new float32 array [fragment.size] in the deltas' unit, or None if no weight is
-    above zero: the round is skipped. `norms`: of each delta's tensors, if `merger.inspect` has measured them already;
-    the result is the same, and every delta is read once less. `bounded`: which deltas may hold the work of many
-    versions; they have a say in where a tensor goes, but go no further than the longest of the others, if there are
-    any. `finish` is called with every block of the result as soon as it is known, while it is in the cache: what that
-    makes of it is returned. `theta`, the current weights, lets spectral rules recognize pure weight decay.
+    `deltas`: one flat float32 vector [fragment.size] per contributor, finite (checked by `merger.inspect`; otherwise
+    the result is unspecified). `weights`: as many finite numbers >= 0; only their ratios matter. Returns a new
+    float32 array [fragment.size] in the deltas' unit, or None if no weight is above zero: the round is skipped.
+    `norms` holds known per-tensor norms, which saves one pass. `bounded` marks deltas that may span many versions;
+    their norms are clipped to the largest among the others, if any. `finish` may modify each result block while it is
+    in the cache. `theta`, the current weights, lets spectral rules recognize pure weight decay.
 
     Sums run in the order given: pass contributors in a fixed order, by worker id, and the bits do not
-    depend on who arrived first. `map_blocks` may be an executor's `.map` (not of the one this call runs on: it would
+    depend on arrival order. `map_blocks` may be an executor's `.map` (not of the one this call runs on: it would
     wait for its own thread); the bits do not depend on its number of threads either (one numpy build and
     instruction set). `out`, if given, receives and is the result: a warm array [fragment.size] that overlaps no
     delta saves the page faults of a new one, 15-30 % of the time for large fragments.
 
     Defined cases:
     - contributors of weight 0 are ignored entirely; if one remains, average and radial are exact copies of its delta;
-    - a zero delta has no direction and no say in the median: it shortens the result by its share; if all are zero, so
-      is the result;
+    - a zero delta has no direction and is excluded from the median: it shrinks the result by its share; if all are
+      zero, so is the result;
     - ‖Σ w φ(d)‖ <= 1e-6 Σ w (directions cancel): weighted average for that tensor;
     - a tensor of fewer than `RADIAL_FROM` elements, and a statistic: weighted average;
     - a counter: the largest, which is the smallest delta;
@@ -190,12 +186,12 @@ def _check_out(fragment: Fragment, deltas: Sequence[Float32], out: Float32) -> N
     if out.dtype != np.float32 or out.shape != (fragment.size,) or not out.flags.writeable:
         raise ValueError(f"out: fragment {fragment.index} needs writable float32 of shape ({fragment.size},)")
     if any(np.may_share_memory(out, delta) for delta in deltas):
-        raise ValueError("out overlaps a delta: pass an array of its own")
+        raise ValueError("out overlaps a delta: pass a separate array")
 
 
 def median(lengths: Sequence[float], weights: Sequence[float]) -> float:
-    """The weighted median of those above zero, 0.0 if none is. Where two halves weigh the same it is the mean of the
-    two in the middle, the longer one cut to `LONGEST` times the other."""
+    """Return the weighted median of the positive norms, or 0.0. On a tie, average the middle two, after clipping the
+    larger to `LONGEST` times the smaller."""
     moving = sorted((length, weight) for length, weight in zip(lengths, weights, strict=True) if length > 0)
     left = sum(weight for _, weight in moving) / 2
     even = _EVEN * left
@@ -259,7 +255,7 @@ class _Merge:
         self.out = out
         self.fragment = fragment
         self.rules = [rules.rule(tensor) for tensor in fragment.tensors]
-        self.lengths_are_means = rules.means
+        self.norms_are_means = rules.means
         self.counters = [at for at, tensor in enumerate(fragment.tensors) if tensor.kind == "counter"]
         self.means = [at for at, tensor in enumerate(fragment.tensors) if tensor.kind != "counter"]
         self.blocks = [
@@ -284,7 +280,6 @@ class _Merge:
         return self.out
 
     def _end(self, block: _Block) -> None:
-        """Called for a tensor that is averaged."""
         if self.rules[block.tensor] not in SPECTRAL:
             self.finish(block.start, self.out[block.start : block.stop])
 
@@ -320,27 +315,26 @@ class _Merge:
         ]
 
     def _measured(self, tensors: list[int]) -> dict[int, tuple[float, ...]]:
-        """Norms of all deltas, by tensor."""
         return self._totals(
             lambda block: tuple(sum_squares(delta[block.start : block.stop]) for delta in self.deltas), tensors
         )
 
-    def _lengths(self, norms: tuple[float, ...]) -> tuple[float, ...]:
-        """How far each delta goes in one tensor."""
+    def _clipped_norms(self, norms: tuple[float, ...]) -> tuple[float, ...]:
+        """Clip the norms of bounded deltas to the largest unbounded norm."""
         most = max(norm for norm, free in zip(norms, self.free, strict=True) if free) or math.inf
         return tuple(norm if free else min(norm, most) for norm, free in zip(norms, self.free, strict=True))
 
     def _average_plan(self, norms: tuple[float, ...]) -> _Plan:
-        """The shares themselves, unless a delta goes further than it may."""
-        lengths = self._lengths(norms)
-        most = math.inf if self.lengths_are_means else LONGEST * median(lengths, self.shares)
+        """Weight by the shares, scaling down deltas whose norm exceeds the limit."""
+        lengths = self._clipped_norms(norms)
+        most = math.inf if self.norms_are_means else LONGEST * median(lengths, self.shares)
         factors = [min(length, most) / norm if norm else 1.0 for length, norm in zip(lengths, norms, strict=True)]
         return _Plan(tuple(share * factor for share, factor in zip(self.shares, factors, strict=True)))
 
     def _radial_plan(self, norms: tuple[float, ...]) -> _Plan:
         """Coefficients share_k · radius / ‖d_k‖, so that the combination has the deltas' own scale."""
-        lengths = self._lengths(norms)
-        if self.lengths_are_means:
+        lengths = self._clipped_norms(norms)
+        if self.norms_are_means:
             radius = sum(share * length for share, length in zip(self.shares, lengths, strict=True))
         else:
             moving = sum(share for share, norm in zip(self.shares, norms, strict=True) if norm)
@@ -351,7 +345,7 @@ class _Merge:
         )
 
     def _totals(self, work: _BlockWork, tensors: list[int]) -> dict[int, tuple[float, ...]]:
-        """Per tensor the roots of what `work` returns, summed over its blocks in their order."""
+        """Return per tensor the square roots of `work`'s results, summed in block order."""
         blocks = [block for position in tensors for block in self.blocks[position]]
         results = iter(run_blocks(self.map_blocks, work, blocks))
         totals: dict[int, tuple[float, ...]] = {}

@@ -1,8 +1,7 @@
-"""How a flat float32 vector travels: a registry of codecs, little endian on the wire.
+"""Codecs: the little-endian wire formats of a flat float32 vector.
 
-A new codec is its name in `names.py` and an entry in `_CODECS`; everything else looks it up there. Those of a few
-bits per element write whole numbers that share a scale. What 4 bits round away a worker keeps, and sends with its
-next contribution (`workers/member/adoption.py`).
+To add one, list it in `names.py` and `_CODECS`. The integer codecs quantize groups of elements with a shared scale.
+Workers use error feedback with `int4` (`workers/member/adoption.py`).
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ def encode_linear(flat: Float32, bits: int) -> memoryview:
     """Scales, then whole numbers from −(2^(bits−1) − 1) to as much, each in units of its scale.
 
     An element is off by half a scale at most: 1/14 of the largest magnitude among its neighbours with 4 bits, 1/254
-    with 8, and by the scale's own rounding, 2⁻⁷ of that. What is not finite makes its whole group so.
+    with 8, and by the scale's own rounding, 2⁻⁷ of that. A non-finite value affects its whole group.
     """
     made = np.empty(linear_bytes(flat.size, bits), np.uint8)
     scales, codes = linear_parts(made, flat.size, bits)
@@ -82,7 +81,7 @@ def linear_parts(raw: NDArray[np.uint8], size: int, bits: int) -> tuple[NDArray[
 
 
 def decode_linear(raw: memoryview, size: int, bits: int) -> Float32:
-    """What `encode_linear` wrote of `size` elements."""
+    """Decode `size` elements written by `encode_linear`."""
     scales, codes = linear_parts(np.frombuffer(raw, np.uint8), size, bits)
     flat = np.empty((len(scales), SHARING), np.float32)
     for low, high in spans(0, flat.size):
@@ -111,13 +110,12 @@ def widened(halves: NDArray[np.uint16], out: Float32 | None = None) -> Float32:
 
 
 def _filled_up(part: Float32) -> Float32:
-    """With zeros, to whole groups."""
     missing = -part.size % SHARING
     return np.concatenate([part, np.zeros(missing, np.float32)]) if missing else part
 
 
 class _Implementation(NamedTuple):
-    bytes_of: Callable[[int], int]  # of so many elements
+    bytes_of: Callable[[int], int]  # encoded size for an element count
     encode: Callable[[Float32], memoryview]
     decode: Callable[[memoryview, int], Float32]
 
@@ -132,15 +130,14 @@ def encode(codec: Codec, flat: Float32, exact: int = 0) -> memoryview:
 
     The last `exact` elements are fp32 in any codec: a variance that was rounded may end below zero.
 
-    bf16 and fp16 round to nearest, ties to even; inf stays inf, NaN stays NaN, and what lies above the largest
-    value by half a step or more becomes inf. bf16: relative error at most 2⁻⁸, up to 3.3895e38. fp16: at most
-    2⁻¹¹ from 6.1e-5 to 65,504, below that steps of 6.0e-8: three bits more where gradients lie. What int8 and int4
-    keep is said in `encode_linear`. Raises SpecError for an unknown codec, ValueError for another dtype or more
-    than one dimension.
+    bf16 and fp16 round to nearest, ties to even; inf stays inf, NaN stays NaN, and what lies above the largest value
+    by half a step or more becomes inf. bf16: relative error at most 2⁻⁸, up to 3.3895e38. fp16: at most 2⁻¹¹ from
+    6.1e-5 to 65,504, below that steps of 6.0e-8: three bits more where gradients lie. `encode_linear` gives the error
+    of int8 and int4. Raises SpecError for an unknown codec, ValueError for another dtype or more than one dimension.
     """
     implementation = _find(codec)
     if flat.dtype != np.float32 or flat.ndim != 1:
-        raise ValueError(f"dtype {flat.dtype}, shape {flat.shape}: needed is a flat float32 vector")
+        raise ValueError(f"dtype {flat.dtype}, shape {flat.shape}: expected a flat float32 vector")
     if not exact or implementation is _CODECS["fp32"]:
         return implementation.encode(flat)
     return memoryview(b"".join((implementation.encode(flat[:-exact]), _encode_fp32(flat[-exact:]))))
@@ -209,11 +206,11 @@ _CODECS: dict[Codec, _Implementation] = {
 
 
 def codec_named(name: str) -> Codec:
-    """Of a claim. Raises UnusablePayload for one that this release does not have."""
+    """Look up a payload's codec. Raise UnusablePayload if this release does not know it."""
     for codec in _CODECS:
         if codec == name:
             return codec
-    raise UnusablePayload(f"codec {name!r} is unknown here")
+    raise UnusablePayload(f"codec {name!r} is unknown to this release")
 
 
 def _find(codec: Codec) -> _Implementation:

@@ -1,4 +1,4 @@
-"""Which tensors travel together: the model's layout, split into P fragments balanced by bytes."""
+"""The model's layout: its tensors, split into P fragments balanced by bytes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _MAX_ELEMENTS = 1 << 44
 
 @dataclass(frozen=True)
 class TensorSpec:
-    """One float32 tensor of the model: its name, its shape, and what it is (see `MergeRules`)."""
+    """One float32 tensor of the model: its name, its shape, and its kind (see `MergeRules`)."""
 
     name: str
     shape: tuple[int, ...]
@@ -34,7 +34,6 @@ class TensorSpec:
 
     @property
     def size(self) -> int:
-        """Elements; a scalar, shape (), has one."""
         return math.prod(self.shape)
 
     @property
@@ -52,7 +51,6 @@ class Fragment:
 
     @cached_property
     def size(self) -> int:
-        """Elements of the fragment's flat float32 vector."""
         return sum(tensor.size for tensor in self.tensors)
 
     @cached_property
@@ -66,7 +64,6 @@ class Fragment:
 
     @cached_property
     def buffers(self) -> tuple[tuple[TensorSpec, int, int], ...]:
-        """Those of the segments that hold buffers."""
         return tuple(segment for segment in self.segments if segment[0].is_buffer)
 
     @cached_property
@@ -89,7 +86,6 @@ class Layout:
 
     @cached_property
     def size(self) -> int:
-        """Elements of the whole model."""
         return sum(tensor.size for tensor in self.tensors)
 
     @cached_property
@@ -105,10 +101,7 @@ class Layout:
 
     @staticmethod
     def from_wire(obj: object) -> Layout:
-        """Read what `to_wire` wrote, trusting nothing; the fragments are planned anew.
-
-        Raises MalformedMessage naming the first thing that is wrong.
-        """
+        """Validate the output of `to_wire` and plan its fragments. Raise MalformedMessage for the first problem."""
         if not isinstance(obj, dict) or set(obj) != {"tensors", "fragments"}:
             raise MalformedMessage("layout: must be a map with exactly the keys 'tensors' and 'fragments'")
         rows, fragments = obj["tensors"], obj["fragments"]
@@ -125,13 +118,12 @@ class Layout:
             raise MalformedMessage(f"layout: {error}") from error
 
     def first_difference(self, other: Layout) -> str | None:
-        """A sentence on the first tensor in which `other`, the run's layout, differs; None if all are there and
-        equal. About their order it says nothing: `model.layout_for` gives everybody the same."""
+        """Describe the first difference from the run's layout. Order is ignored; `model.layout_for` fixes it."""
         there = {tensor.name: tensor for tensor in other.tensors}
         for ours in self.tensors:
             theirs = there.pop(ours.name, None)
             if theirs is None:
-                versions = "; transformers 4 and 5 keep experts differently: install the same" * (
+                versions = "; transformers 4 and 5 store experts differently: install the same version everywhere" * (
                     "experts" in ours.name
                 )
                 return f"tensor {ours.name!r} exists here but not in the run{versions}"
@@ -183,7 +175,7 @@ def _check_plan(tensors: Sequence[TensorSpec], fragments: int) -> None:
         )
     name, times = Counter(tensor.name for tensor in tensors).most_common(1)[0]
     if times > 1:
-        raise SpecError(f"tensor {name!r}: is there {times} times; names must differ: list shared weights once")
+        raise SpecError(f"tensor {name!r}: appears {times} times; names must be unique: list shared weights once")
     if (late := _weights_after_buffers(tensors)) is not None:
         raise SpecError(f"tensor {late.name!r}: comes after a buffer; buffers must be the last ones")
     for tensor in tensors:

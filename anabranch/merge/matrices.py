@@ -28,7 +28,7 @@ from anabranch.merge.fragments import TensorSpec
 from anabranch.merge.spectrum import Spectral
 
 STACKED_FROM = 16  # smallest side of the matrices in a 3-D tensor; kernels of 1-D convolutions are usually shorter
-QUIET = 0.05  # of the root mean square of the rows' norms: a smaller row was hardly trained
+QUIET = 0.05  # Rows below this fraction of the RMS row norm count as untrained.
 DECAYED = 0.95  # cosine between a row's update and its weights; pure decay gives 0.99 after int4 quantization
 
 

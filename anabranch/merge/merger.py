@@ -1,4 +1,4 @@
-"""From one version of a fragment to the next: what may enter a merge, and the outer step."""
+"""Validation of updates, and the merge and outer step of one fragment."""
 
 from __future__ import annotations
 
@@ -25,11 +25,10 @@ def norm(flat: Float32) -> float:
 
 
 def inspect(fragment: Fragment, flat: Float32, *, max_norm: float | None) -> tuple[float, ...]:
-    """The norm of each tensor in a contribution to `fragment`, flat float32 [fragment.size]: what merging needs.
+    """Validate an update (float32 [fragment.size]) in one pass, and return the norm of each tensor.
 
-    Raises UnusablePayload for another length or dtype, for non-finite values (names the first tensor that has
-    them), and for one of the whole above `max_norm` (None: no limit). Buffers do not count in that: of a variance or
-    a counter no size is odd. One pass over a payload that is fine.
+    Raise UnusablePayload for a wrong shape or dtype, non-finite values, or a total norm above `max_norm`. The total
+    excludes buffers, because variances and counters can have any magnitude.
     """
     if flat.dtype != np.float32 or flat.shape != (fragment.size,):
         raise UnusablePayload(
@@ -39,21 +38,19 @@ def inspect(fragment: Fragment, flat: Float32, *, max_norm: float | None) -> tup
     for (tensor, _, _), own in zip(fragment.segments, norms, strict=True):
         if not math.isfinite(own):
             raise UnusablePayload(f"tensor {tensor.name!r} has non-finite values")
-    whole = length(fragment, norms)
+    whole = total_norm(fragment, norms)
     if max_norm is not None and whole > max_norm:
         raise UnusablePayload(f"norm {whole:.6g} exceeds the limit {max_norm:g} (limits.max_delta_norm)")
     return norms
 
 
-def length(fragment: Fragment, norms: Sequence[float]) -> float:
-    """The norm of a whole contribution, by those of its tensors, without buffers."""
+def total_norm(fragment: Fragment, norms: Sequence[float]) -> float:
+    """Combine per-tensor norms, excluding buffers."""
     return math.hypot(*norms[: len(norms) - len(fragment.buffers)])
 
 
 @dataclass(frozen=True)
 class Merger:
-    """A run's way of merging."""
-
     rules: MergeRules
     outer: OuterOptimizer
 
@@ -69,8 +66,8 @@ class Merger:
         bounded: Sequence[bool] = (),
         map_blocks: MapBlocks = map,
     ) -> tuple[Float32, Float32 | None] | str:
-        """The next Θ and momentum, [fragment.size] each, or why there is none. All else as in `merge_fragment`.
-        Without contributions they are what they were: a version may be renewed (`core/rounds/closing.py`)."""
+        """Return the next Θ and momentum, or the reason for failure. `merge_fragment` describes the arguments.
+        Without deltas both are unchanged, which republishes a version (`core/rounds/closing.py`)."""
         if not deltas:
             return theta, momentum
         step = self.outer.begin(theta, momentum, fragment.weights)
@@ -88,5 +85,5 @@ class Merger:
         if merged is None:
             return "nothing to merge: all weights are zero"
         if not step.finite:
-            return "the outer step left float32's range: Θ stays as it is"
+            return "the outer step overflowed float32: the weights are unchanged"
         return merged, step.momentum

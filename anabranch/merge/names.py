@@ -1,4 +1,4 @@
-"""What a run's definition may choose from. What each name does is in `codecs` and `average`."""
+"""The names of codecs, merge rules and tensor kinds. `codecs` and `average` implement them."""
 
 from __future__ import annotations
 
@@ -6,10 +6,9 @@ from typing import Literal
 
 Codec = Literal["fp32", "bf16", "fp16", "int8", "int4"]
 COARSE: frozenset[Codec] = frozenset({"int4"})
-"""Those that round away more than one may lose: a worker keeps it for its next contribution."""
+"""Codecs whose quantization error is large enough to need error feedback."""
 
 Rule = Literal["lift", "orthogonal", "radial", "average"]
 
 Kind = Literal["weights", "embedding", "statistic", "counter"]
-"""What a tensor is. Statistics and counters are buffers, which training changes without a gradient: the first are
-averaged, of the second the largest counts; no outer step is made with either."""
+"""Buffers change without a gradient and skip the outer step: statistics are averaged, counters take the maximum."""

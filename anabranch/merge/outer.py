@@ -28,7 +28,7 @@ class OuterOptimizer:
         if not 0 <= self.momentum < 1:
             raise SpecError(f"outer.momentum = {self.momentum}: must be 0 or more and below 1; 0.9 is usual")
 
-    def begin(self, theta: Float32, buf: Float32 | None, weights: int | None = None) -> Step:
+    def begin(self, theta: Float32, buf: Float32 | None, weights: int | None = None) -> OuterStep:
         """A step from `theta` with the momentum `buf`, flat float32 [size]; both stay as they are.
 
         `buf` None means zeros (the first step), bit for bit. The first `weights` elements take the step, all if None.
@@ -37,7 +37,7 @@ class OuterOptimizer:
         _check(theta, buf)
         new_buf = np.empty_like(theta) if self.momentum else None
         size = theta.size if weights is None else weights
-        return Step(np.float32(self.lr), np.float32(self.momentum), theta, buf, new_buf, size)
+        return OuterStep(np.float32(self.lr), np.float32(self.momentum), theta, buf, new_buf, size)
 
     def step(
         self,
@@ -48,8 +48,7 @@ class OuterOptimizer:
         weights: int | None = None,
         map_blocks: MapBlocks = map,
     ) -> tuple[Float32, Float32 | None]:
-        """New parameters and new momentum, None if there is none, for the outer gradient as a whole; all else as
-        `begin` has it, and the gradient stays as it is, too."""
+        """Return new parameters and momentum for a whole outer gradient. No argument is modified; see `begin`."""
         step, new_theta = self.begin(theta, buf, weights), np.empty_like(theta)
         _check(theta, gradient)
 
@@ -63,16 +62,16 @@ class OuterOptimizer:
 
 
 @dataclass
-class Step:
-    """A step under way: makes new parameters out of the outer gradient, in place and block by block.
+class OuterStep:
+    """Turns the outer gradient into new parameters, in place and block by block.
 
     Each operation is rounded to float32, in this order, so that a replay has the same bits:
 
         buf' = (μ · buf) + g
         Θ'   = Θ − (lr · (g + (μ · buf')))
 
-    with μ and lr rounded to float32 first; what is multiplied by 0 or 1 is left out. From `weights` on Θ' = Θ − g and
-    buf' = 0: what members have there is averaged, and nothing is gained by going further.
+    with μ and lr rounded to float32 first; multiplications by 0 or 1 are skipped. From `weights` on Θ' = Θ − g and
+    buf' = 0, because buffers are only averaged.
     """
 
     lr: np.float32
@@ -81,7 +80,7 @@ class Step:
     buf: Float32 | None
     momentum: Float32 | None  # the new one, complete once every block was here
     weights: int
-    finite: bool = True  # whether all that was made is: where the momentum is not, Θ is not either
+    finite: bool = True  # whether Θ is finite so far, which implies finite momentum
 
     def __call__(self, start: int, block: Float32) -> None:
         """`block`: the gradient from `start` on, at most `BLOCK` elements, all of them before or behind `weights`."""
@@ -97,7 +96,7 @@ class Step:
             self.finite = False
 
     def _advance(self, part: slice, block: Float32) -> None:
-        """From the gradient to what is subtracted."""
+        """Turn the gradient into the update to subtract, in place."""
         if self.momentum is not None:
             speed, change = self.momentum[part], scratch(np.float32, block.size)
             if self.buf is None:
@@ -115,6 +114,6 @@ def _check(theta: Float32, other: Float32 | None) -> None:
     for array in (theta, theta if other is None else other):
         if array.dtype != np.float32 or array.ndim != 1 or array.shape != theta.shape:
             raise ValueError(
-                f"dtype {array.dtype}, shape {array.shape}: needed are flat float32 vectors of one length, that of "
-                f"theta {theta.shape}"
+                f"dtype {array.dtype}, shape {array.shape}: expected flat float32 vectors with the shape of theta, "
+                f"{theta.shape}"
             )

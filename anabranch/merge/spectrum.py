@@ -19,8 +19,8 @@ A, B, C = 3.4445, -4.7750, 2.0315
 """Steepest at zero; singular values end between 0.7 and 1.2."""
 
 ITERATIONS = 4
-"""Of `flatten`. Measured on up to 768 rows: what was a hundredth of the largest singular value ends at three quarters
-of their root mean square or more. Muon's begin further away, from the Frobenius norm, and take five."""
+"""Iterations of `flatten`. Measured on up to 768 rows: a hundredth of the largest singular value ends at three
+quarters of their root mean square or more. Muon's begin further away, from the Frobenius norm, and take five."""
 
 MOST_GAIN = 30.0
 """The largest factor by which `lift` raises a singular value."""
@@ -112,6 +112,5 @@ def _orthogonal(x: Float32) -> Float32:
 
 @cache
 def _one_thread() -> None:
-    """Let numpy's BLAS use one thread in this process from now on: with several, the last bits depend on their
-    number."""
+    """Limit numpy's BLAS to one thread in this process, because results depend on the thread count."""
     threadpool_limits(1, user_api="blas")

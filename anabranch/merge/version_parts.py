@@ -1,14 +1,12 @@
-"""How a version of a fragment is stored, and how members get it.
+"""The stored and broadcast forms of a fragment version.
 
-Θ is stored in two halves: bfloat16 for members, and what is missing from it for whoever has to have the float32
-again. Members that train from a rounded Θ end where others do (docs/defaults.md). Δ is the difference to what a
-member was given, so rounding is in no contribution.
+Θ is stored in two halves: bfloat16 for workers, and the remainder that restores float32. Training from the rounded Θ
+costs no quality (docs/defaults.md). Δ is relative to the workers' copy, so it contains no rounding error.
 
-**Differences** (`workers.broadcast = "int4"`). Members hold a version already, so they are sent what leads from there
-to the next one, in four bits. What that rounds away is in the next difference. What they then hold (`given`) is
-bfloat16 again, with the same bits everywhere: its digest says so, and whoever joins, or misses a difference, fetches
-it whole. It is up to a fourteenth of a step away from Θ, so the second half is the rest of that, in bfloat16. Θ
-itself is rounded to the two together: by 2⁻⁹ of that fourteenth.
+With `workers.broadcast = "int4"`, workers receive a quantized difference from their previous copy, with error
+feedback. The resulting copy (`given`) is bfloat16, identical everywhere and verified by its digest. A worker that
+joins or misses a difference fetches it whole. It is within 1/14 of a step of Θ, and the second half stores that
+residual in bfloat16. Θ is rounded to the sum of the halves, by at most 2⁻⁹ of the residual.
 """
 
 from __future__ import annotations
@@ -32,10 +30,9 @@ from anabranch.merge.codecs import (
 )
 
 Part = Literal["theta", "rest", "momentum", "difference"]
-"""What is stored of a version: Θ as members get it; what that lacks of the exact one, if it does; the momentum; and
-what leads members there from the version before."""
+"""The workers' copy of Θ, its remainder, the momentum, and the difference from the previous version."""
 
-_BITS = 4  # of a difference
+_BITS = 4  # per element of a difference
 LACK = "bf16"  # codec of a second half that differences led to
 _HALF = np.uint32(1 << 15)
 
@@ -80,7 +77,7 @@ def join(members: memoryview, rest: memoryview, size: int, exact: int = 0) -> Fl
 def _check_halves(members: memoryview, rest: memoryview, size: int, exact: int) -> None:
     weights = size - exact
     if (members.nbytes, rest.nbytes) != (2 * weights + 4 * exact, 2 * weights):
-        raise UnusablePayload(f"halves of {members.nbytes} and {rest.nbytes} bytes are not those of {size} elements")
+        raise UnusablePayload(f"halves of {members.nbytes} and {rest.nbytes} bytes do not match {size} elements")
 
 
 def stored_parts(
@@ -92,8 +89,7 @@ def stored_parts(
     given: memoryview | None = None,
     map_blocks: MapBlocks = map,
 ) -> dict[Part, tuple[str, memoryview]]:
-    """Codec and bytes of everything that is stored of a version. `halved`: members get bf16, but for the last `exact`
-    elements. `given`: what they hold of it, if differences led there."""
+    """Return each stored part's codec and bytes. `halved` sends workers bf16; `given` is their copy under int4."""
     found: dict[Part, tuple[str, memoryview]] = {}
     if given is not None:
         found |= {"theta": ("bf16", given), "rest": (LACK, lack(theta, given, exact, map_blocks=map_blocks))}
@@ -110,24 +106,25 @@ def stored_parts(
 # --- differences ----------------------------------------------------------------------------------------------
 
 
-class Step(NamedTuple):
-    """From what members hold to the next version, as they get it."""
+class QuantizedStep(NamedTuple):
+    """The result of quantizing the difference between two versions."""
 
     theta: Float32  # [size], rounded to what is stored
-    given: memoryview  # what members hold afterwards: bfloat16, the last elements float32
+    given: memoryview  # the workers' new copy: bfloat16, with buffers in float32
     difference: memoryview
 
 
 def members_hold(
     theta: Float32, given: memoryview | None, exact: int = 0, *, map_blocks: MapBlocks = map
 ) -> memoryview:
-    """What members hold of a version: `given`, if differences led there, else Θ, rounded."""
+    """Return the workers' copy of a version: `given`, or else Θ rounded to bfloat16."""
     return given if given is not None else split(theta, exact, map_blocks=map_blocks)[0]
 
 
-def differ(before: memoryview, theta: Float32, exact: int = 0, *, map_blocks: MapBlocks = map) -> Step | None:
-    """Bring members that hold `before` to `theta`, float32 [size]. The last `exact` elements are sent as they are.
-    None if a difference leaves the range: then they need it whole."""
+def differ(
+    before: memoryview, theta: Float32, exact: int = 0, *, map_blocks: MapBlocks = map
+) -> QuantizedStep | None:
+    """Quantize the step from `before` to `theta`, except for the last `exact` elements. Return None on overflow."""
     size = theta.size - exact
     old, stored = np.frombuffer(before, "<u2", size), np.empty(theta.size, np.float32)
     made = np.empty(2 * size + 4 * exact, np.uint8), np.empty(encoded_bytes("int4", theta.size, exact), np.uint8)
@@ -154,11 +151,11 @@ def differ(before: memoryview, theta: Float32, exact: int = 0, *, map_blocks: Ma
     for buffer in made:
         buffer[buffer.size - 4 * exact :] = theta[size:].astype("<f4").view(np.uint8)
     stored.flags.writeable = False
-    return Step(stored, *(buffer.data for buffer in made))
+    return QuantizedStep(stored, *(buffer.data for buffer in made))
 
 
 def follow(before: memoryview, difference: memoryview, size: int, exact: int = 0) -> memoryview:
-    """What whoever holds `before` holds with the difference: `Step.given`, bit for bit."""
+    """Apply a difference to `before`, reproducing `QuantizedStep.given` exactly."""
     weights = size - exact
     expected = encoded_bytes("int4", size, exact)
     if difference.nbytes != expected:
@@ -176,7 +173,7 @@ def follow(before: memoryview, difference: memoryview, size: int, exact: int = 0
 
 
 def lack(theta: Float32, given: memoryview, exact: int = 0, *, map_blocks: MapBlocks = map) -> memoryview:
-    """What `given` lacks of a Θ that `differ` rounded, or that was completed: the second half."""
+    """Return the residual Θ − `given`, for a Θ from `differ` or `complete`."""
     size = theta.size - exact
     halves, made = np.frombuffer(given, "<u2", size), np.empty(size, "<u2")
 
@@ -203,7 +200,7 @@ def complete(given: memoryview, lacking: memoryview, size: int, exact: int = 0) 
 
 
 def _round(flat: Float32) -> NDArray[np.uint32]:
-    """Round finite float32 in its place to what bfloat16 can say, ties away from zero; its upper halves."""
+    """Round finite float32 in place to bfloat16 precision, ties away from zero, and return the upper 16 bits."""
     bits = flat.view(np.uint32)
     bits += _HALF
     halves = np.right_shift(bits, np.uint32(16), out=scratch(np.uint32, flat.size, "halves"))
@@ -212,8 +209,7 @@ def _round(flat: Float32) -> NDArray[np.uint32]:
 
 
 def _follow(old: NDArray[np.uint16], scales: NDArray[np.uint16], codes: NDArray[np.uint8]) -> NDArray[np.uint32]:
-    """One block of what members hold, and its difference added. Every step is exact, or rounds as IEEE 754 says: the
-    bits are the same on any machine."""
+    """Add a difference to one block. Only IEEE 754 operations are used, so all machines get identical results."""
     step = scratch(np.float32, codes.shape[0] * SHARING, "codes").reshape(-1, SHARING)
     decode_block(scales, codes, _BITS, step)
     held = widened(old, scratch(np.float32, old.size, "held"))

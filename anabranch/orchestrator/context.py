@@ -1,4 +1,4 @@
-"""What a term of leading is given: frozen, so that nothing of one term reaches into another."""
+"""The resources of one leader term. They are frozen, so that no state leaks between terms."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Context:
-    """What one term works with. The first fields outlive it; connections and tasks are its own."""
+    """The first fields outlive the term; the connections and tasks belong to it."""
 
     url: RunUrl
     spec: RunSpec | None
     init: Path | None
     payloads: str  # a second server for contributions; empty: none
-    payloads_told: str  # the same as members reach it
+    payloads_told: str  # that server's address for members
     clock: SteadyClock
     tape: Tape
     journal: Journal | None
@@ -57,12 +57,12 @@ class Context:
     stopped: asyncio.Event  # the run was stopped by an operator and everything is stored
     changed: asyncio.Event  # something happened: pages refresh
     fresh: bool  # this process has neither led nor stood by
-    saw_model: bool  # the run was born: if the server holds none of it, that is a loss
-    lost: bool  # the term before this one found that the server lost writes, or was started again
+    saw_model: bool  # The run had a model, so an empty server means data loss.
+    lost: bool  # The previous term detected lost writes or a server restart.
     life: ServerLife
     redis: Redis
     writer: FencedWriter
-    stack: AsyncExitStack  # closes what the term opens
+    stack: AsyncExitStack  # closes the term's resources
     tasks: asyncio.TaskGroup
 
     @property
@@ -70,13 +70,13 @@ class Context:
         return Keys(self.url.run)
 
     def open(self, name: str, most_bytes: int | None = None) -> Redis:
-        """A connection of its own, to this life of the server only. `most_bytes`: of one reply."""
+        """Open a connection pinned to this server instance. `most_bytes` limits the size of a reply."""
         redis = connect(self.url, name=f"anabranch-{name}", life=self.life, most_bytes=most_bytes)
         self.stack.push_async_callback(redis.aclose)
         return redis
 
     def open_second(self, name: str) -> Redis | None:
-        """A connection to the server for payloads; None if that is the run's own."""
+        """Connect to the separate payload server, if there is one."""
         if not self.payloads:
             return None
         redis = connect(self.url.beside(self.payloads), name=f"anabranch-{name}", retries=0)
@@ -84,7 +84,7 @@ class Context:
         return redis
 
     def second_server(self) -> Payloads | None:
-        """Where contributions come by, if that is not the run's server."""
+        """Return the store for contributions, if they use a separate server."""
         if (redis := self.open_second("payloads")) is None:
             return None
         return Payloads(RedisBlobs(self.redis, self.keys), (redis, RedisBlobs(redis, self.keys)), self.outages)
@@ -95,8 +95,8 @@ class Context:
     async def persist(
         self, action: Callable[[], Awaitable[T]], what: str, *, reading: bool = False, bounded: bool = True
     ) -> T:
-        """Repeat an action through outages until it works. `reading`: it reads the streams; while that fails the
-        clock stands still. `bounded` False: a payload, which has its own time limit for each chunk."""
+        """Retry an action through outages. With `reading`, the clock pauses while it fails. Pass `bounded=False` for
+        payload transfers, which have a timeout per chunk."""
         return await persist(
             action,
             what,

@@ -1,7 +1,4 @@
-"""Everything a leader hears: members' streams, who wants to join, operators, and how full the server is.
-
-Each entry becomes an event of the core, or an `Unreadable` one; `SPOKEN` says who may say what where.
-"""
+"""The leader's inputs as core events: members' streams, join requests, operator commands and server memory."""
 
 from __future__ import annotations
 
@@ -31,8 +28,8 @@ from anabranch.spec import ID_PATTERN
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
-#: What each kind of stream may hold. Nothing consumes progress: the stream is trimmed by its owner.
-SPOKEN: dict[str, tuple[type[messages.Message], ...]] = {
+#: The messages allowed per stream. Nothing consumes progress: the stream is trimmed by its owner.
+ALLOWED: dict[str, tuple[type[messages.Message], ...]] = {
     "inbox": (
         messages.Contribution,
         messages.Decline,
@@ -49,17 +46,17 @@ SPOKEN: dict[str, tuple[type[messages.Message], ...]] = {
 
 
 def read_entry(entry: Entry, stream: str, sender: str, run: str) -> Heard | Unreadable:
-    """An entry of a stream of this kind as an event, also if it cannot be read or does not belong there."""
+    """Decode a stream entry. A malformed or disallowed one becomes `Unreadable`."""
     data = entry.fields.get(b"m", b"")
     number = entry.id if stream != "progress stream" else b""
     if entry.too_long:
-        return Unreadable(sender, number, f"an entry of {entry.too_long:,} bytes: it was not read")
+        return Unreadable(sender, number, f"an oversized entry of {entry.too_long:,} bytes was skipped")
     try:
         message = messages.decode(data, run)
     except MessageError as error:
         return Unreadable(sender, number, str(error))
-    if not isinstance(message, SPOKEN[stream]):
-        return Unreadable(sender, number, f"a {message.type} message does not belong in a {stream}")
+    if not isinstance(message, ALLOWED[stream]):
+        return Unreadable(sender, number, f"a {message.type} message is not allowed in the {stream}")
     return Heard(sender, number, message, data)
 
 
@@ -67,8 +64,7 @@ MOST_PER_S = 200.0  # entries of one stream: a heartbeat comes ten times a secon
 
 
 class InboxReader:
-    """Which streams are read, and who speaks in each. `most`: of how many that are no members: whoever is heard can
-    be told that the run is full."""
+    """Tracks streams and their senders. Up to `most` non-members are read too, so that they can get a refusal."""
 
     def __init__(self, keys: Keys, most: int) -> None:
         self._keys = keys
@@ -92,7 +88,7 @@ class InboxReader:
             self._reader.follow(stream)
 
     def announced(self, name: str, members: Callable[[], set[str]]) -> None:
-        """Take the name of somebody who wants to join. Anybody may write to that channel."""
+        """Follow a joiner's streams. The name is validated, because any client may write to the join channel."""
         if name not in self._names and re.fullmatch(ID_PATTERN, name) and not name.startswith(SYNCHRONIZER):
             self.follow(name, members())
 
@@ -104,14 +100,12 @@ class InboxReader:
 
     @property
     def count(self) -> int:
-        """Of streams."""
         return len(self._senders)
 
     async def read(self, redis: Redis, block_ms: int | None) -> list[Entry]:
         return await self._reader.read(redis, block_ms)
 
     def events(self, entries: list[Entry]) -> list[Event]:
-        """What the entries say, in their order."""
         return [
             read_entry(entry, *self._senders[entry.stream], self._keys.run)
             for entry in entries
@@ -119,21 +113,21 @@ class InboxReader:
         ]
 
     async def drop_damaged(self, redis: Redis) -> list[str]:
-        """Stop reading streams whose key somebody replaced by something else; whose they were."""
+        """Stop reading keys that are no longer streams, and return their owners."""
         return [self._senders.pop(stream, ("", stream))[1] for stream in await self._reader.forget_damaged(redis)]
 
 
 log = logging.getLogger("anabranch.synchronizer")
 
-MOST_BYTES = 8 * 2**20  # of what members wrote, in one reply; what is longer is read sparingly, or not at all
-BLOCK_S = 0.2  # a read that waits sees streams that were followed meanwhile no later
-MANY, REST_S = 500, 1e-5  # streams; of each after a read
-LOOK_EVERY_S = 1.0  # between two looks at the server
-SILENT_S = 10.0  # without a word on the channel of joiners its connection is tried
+MOST_BYTES = 8 * 2**20  # reply size limit; larger replies are read in pieces or skipped
+BLOCK_S = 0.2  # maximum delay before a blocking read includes new streams
+MANY, REST_S = 500, 1e-5  # Above this many streams, pause this long per stream after a read.
+LOOK_EVERY_S = 1.0
+SILENT_S = 10.0  # idle time before the join channel's connection is pinged
 
 
 class Inbox:
-    """Puts everything that is heard on a queue of events, in tasks of the term's group."""
+    """Feeds the event queue from tasks in the term's task group."""
 
     def __init__(
         self,
@@ -143,8 +137,7 @@ class Inbox:
         most: int,
         fullest: Callable[[], float],
     ) -> None:
-        """`members`: names that are registered; `most`: of how many others streams are read; `fullest`: share of its
-        memory that is taken on the fullest of the nodes that have nothing but payloads."""
+        """`members` returns the registered names, and `fullest` the highest memory share among payload-only nodes."""
         self._context = context
         self._events = events
         self._members = members
@@ -162,7 +155,7 @@ class Inbox:
         context.spawn(self._watch_server(), "watch the server")
 
     async def drain(self) -> None:
-        """Read what is there before a timer may fire."""
+        """Read all waiting entries before a timer fires."""
         with suppress(CommandRefused, *STALL):  # the reading task deals with those
             async with asyncio.timeout(REPLY_S):
                 self._take(await self.inboxes.read(self._reading, None))
@@ -183,7 +176,7 @@ class Inbox:
                 continue
             fail_at("after read")
             self._take(entries)
-            if (many := self.inboxes.count) > MANY:  # naming thousands of streams takes longer than what they say
+            if (many := self.inboxes.count) > MANY:  # Listing thousands of streams costs more than their entries.
                 await asyncio.sleep(REST_S * many)
 
     async def _drop_damaged(self, error: CommandRefused) -> None:
@@ -195,7 +188,7 @@ class Inbox:
         if not damaged:
             raise error
         for sender in damaged:
-            self._events.put_nowait(Troubled(f"a stream of {sender} is no stream any more: it is not read"))
+            self._events.put_nowait(Troubled(f"a stream key of {sender} has the wrong type and is no longer read"))
 
     async def _listen(self, redis: Redis) -> None:
         """Listen for new members. Each names its inbox, which is not read yet, again and again until it is
@@ -206,14 +199,14 @@ class Inbox:
                 await pubsub.subscribe(self._context.keys.knock)
                 while True:
                     message = await pubsub.get_message(timeout=SILENT_S)
-                    if message is None:  # perhaps nobody wants to join, perhaps the connection is dead
+                    if message is None:  # The channel is idle, or the connection is dead.
                         await pubsub.ping()
                         if await pubsub.get_message(timeout=REPLY_S) is None:
                             break
                     elif message["type"] == "message":
                         self.inboxes.announced(message["data"].decode(errors="replace"), self._members)
             except ReplyTooLong:
-                log.warning("somebody wrote more than %d bytes where names belong: it was not read", MOST_BYTES)
+                log.warning("a message of more than %d bytes on the join channel was skipped", MOST_BYTES)
             except STALL as error:
                 if isinstance(error, ResponseError) and not is_passing(error):
                     raise refused(error, ("SUBSCRIBE", self._context.keys.knock)) from None
@@ -228,9 +221,9 @@ class Inbox:
             self._context.metrics.entries.labels(name).set(await self._context.redis.xlen(key))
 
     async def _watch_server(self) -> None:
-        """Look how full the server is, and whether it is still fit: somebody may change its settings at any time."""
+        """Poll the server's memory use and repeat the preflight check, because its settings can change."""
         context = self._context
-        while info := await context.persist(partial(look, context.redis), "look at the server"):
+        while info := await context.persist(partial(look, context.redis), "check the server"):
             if (reason := unfit(info)) is not None:
                 raise ServerUnfit(reason)
             context.outages.note("clients", crowded(info))
@@ -239,6 +232,6 @@ class Inbox:
             used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
             self._events.put_nowait(MemorySeen(max(used / limit if limit else 0.0, self._fullest())))
             with suppress(CommandRefused):
-                await context.persist(self._count_entries, "look at the streams")
+                await context.persist(self._count_entries, "count stream entries")
             await asyncio.sleep(LOOK_EVERY_S)
-        log.info("INFO is not permitted: how full the server is, and whether it evicts keys, cannot be seen")
+        log.info("INFO is not permitted, so the server's memory use and eviction policy cannot be monitored")

@@ -1,4 +1,4 @@
-"""Work that the core orders and that takes its time: payloads, merges, version 0. Each ends as an event."""
+"""Background jobs that the core orders: fetches, merges and the initial model. Each ends with an event."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.events import Event, FetchFailed, InitFailed, InitReady, Merged, Offer
 from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Instruction, Merge
 from anabranch.orchestrator.core.state import State
-from anabranch.orchestrator.housekeeping.payload_slots import last_elsewhere
+from anabranch.orchestrator.housekeeping.payload_slots import persist_in_other_slots
 from anabranch.orchestrator.model.backend import PartsUnread
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.version import ModelVersions
@@ -23,12 +23,10 @@ FETCHES = 8  # payloads fetched at the same time
 
 
 class Jobs:
-    """The jobs of one term."""
-
     def __init__(
         self, context: Context, events: asyncio.Queue[Event], global_model: GlobalModel, state: State
     ) -> None:
-        """`state` is only looked at, to skip what nobody wants any more."""
+        """`state` is only read, to skip obsolete work."""
         self._context = context
         self._events = events
         self._global_model = global_model
@@ -72,7 +70,7 @@ class Jobs:
             self._events.put_nowait(Merged(order.round, None, str(error), error.parts))
             return
         if (version := self._global_model.prepared.get(order.round)) is not None:
-            await last_elsewhere(self._context, self._global_model, version)
+            await persist_in_other_slots(self._context, self._global_model, version)
         if order.round not in self._state.rounds:  # a new timeline began meanwhile
             self._global_model.prepared.pop(order.round, None)
         self._events.put_nowait(Merged(order.round, claim, reason))
@@ -84,7 +82,7 @@ class Jobs:
             )
         except (LeadershipLost, ServerError):
             raise
-        except Exception as error:  # whatever a member sent may not end the run
+        except Exception as error:  # A member's input must never end the run.
             log.debug("version 0 refused", exc_info=True)
             reason = str(error) or type(error).__name__
             self._events.put_nowait(InitFailed(order.incarnation, reason, order.entry))

@@ -1,11 +1,8 @@
-"""The synchronizer: stands by until it may lead, leads for one term after another, and ends in order.
+"""The synchronizer process: standby, leader election, successive terms and graceful shutdown.
 
-It is crash-only: a term begins by loading everything from Redis, whether the process is new, was fenced by another
-leader, or found that the server had been restarted. A term is a `Context`
-(what it is given), then what was loaded, then `Term`.
-
-A leader holds the lease under an epoch. Every write carries that, and is refused inside Redis once there is a higher
-one. A standby sleeps until the holder's lease would run out.
+It is crash-only: every term loads the run from Redis, whether the process is new, was fenced or saw a server restart.
+A leader holds the lease under an epoch, and Redis refuses its writes once a higher epoch exists. A standby sleeps
+until the holder's lease would expire.
 """
 
 from __future__ import annotations
@@ -33,7 +30,7 @@ from anabranch.errors import (
 )
 from anabranch.orchestrator.clock import SteadyClock
 from anabranch.orchestrator.context import Context
-from anabranch.orchestrator.core.status import findings as troubles
+from anabranch.orchestrator.core.status import findings
 from anabranch.orchestrator.core.status.findings import Finding
 from anabranch.orchestrator.options import MB, LeadOptions
 from anabranch.orchestrator.replay.archive import Archive
@@ -64,10 +61,10 @@ log = logging.getLogger("anabranch.synchronizer")
 
 T = TypeVar("T")
 
-UNFIT_S = 1.0  # between two looks at a server that is not fit
-QUICK_S = 10.0  # a term that ends sooner with a server that changed is waited after, from the third on
+UNFIT_S = 1.0  # interval between failed preflight checks
+QUICK_S = 10.0  # Back off from the third consecutive term that a server change ends within this time.
 FIRST_WAIT_S, LONGEST_WAIT_S = 0.5, 30.0
-RELEASE_S = 2.0  # to give the lease back when ending; it runs out by itself otherwise
+RELEASE_S = 2.0  # timeout for releasing the lease, which otherwise expires
 CHECKPOINTS = "checkpoints"  # folder in the run directory
 
 
@@ -87,12 +84,12 @@ class Synchronizer:
         options: LeadOptions | None = None,
         clock: SteadyClock | None = None,
     ) -> None:
-        """`directory`: run directory for tape, journal and checkpoints."""
+        """`directory`: run directory for event log, journal and checkpoints."""
         options = options or LeadOptions()
         self.url = url
         self.directory = directory
         if options.payloads:
-            url.beside(options.payloads)  # raises what is wrong with it
+            url.beside(options.payloads)  # validates the address
         self.payloads = options.payloads
         self._payloads_told = options.payloads_told or options.payloads
         self.keys = Keys(url.run)
@@ -109,7 +106,7 @@ class Synchronizer:
         self.owner = secrets.token_hex(8)
         self.standby_for: str | None = None
         self.stopped = asyncio.Event()  # the run was stopped by an operator and everything is stored
-        self.known = asyncio.Event()  # others can see on the server that somebody leads, or this one says why not
+        self.known = asyncio.Event()  # set once the run has a leader or this process has reported why not
         self.changed = asyncio.Event()  # something happened: pages refresh
         self.outages = Outages(log)
         self.metrics = Metrics()
@@ -121,8 +118,8 @@ class Synchronizer:
         self.checkpoints = Checkpoints(where, keep) if where is not None else None
         self.term: Term | None = None  # None: standby, loading, or between two terms
         self.fresh = True  # this process has neither led nor stood by
-        self.saw_model = False  # the run was born: if the server holds none of it, that is a loss
-        self._memory: Restored | None = None  # what we held when the server lost it
+        self.saw_model = False  # The run had a model, so an empty server means data loss.
+        self._memory: Restored | None = None  # our copy of a run that the server lost
         self._lost = False  # the last term found that the server lost something, or was started again
         self._quick = 0  # terms that ended so one after another, each sooner than `QUICK_S`
         self._standing_still: Finding | None = None  # why no term begins
@@ -131,7 +128,6 @@ class Synchronizer:
 
     @property
     def core(self) -> Core | None:
-        """The decision core while leading."""
         return self.term.core if self.term is not None else None
 
     @property
@@ -145,9 +141,9 @@ class Synchronizer:
 
     @property
     def trouble(self) -> Finding | None:
-        """What keeps this process from leading or standing by; None if nothing does."""
+        """The finding that keeps this process from leading or standing by, if any."""
         why = self.outages.why or (None if self.clock.hearing else NO_ANSWER)
-        return self._standing_still or (troubles.server(why) if why is not None else None)
+        return self._standing_still or (findings.server(why) if why is not None else None)
 
     async def run(self) -> None:
         """Stand by, lead, stand by again …, until `end` or a stop.
@@ -163,7 +159,7 @@ class Synchronizer:
             stack.push_async_callback(end_tasks, watching)
             redis = connect(self.url, name="anabranch-start")
             stack.push_async_callback(redis.aclose)
-            if not await self._unless_ending(check_server(redis, self.url, patient=True), "look at the server"):
+            if not await self._unless_ending(check_server(redis, self.url, patient=True), "check the server"):
                 return
             await self._check_schema(redis)
             while not self._ending.is_set():
@@ -173,7 +169,7 @@ class Synchronizer:
                 except Fenced as error:
                     log.warning("no longer leading: %s; standing by", error)
                 except ServerUnfit as error:
-                    log.error("%s; standing still until then", error)
+                    log.error("%s; waiting until this is fixed", error)
                 except ServerChanged as error:
                     log.error("%s: loading the run again", error)
                     await self._back_off(self._loop_s() - began)
@@ -185,14 +181,13 @@ class Synchronizer:
         return asyncio.get_running_loop().time()
 
     async def _back_off(self, lasted_s: float) -> None:
-        """Wait before the next term if several ended soon because the server changed: it must not be written to as
-        fast as it loses things."""
+        """Back off exponentially while the server keeps losing writes."""
         self._quick = self._quick + 1 if lasted_s < QUICK_S else 1
         if self._quick < 3:
             return
         wait_s = min(FIRST_WAIT_S * 2 ** (self._quick - 3), LONGEST_WAIT_S)
-        reason = f"the server lost what it acknowledged, or was started again, {self._quick} times in short order"
-        self._stand_still(troubles.forgetful_server(f"{reason}: waiting up to {wait_s:g} s"))
+        reason = f"the server lost acknowledged writes or was restarted {self._quick} times in quick succession"
+        self._stand_still(findings.forgetful_server(f"{reason}: waiting up to {wait_s:g} s"))
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await self._ending.wait()
@@ -207,8 +202,7 @@ class Synchronizer:
             self.known.set()
 
     async def _check_schema(self, redis: Redis) -> None:
-        """Raise `SchemaMismatch` if the run's release is too new or too old for this standby: now, not when it is
-        needed."""
+        """Raise `SchemaMismatch` for an incompatible run at startup instead of at failover."""
         try:
             async with asyncio.timeout(REPLY_S):
                 await read_run(redis, self.keys)
@@ -218,10 +212,7 @@ class Synchronizer:
             log.debug("the run's definition cannot be read yet: %s", error)
 
     def end(self, drain_s: float = 0.0) -> None:
-        """Ask `run` to return, within `drain_s` after what is being merged and saved is stored.
-
-        What was decided but not stored is decided again by whoever leads next.
-        """
+        """Ask `run` to return, allowing `drain_s` for merges and saves. The next leader redoes unstored decisions."""
         self._drain_s = drain_s
         self._ending.set()
 
@@ -301,13 +292,12 @@ class Synchronizer:
     async def _keep_lease(self, context: Context, lease_s: float) -> None:
         while True:
             await asyncio.sleep(lease_s / 3)
-            if self.term is not None:  # the stored run may say another
+            if self.term is not None:  # The stored run may have another lease duration.
                 lease_s = self.term.core.state.spec.leader.lease_s
             await context.persist(partial(context.writer.renew, lease_s), "renew the lease")
 
     async def _unless_ending(self, work: Coroutine[Any, Any, object], name: str) -> bool:
-        """Do the work, and return whether it was done: False if `end` was called first. An outage must not hold up
-        our end."""
+        """Run the work unless `end` is called first, so that an outage cannot delay shutdown. True if it ran."""
         working = asyncio.create_task(work, name=f"synchronizer: {name}")
         ending = asyncio.create_task(self._ending.wait(), name="synchronizer: watch for the end")
         try:
@@ -322,12 +312,12 @@ class Synchronizer:
             await asyncio.gather(working, ending, return_exceptions=True)
 
     async def _wait_until_fit(self, redis: Redis) -> None:
-        """Wait until the server is fit. It may cease to be at any time; then nobody leads, and nothing is written."""
+        """Wait until the server passes the preflight check. Nothing is written until then."""
         while (info := await self._persist(partial(look, redis))) and (reason := unfit(info)) is not None:
-            self._stand_still(troubles.unfit_server(reason))
+            self._stand_still(findings.unfit_server(reason))
             await asyncio.sleep(UNFIT_S)
         if self._standing_still is not None:
-            log.info("the server is fit again")
+            log.info("the server passes the preflight check again")
         self._stand_still(None)
 
     async def _stand_by(self, redis: Redis, writer: FencedWriter, lease_s: float) -> None:
@@ -358,7 +348,7 @@ class Synchronizer:
         except CommandRefused as error:
             if error.code != "WRONGTYPE":
                 raise
-            return True  # something was there: whoever leads next finds out what
+            return True  # The key exists; the next leader diagnoses it.
         return bool(found)
 
     async def _release(self, writer: FencedWriter) -> None:

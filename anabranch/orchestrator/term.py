@@ -1,7 +1,7 @@
-"""Leading a run, from the moment it is loaded: the asyncio shell around the decision core.
+"""One leader term: the asyncio shell around the decision core.
 
 One task acts: it takes events from a queue, feeds the core, and stores each batch of decisions as one fenced
-transaction before it takes the next. So what is stored is always a state the core was in, and a process killed
+transaction before it takes the next. The stored state is therefore always one the core was in, and a process killed
 anywhere loses nothing that the streams do not still hold. Other tasks read streams, listen for joiners, fetch
 payloads and merge; they only put events on the queue. Any of them ends the term by raising `LeadershipLost`.
 """
@@ -23,8 +23,8 @@ from anabranch.orchestrator.core.port import Batch, Core
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.timers import Timers
 from anabranch.orchestrator.housekeeping.expiry import end_expired_invitations
-from anabranch.orchestrator.housekeeping.payload_quotas import PayloadShares
-from anabranch.orchestrator.housekeeping.payload_slots import PayloadHomes
+from anabranch.orchestrator.housekeeping.payload_quotas import PayloadQuotas
+from anabranch.orchestrator.housekeeping.payload_slots import PayloadSlots
 from anabranch.orchestrator.inbox import BLOCK_S, Inbox
 from anabranch.orchestrator.jobs import Jobs
 from anabranch.orchestrator.model.version import Version
@@ -41,9 +41,9 @@ from anabranch.queue.protocol import messages
 
 log = logging.getLogger("anabranch.synchronizer")
 
-STORE_EVERY_S, STORE_RAREST_S = 1.0, 3.0  # members' volatile figures, for `anabranch status` and a successor
-STORED_PER_S = 500  # members: figures of thousands take long, and are stored more rarely
-PART_S = 2.0  # for the write under way when a term ends, and its last; without that a new timeline begins
+STORE_EVERY_S, STORE_RAREST_S = 1.0, 3.0  # heartbeat data, for `anabranch status` and the next leader
+STORED_PER_S = 500  # members per second; larger runs are stored less often
+PART_S = 2.0  # timeout for a term's last writes, without which a new timeline may start
 BATCH = 256  # events handled in one transaction
 
 _GLYPHS = {"merged": "✓", "abandoned": "!", "rejected": "✕", "refused": "✕", "gone": "✕", "ledger mismatch": "✕"}
@@ -51,13 +51,11 @@ _LOUD = frozenset({"timeline", "server full", "orphaned"})
 
 
 def store_every(members: int) -> float:
-    """How long the figures of so many wait until they are stored again."""
+    """Return the interval between writes of heartbeat data."""
     return max(STORE_EVERY_S, min(STORE_RAREST_S, members / STORED_PER_S))
 
 
 class Term:
-    """Leads a run from `begin` to `part`."""
-
     def __init__(self, context: Context, loaded: Loaded) -> None:
         self.core = _core(context, loaded.state)
         self.global_model = loaded.global_model
@@ -69,7 +67,7 @@ class Term:
         self._events: asyncio.Queue[Event] = asyncio.Queue()
         self._timers = Timers()
         self._drained = asyncio.Event()  # nothing is being merged any more
-        self._deciding = asyncio.Lock()  # held from a decision to its line on the tape
+        self._deciding = asyncio.Lock()  # held from a decision until it is in the event log
         self._batch_writer = BatchWriter(
             context.keys,
             self.core,
@@ -81,7 +79,7 @@ class Term:
             context.outages,
         )
         limits = loaded.state.spec.limits
-        self._homes = PayloadHomes(context, loaded.global_model, loaded.replaced)
+        self._homes = PayloadSlots(context, loaded.global_model, loaded.replaced)
         self._inbox = Inbox(context, self._events, self._members, limits.max_members, lambda: self._homes.fullest)
         self._jobs = Jobs(context, self._events, loaded.global_model, loaded.state)
         self._checkpoints = CheckpointSchedule(context, self._events, self.snapshot, loaded.global_model)
@@ -92,11 +90,10 @@ class Term:
         return self._context.writer.epoch
 
     def begin(self) -> None:
-        """Lead, in tasks of the term's group."""
         self._context.spawn(self._act(), "act")
         self._inbox.begin()
         self._context.spawn(end_expired_invitations(self._context), "end expired invitations")
-        shares = PayloadShares(self._context, self._events, self._parameters)
+        shares = PayloadQuotas(self._context, self._events, self._parameters)
         self._context.spawn(shares.watch(), "watch payload shares")
         self._homes.begin()
         self._checkpoints.keep(self.core.state.spec.checkpoint.every_s)
@@ -113,23 +110,20 @@ class Term:
                 await self._checkpoints.finish()
 
     async def rest(self) -> None:
-        """Decide nothing more. What the server has stored by now is in the journal and on the tape, too, unless the
-        server does not answer."""
+        """Stop deciding, once the batch in flight has reached the journal and event log or has timed out."""
         with suppress(TimeoutError):
             async with asyncio.timeout(PART_S):
                 await self._deciding.acquire()
 
     async def part(self) -> None:
-        """Write once more when the term's tasks have ended. If that is stored, nothing of ours is missing, and the
-        next leader need not suspect a server that was restarted in between."""
+        """Record a clean shutdown, so that the next leader need not suspect data loss after a server restart."""
         with suppress(LeadershipLost, WriteRefused, ServerError, *STALL):
             async with asyncio.timeout(PART_S):
                 await self._context.writer.write(self._batch_writer.parting())
                 await self._homes.part()
 
     def snapshot(self) -> Snapshot | None:
-        """This moment as a checkpoint would have it, if there is a model. It includes what was decided and is not
-        stored yet, because that is never undone."""
+        """Capture the run if it has a model. Unstored decisions are included, because they are never undone."""
         state, global_model = self.core.state, self.global_model
         if global_model.layout is None or not state.born:
             return None
@@ -140,12 +134,12 @@ class Term:
         return take_snapshot(state, global_model.layout, versions, stored, global_model.description, self._bring())
 
     def memory(self) -> Restored | None:
-        """What this process holds of the run, as a checkpoint would give it back."""
+        """Return this process's copy of the run in the form of a loaded checkpoint."""
         snapshot = self.snapshot()
         return snapshot.restored(MEMORY) if snapshot is not None else None
 
     def _bring(self) -> Callable[[int, Version], Version]:
-        """For a thread that writes a checkpoint: fetches tensors that are elsewhere."""
+        """Return a function with which a checkpoint thread fetches remote tensors."""
         loop, global_model = asyncio.get_running_loop(), self.global_model
 
         async def fetch(fragment: int, version: Version) -> Version:
@@ -174,7 +168,7 @@ class Term:
         core.step(Started(context.fresh, init_given=context.init is not None), self._clock.now)
         async with self._deciding:
             await self._carry_out(everything=True, begun=opening, untold=loaded.untold)
-        if core.state.stopped:  # while we stood by: whoever stopped the run meant us, too
+        if core.state.stopped:  # A stop during our standby applies to us too.
             self._checkpoints.begin(last=True)
         if context.init is not None and not core.state.born:
             self._jobs.initialize_from_file(context.init)
@@ -216,10 +210,7 @@ class Term:
     async def _carry_out(
         self, *, everything: bool = False, begun: Transaction | None = None, untold: Sequence[TapeEvent] = ()
     ) -> None:
-        """Store what was decided as one transaction, then do what follows from it.
-
-        `begun`: a transaction that is to hold these decisions, too (a term's first); `untold`: and events of before.
-        """
+        """Store the next batch and apply its effects. `begun` and `untold` are passed to `BatchWriter.describe`."""
         if (batch := self.core.take(everything=everything)) is None:
             return
         now = self._clock.now
@@ -262,7 +253,7 @@ class Term:
             self._context.changed.set()
 
     def _follow_up(self, batch: Batch) -> None:
-        """Do what may happen only once the batch is stored."""
+        """Apply the effects of a stored batch."""
         for instruction in batch.instructions:
             match instruction:
                 case do.Commit():
@@ -281,7 +272,7 @@ class Term:
 
     async def _store(self, transaction: Transaction, *, names_versions: bool) -> Written:
         """Write until it is stored. Payloads that expired during an outage are uploaded again. `names_versions`: the
-        transaction names the current versions for the first time, as a birth does."""
+        transaction names the current versions for the first time, as for the initial model."""
         context, global_model = self._context, self.global_model
         while True:
             try:
@@ -289,9 +280,9 @@ class Term:
                     return await context.persist(lambda: context.writer.write(transaction), "write")
             except WriteRefused as error:
                 if not str(error).startswith("missing"):
-                    raise ServerChanged(f"somebody else wrote to the run ({error})") from None
+                    raise ServerChanged(f"another process wrote to the run ({error})") from None
                 log.warning("%s: uploading again", error)
-                # Only what this or a later commit keeps: a TTL on a version that stands would delete the model.
+                # Upload only versions that a commit will persist: a TTL on a current one would delete the model.
                 initial = global_model.uncommitted
                 own = [*global_model.versions, *(initial.versions if initial is not None else [])]
                 versions = [*global_model.prepared.values(), *(own if names_versions else [])]
@@ -299,7 +290,7 @@ class Term:
                 async with global_model.blobs.keeping(claims, global_model.spec.limits.blob_ttl_s):
                     for version in versions:
                         await context.persist(partial(global_model.upload_again, version), "upload", bounded=False)
-                context.writer.lasting.clear()  # they have an end again
+                context.writer.lasting.clear()  # They have a TTL again.
 
 
 def _core(context: Context, state: State) -> Core:
@@ -309,14 +300,14 @@ def _core(context: Context, state: State) -> Core:
 
 
 def _log_event(event: TapeEvent, epoch: int) -> None:
-    """One aligned line per event; what happens every round besides the merge is for `--debug`."""
+    """Log one aligned line per event. Routine events appear only with `--debug`."""
     where = "".join(
         f" {letter}{event[key]}"
         for letter, key in (("r", "round"), ("f", "fragment"), ("v", "version"))
         if key in event
     )
     kind = event["kind"]
-    quiet = kind in ROUTINE or event["reason"].startswith(("late: ", "stale: "))  # happens to the best
+    quiet = kind in ROUTINE or event["reason"].startswith(("late: ", "stale: "))  # normal for stragglers
     level = logging.DEBUG if quiet else logging.WARNING if kind in _LOUD else logging.INFO
     named = {"event": "kind", "member": "name"} | {key: key for key in ("round", "fragment", "version")}
     about = {field: event[key] for field, key in named.items() if key in event}

@@ -1,4 +1,4 @@
-"""What became of one run, or of several side by side, as one HTML file that needs nothing else."""
+"""A self-contained HTML report on one or more runs."""
 
 from __future__ import annotations
 
@@ -23,17 +23,16 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import unpack
 from anabranch.spec import parse_spec
 
-EVENTS_SHOWN = 300  # of each run, besides what happens in every round
-STORM = ("calm", "storm")  # what `anabranch chaos` compares, each with a run directory
+EVENTS_SHOWN = 300  # per run, excluding routine events
+STORM = ("calm", "storm")  # the two runs of `anabranch chaos`
 _HERE = resources.files("anabranch.report")
 _STATIC = resources.files("anabranch.orchestrator.web") / "static"
-_SHARED = ("axes.js", "charts.js", "dom.js", "format.js", "views.js")  # of the status page
+_SHARED = ("axes.js", "charts.js", "dom.js", "format.js", "views.js")  # shared with the status page
 _IMPORT = re.compile(r'from "\./(\w+\.js)"')
 
 
 def collect(run: str) -> list[dict[str, Any]]:
-    """A run that goes on, by its URL; or what a run directory has: its newest checkpoint and its tape. Of a folder of
-    `anabranch chaos` both of its runs. `UsageError` if there is nothing to tell of."""
+    """Collect report data from a live run's URL, a run directory, or the folder of `anabranch chaos`."""
     if "://" in run:
         url = RunUrl.parse(run)
         shown = run_async(status(url))
@@ -51,7 +50,7 @@ def _recorded(folder: Path, title: str) -> dict[str, Any]:
     try:
         checkpoint = read_checkpoint(folder, momenta=False)
     except CheckpointError as error:
-        raise UsageError(f"{error}; `anabranch checkpoint` writes one of a run that goes on") from None
+        raise UsageError(f"{error}; `anabranch checkpoint` writes one for a live run") from None
     state, history = state_of(checkpoint, parse_spec(checkpoint.manifest["spec"]))
     shown = view(state, saved_at(unpack(checkpoint.state)["core"]))
     shown["ledger"] = ledger_rows(shown)

@@ -3,7 +3,7 @@
 import { fromZero, share } from "./axes.js";
 import { Lines, rates } from "./charts.js";
 import { $, make, text } from "./dom.js";
-import { bytes, clock, count, duration, loss, percent, whole } from "./format.js";
+import { bytes, clock, count, duration, loss, percent, term, whole } from "./format.js";
 import { View } from "./views.js";
 
 const COLORS = ["accent", "warn", "discarded", "good", "bad"];
@@ -14,10 +14,10 @@ const or = (write) => (value) => (value == null ? "–" : write(value));
 const FIGURES = [
   ["Run", ({ shown }) => shown.run],
   ["As of", ({ curves }) => or((time) => new Date(time * 1000).toLocaleString("en-GB"))(curves.time.at(-1))],
-  ["Steps between two versions (H)", ({ shown }) => shown.settings.inner_steps],
+  ["Sync interval H (steps)", ({ shown }) => shown.settings.inner_steps],
   ["Fragments (P)", ({ shown }) => shown.settings.fragments],
   ["Quorum (K)", ({ shown }) => shown.settings.quorum],
-  ["Contributions travel as", ({ shown }) => shown.settings.codec],
+  ["Contribution codec", ({ shown }) => shown.settings.codec],
   ["Lasted", ({ curves }) => duration(curves.time.at(-1) - curves.time[0] || 0)],
   ["Held-out loss", ({ shown }) => or(loss)(shown.heldout.at(-1)?.[1])],
   ["Workers' own loss", ({ curves }) => or(loss)(last(curves.loss))],
@@ -25,10 +25,10 @@ const FIGURES = [
   ["Tokens trained", ({ curves }) => or(count)(last(curves.trained))],
   ["Goodput", ({ shown }) => or(percent)(shown.goodput)],
   ["Rounds", ({ shown }) => Object.entries(shown.rounds).map(([how, many]) => `${whole(many)} ${how}`).join(", ")],
-  ["Turned down", ({ shown }) => Object.entries(shown.refused).map(([what, many]) => `${whole(many)} ${what}`).join(", ") || "nothing"],
+  ["Refusals", ({ shown }) => Object.entries(shown.refused).map(([what, many]) => `${whole(many)} ${term(what)}`).join(", ") || "nothing"],
   ["Worker-hours", ({ curves }) => or((value) => (value / 3600).toFixed(2))(last(curves.worker_s))],
   ["Sent by workers", ({ shown }) => bytes(shown.bytes_sent)],
-  ["Ledger", ({ shown }) => (shown.ledger.some((row) => row.unexplained >= 0.5) ? "does not add up" : "adds up")],
+  ["Ledger", ({ shown }) => (shown.ledger.some((row) => row.unexplained >= 0.5) ? "not balanced" : "balanced")],
 ];
 
 const cell = (tag, value, options) => {
@@ -58,8 +58,8 @@ function details(run) {
   const columns = ["processed", "applied", "rejected", "discarded", "lost", "pending"];
   table(ledger, ["worker", ...columns], run.shown.ledger.map((row) => [row.name, ...columns.map((name) => whole(Math.round(row[name])))]));
   const events = make("ol", { class: "events" }, ...run.events.toReversed().map((event) => make("li", {},
-    cell("time", clock(event.time)), cell("span", event.kind, { class: "kind" }), cell("span", event.reason, { class: "reason isolate" }))));
-  card.append(cell("h2", run.title), make("div", { class: "scroll" }, ledger), cell("h3", "What happened, the newest first"), events);
+    cell("time", clock(event.time)), cell("span", term(event.kind), { class: "kind" }), cell("span", event.reason, { class: "reason isolate" }))));
+  card.append(cell("h2", run.title), make("div", { class: "scroll" }, ledger), cell("h3", "Events, newest first"), events);
   return card;
 }
 
@@ -68,7 +68,7 @@ document.title = `${$("title").textContent} – anabranch report`;
 table($("figures"), ["", ...runs.map(({ title }) => title)], FIGURES.map(([name, read]) => [name, ...runs.map(read)]));
 const tokens = { label: "tokens merged" };
 const view = new View();
-const measured = ({ shown }) => shown.heldout.length > 0; // else what workers say of themselves has to do
+const measured = ({ shown }) => shown.heldout.length > 0; // otherwise the training loss is shown
 draw("losses", (run) => (measured(run) ? [run.shown.heldout.map(([at]) => at), run.shown.heldout.map(([, value]) => value)]
   : [run.curves.tokens, run.curves.loss]), loss, count, tokens, (run) => `${run.title}, ${measured(run) ? "held out" : "workers' own"}`);
 draw("speed", (run) => [after(run), rates(run.curves.time, run.curves.tokens)], count, duration, { view, range: fromZero });

@@ -1,1 +1,1 @@
-"""What a machine says of the requests it serves besides training."""
+"""Measurement of the inference load on a machine that also trains."""

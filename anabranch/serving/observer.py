@@ -1,8 +1,4 @@
-"""Looking at what the machine serves, for as long as its worker takes part. In the I/O thread.
-
-Besides an inference server's own figures it takes those of the machine, where Linux has them: its network's share in
-use, and how long processes waited for its disks.
-"""
+"""Polling of inference server metrics, and on Linux of link and disk load, in the worker's I/O thread."""
 
 from __future__ import annotations
 
@@ -25,8 +21,7 @@ _STALLED = Path("/proc/pressure/io")  # kernels since 4.20: docs.kernel.org/acco
 
 
 class Disks:
-    """Share of the time in which something waited for a disk, as while a checkpoint is written; 0 where the system
-    does not say."""
+    """The share of time in which processes waited for disk I/O, or 0 if unavailable."""
 
     def __init__(self, path: Path = _STALLED) -> None:
         self._path = path
@@ -44,7 +39,7 @@ class Disks:
 
 
 class Lines:
-    """How full the machine's fullest line was; 0 where its speed is not known."""
+    """The utilization of the busiest network link, or 0 if its speed is unknown."""
 
     def __init__(self, interfaces: Path = _INTERFACES) -> None:
         self._interfaces = interfaces
@@ -69,15 +64,15 @@ class Lines:
 
 log = logging.getLogger("anabranch.worker")
 
-ANSWER_S = 2.0  # for one look
-UNKNOWN_AFTER_S = 10.0  # without one that succeeded
-OLD_S = 60.0  # a file that was not written for so long says nothing any more
+ANSWER_S = 2.0  # timeout of one poll
+UNKNOWN_AFTER_S = 10.0  # time without a successful poll
+OLD_S = 60.0  # age at which a pressure file is stale
 
 Look = Callable[[], Awaitable[Load]]
 
 
 async def watch(source: Source, every_s: float, tell: Callable[[Load], None]) -> None:
-    """Look every `every_s` until cancelled. What cannot be read is unknown, and said once."""
+    """Poll until cancelled. An unreadable source makes the pressure unknown and is logged once."""
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ANSWER_S)) as http:
         look = _look_of(source, http)
         answered_at, known, load = time.monotonic(), True, Load(pressure=None)
@@ -89,12 +84,12 @@ async def watch(source: Source, every_s: float, tell: Callable[[Load], None]) ->
                 if not known:
                     known = True
                     log.info("%s answers again", source)
-            except Exception as error:  # whatever answers there: it is no reason to stop training
+            except Exception as error:  # A faulty source must not stop training.
                 if known and time.monotonic() - answered_at > UNKNOWN_AFTER_S:
                     known, load = False, load.model_copy(update={"pressure": None})
                     log.warning(
-                        "%s: %s. The pressure on this machine is not known: until it is, this worker synchronizes "
-                        "like any other", source, str(error) or type(error).__name__,
+                        "%s: %s. While the serving pressure is unknown, this worker synchronizes like any other",
+                        source, str(error) or type(error).__name__,
                     )  # fmt: skip
             tell(load)
             await asyncio.sleep(max(0.0, started + every_s - time.monotonic()))
@@ -128,7 +123,7 @@ def _of_number(ask: Hook) -> Look:
         try:
             async with asyncio.timeout(ANSWER_S):
                 number = await asyncio.to_thread(ask)
-        except Exception as error:  # whoever wrote it: a mistake in there is no reason to stop training
+        except Exception as error:  # A faulty user hook must not stop training.
             raise ValueError(f"{type(error).__name__}: {error}") from error
         if number is None:
             return Load(pressure=None)
@@ -140,7 +135,7 @@ def _of_number(ask: Hook) -> Look:
 
 
 class _File:
-    """A file into which somebody keeps writing a number."""
+    """A file in which another program keeps the current pressure."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

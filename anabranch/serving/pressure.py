@@ -1,4 +1,4 @@
-"""From readings to one figure: how much a synchronization would hurt now."""
+"""Serving pressure: one number that estimates how much a synchronization would delay requests."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from anabranch.queue.protocol.messages import Load
 from anabranch.serving.readings import Reading
 
 RECENT_S = 15.0  # late requests count for so long
-USUAL = 0.1  # of a machine's own signals: there is always some traffic, and something is written now and then
+USUAL = 0.1  # background level of link and disk load, which is ignored
 
 
 class Pressure:
@@ -45,8 +45,7 @@ class Pressure:
 
 
 def _between(before: Reading, now: Reading, passed_s: float) -> float:
-    """Requests that came and went between two looks, as the mean number that ran at a time (Little's law). Where
-    answers take less time than that, the server's gauges say zero nearly always, even in a burst."""
+    """Estimate mean concurrency between two polls by Little's law. Gauges miss requests shorter than a poll."""
     if passed_s <= 0:
         return 0.0
     spent_s = min(now.spent_s - before.spent_s, (now.requests - before.requests) * passed_s)

@@ -1,9 +1,9 @@
-"""Figures of an inference server, read from its Prometheus text, and where a worker finds it (`Source`).
+"""Parsing of an inference server's Prometheus metrics, and the sources of serving pressure.
 
 The names are the servers' own, from their documentation: vLLM (`usage/metrics`), SGLang
-(`references/production_metrics`) and TGI (`reference/metrics`). Of several engines or models behind one address,
-requests are added up and the fullest cache counts. SGLang with priorities says how many requests there are and, under
-the same name, how many of each priority: those are parts, and counted once.
+(`references/production_metrics`) and TGI (`reference/metrics`). With several engines or models behind one address,
+requests are added up and the fullest cache counts. SGLang with priorities reports a total and per-priority counts
+under one name; only the total is counted.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Source:
     """Where a worker's pressure comes from: metrics of an inference server, a file with a number, or a function."""
 
     where: str | Path | Hook
-    metrics: str = "vllm"  # whose names: a preset or a file
+    metrics: str = "vllm"  # metric names: a preset or a file
     objective_s: float = 1.0  # latency above which an answer is late
     yields: bool = False  # the worker trains less while there is pressure
 
@@ -38,7 +38,7 @@ class Source:
         if isinstance(self.where, str) and not self.where.startswith(("http://", "https://")):
             raise UsageError(f"--serving {self.where}: expected an address, as in http://localhost:8000/metrics")
         if not 0 < self.objective_s < math.inf:
-            raise UsageError(f"--slo-s {self.objective_s}: seconds above 0")
+            raise UsageError(f"--slo-s {self.objective_s}: expected seconds above 0")
         names_of(self.metrics)
 
     def __str__(self) -> str:
@@ -46,17 +46,16 @@ class Source:
 
 
 class Names(BaseModel):
-    """What a server calls its figures; of several names the first that is there counts. A file of one's own has the
-    same keys."""
+    """A server's metric names, and the keys of a custom file. The first name present in each list is used."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     running: list[str]  # gauge: requests in the batch
-    waiting: list[str] = []  # gauge: requests before it
+    waiting: list[str] = []  # gauge: queued requests
     cache: list[str] = []  # gauge: share of the key-value cache in use
-    latency: list[str] = []  # histogram, seconds: what may be late
+    latency: list[str] = []  # histogram, seconds: the latency that the objective applies to
     duration: list[str] = []  # histogram, seconds: whole requests
-    slots: float = Field(default=64, gt=0)  # requests at a time that are as many as it should have
+    slots: float = Field(default=64, gt=0)  # concurrent requests at full load
 
 
 PRESETS = {
@@ -85,14 +84,14 @@ PRESETS = {
 
 @dataclass(frozen=True)
 class Reading:
-    """One look at a server. Requests and latency are totals since it started."""
+    """One sample of a server's metrics. Requests and latency are totals since it started."""
 
     running: float
     waiting: float = 0.0
     cache: float = 0.0  # share in use
     requests: int = 0  # answered
-    late: int = 0  # of these, over the objective
-    latency_s: float = 0.0  # of all these together
+    late: int = 0  # answered later than the objective
+    latency_s: float = 0.0  # summed over all requests
     spent_s: float = 0.0  # by them in the server, until their last token
 
 
@@ -121,7 +120,8 @@ def read(text: str, names: Names, objective_s: float) -> Reading:
     running = _first(found, names.running)
     if running is None:
         raise ValueError(
-            f"there is no {' or '.join(names.running)} in it: --serving-metrics says whose names to expect"
+            f"the metric {' or '.join(names.running)} is missing: select the server's metric names with "
+            "--serving-metrics"
         )
     latency = next((name for name in names.latency if f"{name}_count" in found), "")
     requests = _total(found.get(f"{latency}_count", ()))
@@ -142,7 +142,7 @@ def _first(found: dict[str, list[Sample]], names: Iterable[str]) -> list[Sample]
 
 
 def _wholes(samples: Iterable[Sample]) -> list[Sample]:
-    """Without those that are parts of another one: they have its labels, and one more (an empty one is none)."""
+    """Drop samples whose non-empty labels extend another sample's, because that one includes them."""
     labels = [(sample, {pair for pair in sample.labels.items() if pair[1]}) for sample in samples]
     return [sample for sample, own in labels if not any(other < own for _, other in labels)]
 

@@ -1,1 +1,1 @@
-"""The decision core without a server: in virtual time, and again from what was recorded."""
+"""Simulation of fleets and recorded runs with the decision core in virtual time."""

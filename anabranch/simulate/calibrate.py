@@ -1,9 +1,8 @@
-"""Settings of `serving` that would have hurt requests least, from recorded runs.
+"""Calibration of the `serving` settings from recorded runs.
 
-The first half of each recording is what settings are chosen by, the second what they are judged by. What a
-synchronization costs there is not known, since it did not happen: it is taken to make a share of the requests that it
-meets late which grows with the pressure. How fast it grows is measured, from the synchronizations that did happen.
-The best times with the load known beforehand (`best_times`) are a bound for policies that have to guess.
+Settings are fitted on the first half of each recording and evaluated on the second. A hypothetical synchronization is
+assumed to delay a share of requests proportional to the pressure, with a slope measured from the real ones. A
+schedule that knows the load in advance (`best_times`) bounds the online policies.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from anabranch.orchestrator.core.state import Serving
 from anabranch.simulate.loads import Loads, Look
 from anabranch.spec import ServingSpec
 
-GRID_S = 0.5  # between two starts that are looked at
-APART_S = 18.0  # between two starts that are chosen
+GRID_S = 0.5  # spacing of candidate start times
+APART_S = 18.0  # minimum spacing of chosen start times
 
 
 def best_times(
@@ -47,8 +46,8 @@ def best_times(
 
 PATIENCES = (0.5, 1.0, 1.5, 2.5, 4.0)
 SMOOTHINGS_S = (0.5, 1.0, 2.0, 5.0, 15.0)
-DRAWS = 16  # of random deferral
-LEAST_S = 600.0  # of a recording
+DRAWS = 16  # seeds for the random policy
+LEAST_S = 600.0  # minimum recording length
 Chosen = dict[str, Any]
 
 
@@ -58,7 +57,9 @@ def calibrate(recordings: Sequence[Loads]) -> Chosen:
         life for loads in recordings for worker in loads.workers if _seconds(life := loads.of(worker)) >= LEAST_S
     ]
     if not lives:
-        raise UsageError(f"too short: {LEAST_S:.0f} s of a machine that also serves are needed")
+        raise UsageError(
+            f"the recording is too short: {LEAST_S:.0f} s from a machine that also serves requests are needed"
+        )
     first, second = ([_half(life, part) for life in lives] for part in (0, 1))
     shipped = recordings[-1].spec.serving
     lasts_s, slope = _lasts_s(lives), _slope(lives)
@@ -79,13 +80,13 @@ def calibrate(recordings: Sequence[Loads]) -> Chosen:
         {"policy": "schedule", "late_pct": statistics.fmean(_bound(h, shipped, lasts_s, slope) for h in second)}
     )
     return {
-        "rows": rows, "settings": _said(best), "seconds": sum(map(_seconds, lives)), "every_s": shipped.every_s,
-        "synchronization_s": lasts_s, "late_per_pressure": slope,
+        "rows": rows, "settings": _policy_settings(best), "seconds": sum(map(_seconds, lives)),
+        "every_s": shipped.every_s, "synchronization_s": lasts_s, "late_per_pressure": slope,
         "schedule": _times(lives[0], shipped, lasts_s, slope),
     }  # fmt: skip
 
 
-def _said(settings: ServingSpec) -> Chosen:
+def _policy_settings(settings: ServingSpec) -> Chosen:
     keys = {"fixed": (), "gate": ("gate",), "workload-aware": ("patience", "smoothing_s")}[settings.policy]
     return {key: getattr(settings, key) for key in ("policy", "every_s", *keys)}
 
@@ -107,8 +108,8 @@ def _lasts_s(lives: Sequence[Sequence[Look]]) -> float:
 
 
 def _slope(lives: Sequence[Sequence[Look]]) -> float:
-    """Share of the requests that a synchronization makes late, at full pressure: least squares through zero, beside
-    those of the same pressure that met none. 1 where nothing can be told: only the scale of figures hangs on it."""
+    """Fit the extra share of late requests at full pressure by least squares through zero, relative to requests
+    outside synchronizations. Without evidence return 1, which affects only the scale of the results."""
     bands: dict[int, list[int]] = {}
     for look in itertools.chain.from_iterable(lives):
         if not look.synchronizing and look.pressure is not None:
@@ -144,8 +145,7 @@ def _late(life: Sequence[Look], settings: ServingSpec, lasts_s: float, slope: fl
 
 
 def _times(life: Sequence[Look], settings: ServingSpec, lasts_s: float, slope: float) -> list[float]:
-    """As many times for synchronizations as the budget allows, when they cost least; seconds from the life's first
-    look."""
+    """Return the cheapest synchronization times within the budget, in seconds from the first sample."""
     at = [look.at_s - life[0].at_s for look in life]
     so_far = [0.0, *itertools.accumulate(_cost(look, slope) for look in life)]
 

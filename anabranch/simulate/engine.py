@@ -1,7 +1,7 @@
 """The decision core in virtual time, under the rules of a live synchronizer (`orchestrator/term.py`).
 
-What is around the core (members, payloads, merges) is a `World`. A heap of actions stands in for clocks, threads and
-Redis, so the same world gives the same decisions again. A test runs one script through both and compares every
+An `Environment` supplies members, payloads and merges. A heap of actions stands in for clocks, threads and
+Redis, so runs are deterministic. A test runs one script through both and compares every
 decision and reason (`tests/simulate/test_conformance.py`).
 """
 
@@ -20,8 +20,8 @@ from anabranch.orchestrator.core.timers import Timers
 from anabranch.queue.protocol.messages import Message
 
 
-class World(Protocol):
-    """What is around the core. It answers with `Engine.later`, or `Engine.feed` where nothing takes time."""
+class Environment(Protocol):
+    """The core's surroundings, which respond through `Engine.later` or, without delay, `Engine.feed`."""
 
     def begin(self, work: Instruction) -> None:
         """Begin this work now. It is one of `AT_ONCE`, but never `SetTimer`."""
@@ -37,9 +37,9 @@ class World(Protocol):
 
 
 class Engine:
-    """One core with its clock and timers, and everything it ever said (`log`)."""
+    """A core with a virtual clock, timers and a `log` of all its instructions."""
 
-    def __init__(self, state: State, world: World, make_core: Callable[[State], Core] = Core) -> None:
+    def __init__(self, state: State, world: Environment, make_core: Callable[[State], Core] = Core) -> None:
         """`make_core` makes a core of this state, and of each state that another leader takes over."""
         self._make_core = make_core
         self.core = make_core(state)
@@ -60,7 +60,7 @@ class Engine:
         return self.feed(Started(fresh, init_given))
 
     def succeed(self, state: State) -> list[Instruction]:
-        """Another leader takes over from this state: timers are its own, and it reads every inbox anew."""
+        """Simulate a failover: a new leader starts from this state with fresh timers."""
         self.core, self._timers = self._make_core(state), Timers()
         return self.start(fresh=False)
 
@@ -99,11 +99,9 @@ class Engine:
     # --- time ---------------------------------------------------------------------------------------------
 
     def at(self, when: float, action: Callable[[], object]) -> None:
-        """Do this at that time."""
         heapq.heappush(self._heap, (when, next(self._order), action))
 
     def later(self, after_s: float, event: Event) -> None:
-        """Step this event in so many seconds."""
         self.at(self.now + after_s, lambda: self.feed(event))
 
     def elapse(self, seconds: float) -> list[Instruction]:
@@ -115,8 +113,7 @@ class Engine:
         return self.log[mark:]
 
     def advance(self, end: float) -> bool:
-        """Do whatever comes next until `end`; False if that is nothing. Timers fire after everything that is heard by
-        then."""
+        """Run the next action or timer up to `end`, or return False. Actions precede simultaneous timers."""
         timer = self._timers.next_at
         thing = self._heap[0][0] if self._heap else None
         if thing is not None and thing <= end and (timer is None or thing <= timer):

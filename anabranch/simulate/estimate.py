@@ -1,7 +1,6 @@
-"""What a fleet of chips gets out of its time: synchronous, elastic, and as so many learners that never wait.
+"""Goodput estimates for a fleet of chips under synchronous, elastic and decoupled training.
 
-Failures as in `failures.py`, bandwidth as in `published.py`; both were fitted to published figures of large fleets.
-What machines of different speeds do, `plan.py` plays through the core.
+The models in `failures.py` and `published.py` are fitted to published results. `plan.py` covers mixed speeds.
 """
 
 from __future__ import annotations
@@ -15,10 +14,10 @@ from anabranch.simulate.failures import Failures, Shares, elastic, rigid, togeth
 from anabranch.simulate.published import bandwidth_gbit
 
 LEARNERS = (2, 4, 8, 16, 32)
-ENOUGH = 0.01  # of goodput: more learners for less than that are not worth what each merge averages away
-UTILIZATION = 0.95  # a line that allows this much is not felt
-RARE = 5.0  # failures further apart than so many returns: they hardly ever meet, and need no simulation
-STEPS_PER_FAILURE = 50  # of the simulation: where failures are rare it takes longer steps
+ENOUGH = 0.01  # minimum goodput gain that justifies averaging over more workers
+UTILIZATION = 0.95  # compute utilization at which a link is sufficient
+RARE = 5.0  # Failures more than this many repair times apart rarely overlap and need no simulation.
+STEPS_PER_FAILURE = 50  # The simulation takes longer steps when failures are rare.
 
 
 @dataclass(frozen=True)
@@ -26,8 +25,8 @@ class Fleet:
     """Chips of one kind, all there all the time."""
 
     chips: int
-    mtbf_hours: float = 365 * 24.0  # of one chip
-    slice_chips: int = 8  # that fail together
+    mtbf_hours: float = 365 * 24.0  # per chip
+    slice_chips: int = 8  # chips that fail together
     parameters: float = 1e9
     step_s: float = 5.0
     link_gbit: float = 10.0  # between sites
@@ -74,6 +73,6 @@ def _row(way: str, learners: int, shares: Shares, fleet: Fleet) -> dict[str, Any
 
 
 def _codec(fleet: Fleet) -> Codec:
-    """The finest that the line carries unfelt."""
+    """Return the most precise codec for which the link is sufficient."""
     needed = bandwidth_gbit("decoupled", UTILIZATION, fleet.step_s, 2, fleet.parameters)
     return "bf16" if needed <= fleet.link_gbit else "int4"

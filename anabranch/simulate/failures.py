@@ -1,10 +1,9 @@
-"""How much of a large fleet's time trains, from a model of failures alone: none of our decisions takes part in it.
+"""A failure model of a large fleet's goodput, independent of the decision core.
 
-A learner is a machine of many slices that step together. A chip that fails takes its slice away for a while; the
-learner blocks to go on with fewer, and again to take the slice back. Both happen between two steps, several at one
-boundary cost one block, what fails during a block is not noticed, and what returns during one joins at no cost.
-Other learners never wait. The model, and the values that nobody published, are fitted to the table of Decoupled
-DiLoCo (arXiv 2604.21428); `published.py` sets one beside the other.
+A worker (the paper's learner) consists of slices that step together. A chip failure removes its slice for a while,
+and the worker blocks both to drop the slice and to take it back. Changes at one step boundary cost one block. During
+a block, failures are ignored and returns are free. Other workers never wait. The model, and its unpublished
+parameters, are fitted to the table of Decoupled DiLoCo (arXiv 2604.21428); `published.py` compares the two.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from numpy.typing import NDArray
 Vector = NDArray[np.float64]
 
 YEAR_S = 365 * 86_400.0
-_REPEATS = 24  # of each learner, side by side
-_WARM_UP_S = 3000.0  # until as many slices are away as ever
+_REPEATS = 24  # parallel simulations per worker size
+_WARM_UP_S = 3000.0  # time to reach the steady state
 _PRESENT = -1.0  # where no slice is away
 
 
@@ -31,9 +30,9 @@ class Failures:
     """Seconds. `mtbf_s` is published (one year); all others are fitted."""
 
     mtbf_s: float = YEAR_S  # mean time between failures of one chip
-    slices: int = 256  # of a learner
+    slices: int = 256  # per worker
     step_s: float = 7.3
-    down_s: float = 14.1  # blocked to go on without a slice
+    down_s: float = 14.1  # blocked to drop a slice
     up_s: float = 14.7  # blocked to take slices back
     return_s: float = 430.0  # mean time until a slice returns
     return_shape: float = 1.0  # its Weibull shape …
@@ -58,7 +57,7 @@ class Shares(NamedTuple):
     """Shares of the time that a fleet is paid for."""
 
     goodput: float  # spent in steps, each counted by the slices in it
-    uptime: float  # in which anybody steps
+    uptime: float  # in which any worker steps
 
 
 def rigid(chips: float, failures: Failures) -> Shares:
@@ -68,20 +67,20 @@ def rigid(chips: float, failures: Failures) -> Shares:
     return Shares(share, share)
 
 
-class Step(NamedTuple):
-    """One step of each learner: when it began, how long until the next one, which share of its slices took part."""
+class FleetStep(NamedTuple):
+    """One step of each worker: its start, its duration and the share of slices present."""
 
     began: Vector
     took: Vector
     present: Vector
 
 
-def steps(chips: Sequence[float], failures: Failures, rng: np.random.Generator) -> Iterator[Step]:
-    """The steps of learners of so many chips each, without end. Each learner fails by itself. Times in seconds."""
+def steps(chips: Sequence[float], failures: Failures, rng: np.random.Generator) -> Iterator[FleetStep]:
+    """Yield the steps of independently failing workers with these chip counts. Times are in seconds."""
     slices, step_s = failures.slices, failures.step_s
-    rate = np.asarray(chips, float) / slices / failures.mtbf_s  # of one slice
+    rate = np.asarray(chips, float) / slices / failures.mtbf_s  # per slice
     away = max(chips) / failures.mtbf_s * failures.return_s  # slices, on average
-    back_at = np.full((rate.size, min(slices, int(away + 10 * away**0.5 + 20))), _PRESENT)  # of those that are away
+    back_at = np.full((rate.size, min(slices, int(away + 10 * away**0.5 + 20))), _PRESENT)  # return times
     now = np.zeros(rate.size)
     while True:
         began, present = now, slices - (back_at != _PRESENT).sum(axis=1)
@@ -94,11 +93,11 @@ def steps(chips: Sequence[float], failures: Failures, rng: np.random.Generator) 
         returned = ((back_at != _PRESENT) & (back_at <= now[:, None])).any(axis=1)
         now = now + failures.down_s * (lost > 0) + failures.up_s * returned
         back_at[back_at <= now[:, None]] = _PRESENT
-        yield Step(began, now - began, present / slices)
+        yield FleetStep(began, now - began, present / slices)
 
 
 def elastic(chips: Sequence[float], failures: Failures, *, hours: float = 16.0, seed: int = 0) -> list[Shares]:
-    """What learners of so many chips each achieve: each is simulated `_REPEATS` times for so many hours."""
+    """Simulate each worker size `_REPEATS` times for `hours`."""
     count, step_s = len(chips) * _REPEATS, failures.step_s
     took, stepped, useful = (np.zeros(count) for _ in range(3))
     alike, number = [each for each in chips for _ in range(_REPEATS)], int((_WARM_UP_S + 3600 * hours) / step_s)
@@ -113,5 +112,5 @@ def elastic(chips: Sequence[float], failures: Failures, *, hours: float = 16.0, 
 
 
 def together(learner: Shares, learners: int) -> Shares:
-    """What so many learners achieve together if each fails by itself: somebody steps unless all are blocked."""
+    """Combine independently failing workers. The fleet is up unless all are blocked."""
     return Shares(learner.goodput, 1 - (1 - learner.uptime) ** learners)

@@ -1,6 +1,4 @@
-"""Fleets in virtual time, without gradients: the decision core, real learners and their books, and machines that are
-slower than others, come late and leave early. What is looked at is whose work counts.
-"""
+"""Heterogeneous fleets in virtual time, with the real core and token ledgers but without gradients."""
 
 from __future__ import annotations
 
@@ -18,19 +16,19 @@ from anabranch.simulate.world import LATENCY, Worker, World
 from anabranch.spec import RunSpec
 from anabranch.workers.member.synthetic import NumpyStore
 
-TOKENS = 64  # of a step, where it does not matter
+TOKENS = 64  # default tokens per step
 MERGE = 0.05  # duration of a merge in fleets that name no model
 
 
 @dataclass(frozen=True)
 class Serves:
-    """What a machine answers besides training, in seconds, and what is left for that."""
+    """A machine's inference load and the capacity left for it."""
 
     requests: Sequence[Request]
     speed: Speed
     objective_s: float = math.inf  # until the first token
     training: float = 1.0  # share of its speed while the worker trains
-    moving: float = 0.5  # and of that while it sends or fetches a payload, too
+    moving: float = 0.5  # further factor during payload transfers
 
 
 @dataclass(frozen=True)
@@ -40,7 +38,7 @@ class Machine:
     name: str
     step_s: float = 1.0
     spread: float = 0.0  # standard deviation of a step's time, as a share of it
-    tokens: int = TOKENS  # of a step
+    tokens: int = TOKENS  # per step
     up_s: float = 0.0  # for a contribution
     down_s: float = 0.0  # for a new version
     joins_at: float = 0.0
@@ -73,8 +71,7 @@ def play(
     latency_s: float = LATENCY,
     merge_s: float = MERGE,
 ) -> World:
-    """Let the machines train until `end`, when everybody who is still there says farewell. `on_merged` is called at
-    every merge before that. `latency_s`: of every message. RuntimeError if a ledger does not add up."""
+    """Train until `end`, calling `on_merged` at each merge. Raise RuntimeError if a ledger does not balance."""
     layout = tiny_layout(spec.rounds.fragments)
     theta = [NumpyStore(layout).initial(fragment.index) for fragment in layout.fragments]
     world = World(spec, layout, theta, end, latency_s=latency_s, merge_s=[merge_s] * len(theta))
@@ -86,7 +83,7 @@ def play(
     world.run()
     world.finish()
     if world.notes:
-        raise RuntimeError(f"the books do not add up: {world.notes[:3]}")
+        raise RuntimeError(f"the token ledger does not balance: {world.notes[:3]}")
     return world
 
 

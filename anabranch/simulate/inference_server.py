@@ -2,7 +2,7 @@
 
 All running requests advance together: an iteration takes `base_s` + `each_s` × requests, and gives each of them a
 token or takes `chunk` tokens of its prompt in. So a request needs prompt / `chunk` iterations until its first token,
-and one for each further token. A model, not a measurement: what it says holds for its assumptions.
+and one for each further token. This is a model, not a measurement.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def read_trace(path: Path) -> list[Request]:
 
 @dataclass(frozen=True)
 class Speed:
-    """Of one server on a machine of its own."""
+    """The speed of a server on a dedicated machine."""
 
     base_s: float
     each_s: float
@@ -52,7 +52,7 @@ class _Running(NamedTuple):
 
 
 class Server:
-    """Answers requests; `share` is what the machine leaves it, from 0 to 1."""
+    """Answers requests using `share` of the machine's capacity."""
 
     def __init__(self, speed: Speed, requests: Sequence[Request], objective_s: float = math.inf, share: float = 1.0):
         """An answer is late if its first token takes longer than `objective_s`."""
@@ -69,11 +69,10 @@ class Server:
         self._late, self._latency_s, self._spent_s = 0, 0.0, 0.0
 
     def shares(self, until: float, share: float) -> None:
-        """Something else takes of the machine until then, and leaves this share of what it has otherwise."""
+        """Scale the server's capacity by `share` until the given time."""
         self._shared_until, self._shared = max(self._shared_until, until), share
 
     def advance(self, now: float) -> None:
-        """Time passes."""
         while self._now < now:
             until = min(now, self._coming[0].at if self._coming else now)
             if self._now < self._shared_until:
@@ -84,7 +83,7 @@ class Server:
                 self._admit()
 
     def reading(self) -> Reading:
-        """As its metrics would say now."""
+        """Return the server's current metrics."""
         answered = len(self.first_token_s)
         there = len(self._running), len(self._waiting)
         return Reading(*there, 0.0, answered, self._late, self._latency_s, self._spent_s)

@@ -1,4 +1,4 @@
-"""How busy machines that also serve were, and what their workers did meanwhile: as a run's journal has it."""
+"""Serving load and worker activity, extracted from a run's journal."""
 
 from __future__ import annotations
 
@@ -20,25 +20,23 @@ LONGEST_S = 10.0  # between two heartbeats that follow each other
 
 @dataclass(frozen=True)
 class Look:
-    """What came between two heartbeats of one worker."""
+    """A worker's activity between two heartbeats."""
 
     worker: str
-    at_s: float  # of the second, since the recording began
+    at_s: float  # time of the later heartbeat, from the start of the recording
     passed_s: float
     pressure: float | None
     synchronizing: bool
     began: int  # synchronizations
     requests: int
     late: int
-    latency_s: float  # of them together
+    latency_s: float  # summed over the requests
     tokens: int
     bytes_sent: int
 
 
 @dataclass
 class Loads:
-    """Of all machines, in order."""
-
     looks: list[Look]
     spec: RunSpec
 
@@ -51,7 +49,7 @@ class Loads:
 
 
 class Watcher:
-    """Shown every event that a core was given, it keeps what heartbeats say of requests."""
+    """Collects the serving load from replayed heartbeats."""
 
     def __init__(self) -> None:
         self.looks: list[Look] = []
@@ -62,37 +60,39 @@ class Watcher:
     def watch(self, core: Core, what: Event | Batch, now: float) -> None:
         self._began = now if self._began is None else self._began
         self.spec = core.state.spec
-        if not isinstance(what, Heard) or not isinstance(said := what.message, Progress) or said.load is None:
+        if not isinstance(what, Heard) or not isinstance(message := what.message, Progress) or message.load is None:
             return
-        member = core.state.members.get(said.incarnation)
+        member = core.state.members.get(message.incarnation)
         if member is None or (serving := member.serving) is None:
             return
-        then = self._last.get(said.incarnation)
-        self._last[said.incarnation] = now, said, serving.synchronizations
+        then = self._last.get(message.incarnation)
+        self._last[message.incarnation] = now, message, serving.synchronizations
         if then is None or then[1].load is None or not 0 < now - then[0] <= LONGEST_S:
             return
-        load, earlier = said.load, then[1].load
+        load, earlier = message.load, then[1].load
         self.looks.append(
             Look(
                 member.name, now - self._began, now - then[0], load.pressure, member.synchronizing,
                 serving.synchronizations - then[2], load.requests - earlier.requests, load.late - earlier.late,
-                load.latency_s - earlier.latency_s, said.processed - then[1].processed,
-                said.bytes_sent - then[1].bytes_sent,
+                load.latency_s - earlier.latency_s, message.processed - then[1].processed,
+                message.bytes_sent - then[1].bytes_sent,
             )
         )  # fmt: skip
 
     def loads(self) -> Loads:
         if not self.looks or self.spec is None:
-            raise UsageError("no machine of this run also served (`anabranch worker --serving` or --pressure-file)")
+            raise UsageError(
+                "no machine of this run served requests (`anabranch worker --serving` or --pressure-file)"
+            )
         return Loads(self.looks, self.spec)
 
 
 def read_loads(paths: Sequence[Path]) -> Loads:
-    """Of one run's journal. Raises UsageError if nobody served anything, or the journal does not replay."""
+    """Read a journal. Raise UsageError if it has no serving load or does not replay."""
     watcher = Watcher()
     again = replay_decisions(list(paths), watch=watcher.watch)
     if again.difference is not None:
-        raise UsageError(f"this release decides otherwise than the run did: {again.difference}")
+        raise UsageError(f"the journal does not replay under this release: {again.difference}")
     return watcher.loads()
 
 

@@ -1,4 +1,4 @@
-"""A fleet as people describe it, played for a day through the decision core: what it trains, and what of that counts.
+"""Simulation of one training day for a fleet described in a TOML file:
 
 parameters = 125e6
 step_tokens = 8192
@@ -36,10 +36,10 @@ from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.simulate.world import MERGE_THREADS, World
 from anabranch.spec import RunSpec, Section, explain
 
-STEPS = 1500  # of the fastest machine: a day is played in so many at least, and then scaled
-CYCLES = 16  # of H steps, at least
+STEPS = 1500  # minimum simulated steps of the fastest machine; results are scaled to a day
+CYCLES = 16  # minimum simulated sync periods
 LONGEST_CYCLE = 1024  # steps; slower merges do not lengthen the simulation further
-SPARE = 1.25  # of a line's capacity
+SPARE = 1.25  # headroom on a link
 JOIN_STEPS = 0.5  # between two machines that join
 DAY_S = 86_400.0
 
@@ -47,7 +47,7 @@ Positive = Annotated[float, Field(gt=0)]
 
 
 def _rate(text: str) -> str:
-    """As typed: empty is without limit, as in a URL."""
+    """Validate a rate. An empty one is unlimited, as in a URL."""
     if text:
         values.bytes_per_s(text)
     return text
@@ -71,8 +71,6 @@ class Kind(Section):
 
 
 class Plan(Section):
-    """The file as a whole."""
-
     model_config = ConfigDict(strict=False)
 
     parameters: Positive
@@ -92,14 +90,14 @@ def read_plan(path: Path) -> Plan:
 
 
 def play_day(plan: Plan, spec: RunSpec, seed: int = 0) -> dict[str, Any]:
-    """What the fleet does in a day, in total and for each kind of machine."""
+    """Return one day's results, in total and for each kind of machine."""
     fastest = max(kind.tokens_per_s for kind in plan.workers)
     unit_s = plan.step_tokens / fastest  # a step of the fastest
     merge_steps = _merge_s(plan, spec) / unit_s
     cycle = min(math.ceil(merge_steps * spec.rounds.fragments / MERGE_THREADS), LONGEST_CYCLE)
     steps = max(STEPS, CYCLES * spec.rounds.inner_steps, CYCLES * cycle)
     machines = list(_machines(plan, spec, fastest, steps))
-    relaxed = spec.workers.model_copy(update={"heartbeat_s": steps})  # nobody falls silent
+    relaxed = spec.workers.model_copy(update={"heartbeat_s": steps})  # no heartbeat timeouts
     worth = Worth()
     world = play(
         spec.model_copy(update={"workers": relaxed}), machines, float(steps), seed, worth.look, merge_s=merge_steps
@@ -135,13 +133,12 @@ def _merge_s(plan: Plan, spec: RunSpec) -> float:
 
 
 class Worth:
-    """What each machine's work helped the model, as a share of what it would have on a fast network."""
+    """The average value of each machine's updates, relative to a fast link."""
 
     def __init__(self) -> None:
         self._seen: dict[str, list[float]] = defaultdict(list)
 
     def look(self, world: World) -> None:
-        """After a merge."""
         for member in world.state.members.values():
             if member.live:
                 self._seen[member.name].append(inner_steps.worth(member, world.state))
@@ -151,7 +148,7 @@ class Worth:
 
 
 def _machines(plan: Plan, spec: RunSpec, fastest: float, steps: int) -> Iterator[Machine]:
-    """Each for its share of the day, which begins for one after the other."""
+    """Yield the machines with staggered starts, each present for its share of the day."""
     unit_s = plan.step_tokens / fastest
     size = round(plan.parameters / spec.rounds.fragments)
     sent, given = (encoded_bytes(codec, size) for codec in (spec.workers.codec, spec.workers.broadcast))
@@ -168,7 +165,7 @@ def _machines(plan: Plan, spec: RunSpec, fastest: float, steps: int) -> Iterator
 
 
 def _name(place: int, index: int) -> str:
-    """Of a machine: its kind's place in the plan, and its own among them."""
+    """Name a machine by its kind's position in the plan and its own index."""
     return f"{place + 1}.{index + 1}"
 
 
@@ -192,13 +189,13 @@ def _row(place: int, kind: Kind, world: World, scale: float) -> dict[str, Any]:
 
 
 def _inner_steps_needed(spec: RunSpec, machines: Sequence[Machine]) -> int:
-    """H from which on everybody's line carries each fragment once per cycle."""
+    """Return the smallest H at which every link carries each fragment once per sync period."""
     return math.ceil(SPARE * spec.rounds.fragments * max(max(m.up_s, m.down_s) for m in machines))
 
 
 def _behind_a_barrier(plan: Plan) -> float:
-    """The same machines in data-parallel training: at each step all wait for the slowest, and for its line, which
-    carries a gradient of 16 bits per parameter each way. Only while everybody is there."""
+    """Return daily tokens under data-parallel training, which needs all machines present. Each step waits for the
+    slowest one to compute and to transfer a 16-bit gradient each way."""
     hours = min(kind.hours_per_day for kind in plan.workers)
     size = round(2 * plan.parameters)
 

@@ -1,8 +1,8 @@
-"""What Decoupled DiLoCo (arXiv 2604.21428) published, beside what our models give.
+"""Comparison of our models with the results published for Decoupled DiLoCo (arXiv 2604.21428).
 
 Goodput comes from `failures.py`, bandwidth from closed forms: their constants reproduce the published values and are
-fitted to them. The two tables of uneven fleets are played through the decision core: machines of different speeds,
-and machines that are there for a while.
+fitted to them. The two tables of uneven fleets are simulated with the decision core: machines of different speeds,
+and temporary machines.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from anabranch.simulate.world import World
 from anabranch.spec import RunSpec, parse_spec
 
 CHIPS = (150_000, 300_000, 600_000, 1_200_000, 2_400_000)
-RIGID = 0  # in place of a number of learners: one that starts again after every failure
+RIGID = 0  # worker count that stands for synchronous training with restarts
 GOODPUT: dict[int, tuple[tuple[int, int], ...]] = {
     RIGID: ((72, 72), (57, 57), (38, 38), (27, 27), (18, 18)),
     1: ((88, 88), (80, 81), (69, 69), (58, 59), (40, 42)),
@@ -27,7 +27,7 @@ GOODPUT: dict[int, tuple[tuple[int, int], ...]] = {
     8: ((98, 100), (96, 100), (94, 100), (88, 100), (80, 99)),
     16: ((99, 100), (98, 100), (96, 100), (93, 100), (86, 99)),
 }
-"""By learners: goodput and uptime in per cent, for each of `CHIPS`."""
+"""By worker count: goodput and uptime in per cent, for each of `CHIPS`."""
 
 
 @dataclass(frozen=True)
@@ -78,8 +78,8 @@ def goodput_table(failures: Failures | None = None, seed: int = 0) -> dict[str, 
 UTILIZATION = (50, 75, 90, 95, 99)  # per cent of the time that is spent computing
 PARAMETERS = 5e9
 LAYERS = 36  # the backward pass of all but one hides what data-parallel sends
-HIDDEN_STEPS = 36  # of decoupled training: what is sent within so many steps is hidden …
-PERIOD_STEPS = 100  # … in each period of so many
+HIDDEN_STEPS = 36  # Decoupled training hides the transfers of this many steps …
+PERIOD_STEPS = 100  # … in each period of this many.
 
 WAYS = {"data-parallel": 16, "decoupled": 16, "decoupled, int4": 4}
 """Bits per parameter on the wire."""
@@ -149,14 +149,14 @@ def _error(ours: float, published: float, way: str, percent: int) -> float | Non
 
 
 def _decimals(published: float) -> int:
-    """Of a value as it is printed: 0.08 may stand for anything from 0.075 to 0.085."""
+    """Count printed decimals: 0.08 may stand for anything from 0.075 to 0.085."""
     return len(str(published).partition(".")[2])
 
 
 LEARNERS = 8
 SLOWEST, SPREAD = 0.82, 0.10  # speed of the slowest, of the fastest's; standard deviation of every step
-STEPS = 600.0  # of the fastest
-JOIN = 0.2  # between two learners that join: few may fetch the whole model at a time
+STEPS = 600.0  # steps of the fastest worker
+JOIN = 0.2  # delay between joins, because concurrent model downloads are limited
 QUORUMS: dict[str, tuple[dict[str, Any], int]] = {
     "K = 8": ({"quorum": "all"}, 84),
     "K = 1": ({"quorum": 1, "grace_factor": 0.0}, 100),
@@ -165,14 +165,14 @@ QUORUMS: dict[str, tuple[dict[str, Any], int]] = {
 """Settings of `rounds`, and the published figure in per cent: how fast the model advances."""
 
 MORE = {0.25: 0.90, 0.50: 0.83, 1.0: 0.75, 3.0: 0.62}
-"""Share of learners that are there in addition, for half of the work: published time to the same work."""
+"""The published relative training time, by the share of extra workers present for half of the work."""
 
 
 def _spec(steps: int, **rounds: Any) -> RunSpec:
     return parse_spec(
         {
             "rounds": {"fragments": steps, "inner_steps": steps, **rounds},
-            "workers": {"heartbeat_s": 1000.0},  # nobody falls silent
+            "workers": {"heartbeat_s": 1000.0},  # no heartbeat timeouts
         }
     )
 
@@ -197,7 +197,7 @@ def _cell(
 
 
 def scavenged(seed: int = 0) -> dict[str, Any]:
-    """More learners while the first half of the work is done: time until as much is merged as without them."""
+    """Measure the relative training time with extra workers during the first half of the work."""
     alone = _time_to(STEPS, 0.0, seed)
     cells = [
         {"more": 100 * more, "time": _time_to(STEPS, more, seed) / alone, "time_published": published}
@@ -207,7 +207,7 @@ def scavenged(seed: int = 0) -> dict[str, Any]:
 
 
 def _time_to(steps: float, more: float, seed: int) -> float:
-    """Until so many steps' tokens of all `LEARNERS` are merged."""
+    """Return the time needed to merge `steps` steps of all `LEARNERS`."""
     wanted = steps * LEARNERS * TOKENS
     until, extra = steps / 2 / (1 + more), range(LEARNERS, round((1 + more) * LEARNERS))
     machines = [Machine(f"w{number}", 1.0, SPREAD, joins_at=JOIN * number) for number in range(LEARNERS)]

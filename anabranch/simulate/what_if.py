@@ -1,9 +1,8 @@
-"""What a recorded run would have made of other settings: its machines as its journal shows them, played again.
+"""Simulation of a recorded run under different settings.
 
-Recorded events cannot simply be decided anew: had a round closed earlier, what came after it would have been
-different. So the journal is asked who was there when, how fast, and how long each took to answer; then machines like
-these train in virtual time, once under the run's own settings, which says how far to trust the figures, and once
-under the others.
+Recorded events cannot simply be replayed, because a changed decision changes all later events. Instead, the journal
+supplies each worker's presence, speed and latency. That fleet is simulated under the original settings, which shows
+the simulation's accuracy, and under the new ones.
 """
 
 from __future__ import annotations
@@ -25,21 +24,21 @@ from anabranch.queue.protocol import messages
 from anabranch.simulate.fleet import Machine, play
 from anabranch.spec import RunSpec
 
-LEAST_S = 5.0  # of a recording that says anything
-SPREAD = 0.05  # of steps: the journal has only their average
+LEAST_S = 5.0  # minimum useful recording
+SPREAD = 0.05  # assumed step time variation; the journal has only averages
 
 
 @dataclass
 class Seen:
-    """One life of a worker."""
+    """One incarnation of a worker."""
 
     name: str
     since: float
     until: float
     step_s: float = 0.0
-    tokens: int = 0  # of a step
+    tokens: int = 0  # per step
     answers_s: list[float] = field(default_factory=list)  # from a call to the contribution
-    transfer_s: float = 0.0  # of a fragment; 0: it never said
+    transfer_s: float = 0.0  # per fragment; 0 if never reported
 
 
 def read_recording(paths: Sequence[Path]) -> Recording:
@@ -53,16 +52,18 @@ def read_recording(paths: Sequence[Path]) -> Recording:
 
     again = replay_decisions(list(paths), watch=watch)
     if again.difference is not None:
-        raise UsageError(f"this release decides otherwise than the run did: {again.difference}")
+        raise UsageError(f"the journal does not replay under this release: {again.difference}")
     longest = max(terms, key=lambda term: term.seconds, default=None)
     if longest is None or longest.seconds < LEAST_S or not longest.machines():
         seconds = 0.0 if longest is None else longest.seconds
-        raise UsageError(f"{seconds:.0f} s of training are recorded at a stretch: too few, {LEAST_S:.0f} are needed")
+        raise UsageError(
+            f"the longest continuous recording has {seconds:.0f} s of training; at least {LEAST_S:.0f} s are needed"
+        )
     return longest
 
 
 class Recording:
-    """One term, as its core goes through it again."""
+    """Statistics of one term, collected during its replay."""
 
     def __init__(self, state: State, now: float) -> None:
         self.state = state
@@ -77,11 +78,11 @@ class Recording:
         """An event that the core was given, or a batch that it gave."""
         self.state, self.last = state, now
         if isinstance(what, Batch):
-            for said in what.instructions:
-                if isinstance(said, Tell) and isinstance(said.message, messages.Call):
-                    self._called.setdefault(said.message.round, now)
-                elif isinstance(said, Merge):
-                    self._closed[said.round] = now
+            for instruction in what.instructions:
+                if isinstance(instruction, Tell) and isinstance(instruction.message, messages.Call):
+                    self._called.setdefault(instruction.message.round, now)
+                elif isinstance(instruction, Merge):
+                    self._closed[instruction.round] = now
         elif isinstance(what, Heard):
             self._hear(state, what.message, now)
         elif isinstance(what, Merged) and what.round in self._closed:
@@ -108,12 +109,11 @@ class Recording:
 
     @property
     def latency_s(self) -> float:
-        """Of a message: the quickest answer was made at once."""
+        """The one-way message latency, assuming that the fastest answer was immediate."""
         return min((answer for life in self.lives.values() for answer in life.answers_s), default=0.0) / 2
 
     def machines(self) -> list[Machine]:
-        """Its workers, for as long as each was there. Where nobody said how long a fragment takes on its network
-        (schema 1), the quickest answer tells: it waited for that only."""
+        """Model the recorded workers. Without a reported transfer time (schema 1), use the fastest answer's."""
         return [
             Machine(
                 f"{life.name}.{incarnation}", life.step_s, SPREAD, life.tokens,
@@ -140,7 +140,7 @@ def what_if(recording: Recording, changed: RunSpec, seed: int = 0) -> dict[str, 
 
 def _play(name: str, recording: Recording, spec: RunSpec, seed: int) -> dict[str, Any]:
     rounds = spec.rounds.model_copy(update={"fragments": len(recording.state.fragments)})
-    workers = spec.workers.model_copy(update={"heartbeat_s": recording.seconds})  # who is there is known
+    workers = spec.workers.model_copy(update={"heartbeat_s": recording.seconds})  # Presence is already known.
     played = spec.model_copy(update={"rounds": rounds, "workers": workers})
     world = play(
         played, recording.machines(), recording.seconds, seed,

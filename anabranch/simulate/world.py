@@ -1,6 +1,6 @@
-"""Learners, their ledgers, and merges around the engine: simulated speeds, one process, virtual time.
+"""Simulated workers, token ledgers and merges around the engine, in virtual time.
 
-What a worker trains is its `Trainer`'s business: a real model (`benchmarks/quality/`), or nothing (`fleet.py`). A
+A worker's `Trainer` supplies a real model (`benchmarks/quality/`), or nothing (`fleet.py`). A
 run is exact and repeatable: the same configuration gives the same bits on one build of torch and numpy.
 """
 
@@ -35,7 +35,7 @@ from anabranch.workers.member.learner import Learner, NewVersion
 from anabranch.workers.member.ledger import Ledger
 from anabranch.workers.member.outgoing import DeclinedCall, Outgoing
 
-LATENCY = 0.1  # of a message, an upload or a broadcast
+LATENCY = 0.1  # per message, upload or broadcast
 MERGE_THREADS = 2  # merges that the synchronizer computes at the same time
 LAST = 20.0  # by then everything that was sent last has its outcome
 
@@ -59,16 +59,16 @@ class Worker:
     step_s: float
     trainer: Trainer
     learner: Learner
-    next_step: Callable[[], float]  # how long the next step takes; `step_s` is what it takes usually
-    up_s: float = 0.0  # a contribution is on its way for so long, one after the other
-    down_s: float = 0.0  # and a new version
+    next_step: Callable[[], float]  # duration of the next step; `step_s` is the typical one
+    up_s: float = 0.0  # upload time of a contribution; uploads are sequential
+    down_s: float = 0.0  # download time of a version
     incarnation: int = 0
     loss: float = 0.0
     up_free: float = 0.0
     wanted: dict[int, NewVersion] = field(default_factory=dict)  # by fragment: to be fetched
     fetching: int | None = None  # fragment
     deferred: bool = False  # adopts nothing for now
-    load: Callable[[], messages.Load | None] = lambda: None  # what its machine serves
+    load: Callable[[], messages.Load | None] = lambda: None  # its machine's serving load
     server: Server | None = None
     moves: Callable[[float], object] = lambda until: None  # told until when it is busy with a payload
     train_s: float = 0.0
@@ -82,8 +82,6 @@ class Worker:
 
 @dataclass
 class World:
-    """Everything of one run."""
-
     spec: RunSpec
     layout: Layout
     theta: list[Float32]
@@ -91,7 +89,7 @@ class World:
     on_merged: Callable[[messages.Merged], object] = lambda merged: None
     latency_s: float = LATENCY
     merge_s: Sequence[float] = ()  # from closing to the commit, by fragment; empty: as measured for the layout
-    description: Mapping[str, Any] = field(default_factory=dict)  # of the model, as its first worker would give it
+    description: Mapping[str, Any] = field(default_factory=dict)  # model metadata, as a first worker would send it
     workers: list[Worker] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  # ledger mismatches and refusals: there must be none
 
@@ -131,8 +129,7 @@ class World:
         up_s: float = 0.0,
         down_s: float = 0.0,
     ) -> Worker:
-        """A worker joins and begins its first step. `next_step` gives each step's time, if it is not always `step_s`;
-        `up_s` and `down_s`: how long its network takes for a contribution and for a new version."""
+        """Add a worker. `next_step` varies its step time; `up_s` and `down_s` are its transfer times."""
         ledger = Ledger(len(self.theta))
         settings = self.spec.workers
         exact = [fragment.exact for fragment in self.layout.fragments]
@@ -157,21 +154,20 @@ class World:
         asked = messages.RangeRequest(
             incarnation=worker.incarnation, items=2**30, fingerprint="0" * 16, wanted=1, after=0
         )
-        self._say(worker, asked)
+        self._post(worker, asked)
 
     def leave(self, worker: Worker) -> None:
-        """The worker says farewell. What it sent last is merged."""
+        """Let a worker send its last contributions and leave gracefully."""
         worker.over = True
         for item in worker.learner.farewell():
             self._send(worker, item)
-        self._say(worker, messages.Farewell(incarnation=worker.incarnation, figures=worker.ledger.farewell()))
+        self._post(worker, messages.Farewell(incarnation=worker.incarnation, figures=worker.ledger.farewell()))
 
     def run(self) -> None:
-        """Until `end`."""
         self.engine.elapse(self.end - self.now)
 
     def finish(self) -> None:
-        """Everybody says farewell; what it sent last is merged."""
+        """Let all workers leave, and merge their last contributions."""
         self._over = True
         # A round that nobody else can answer ends at its deadline, and each fragment may need two more merges.
         merging_s = 2 * sum(self._merge_s(index, len(self.workers)) for index in range(len(self.theta)))
@@ -180,7 +176,7 @@ class World:
             if not worker.over:
                 self.leave(worker)
         while (self._busy or any(f.in_hand for f in self.state.fragments)) and self.engine.advance(limit):
-            pass  # what is in hand in the end has nobody left to make up a quorum with
+            pass  # Contributions still buffered at the limit can no longer reach a quorum.
         if self._busy:
             self.notes.append("contributions were left over")
 
@@ -195,7 +191,7 @@ class World:
     def _heard(self, worker: Worker, message: messages.Message, entry: bytes | None = None) -> Heard:
         return Heard(worker.name, self._entry() if entry is None else entry, message)
 
-    def _say(self, worker: Worker, message: messages.Message) -> None:
+    def _post(self, worker: Worker, message: messages.Message) -> None:
         self.engine.later(self.latency_s, self._heard(worker, message))
 
     # --- workers ------------------------------------------------------------------------------------------
@@ -218,12 +214,12 @@ class World:
         life_s = self.now - worker.began
         vitals = Vitals(worker.step_s, worker.loss, worker.train_s, life_s=life_s, load=worker.load())
         transfer_s = self.latency_s + max(worker.up_s, worker.down_s)
-        said = vitals.message(worker.incarnation, worker.learner, transfer_s=transfer_s)
-        self.engine.later(self.latency_s, self._heard(worker, said, b""))
+        message = vitals.message(worker.incarnation, worker.learner, transfer_s=transfer_s)
+        self.engine.later(self.latency_s, self._heard(worker, message, b""))
 
     def _send(self, worker: Worker, item: Outgoing | DeclinedCall) -> None:
         if isinstance(item, DeclinedCall):
-            self._say(worker, item.message(worker.incarnation))
+            self._post(worker, item.message(worker.incarnation))
             return
         entry = self._entry()
         self._payloads[entry] = item.encoded.as_sent()
@@ -237,7 +233,7 @@ class World:
         if worker.up_free <= self.now:
             worker.learner.network_free(worker.fetching)
 
-    # --- what the core says -------------------------------------------------------------------------------
+    # --- instructions of the core -------------------------------------------------------------------------
 
     def begin(self, work: do.Instruction) -> None:
         match work:
@@ -379,20 +375,18 @@ class World:
 
         self.engine.at(self.now + self.latency_s, arrive)
 
-    # --- figures ------------------------------------------------------------------------------------------
+    # --- results ------------------------------------------------------------------------------------------
 
     @property
     def processed(self) -> int:
-        """Tokens trained on by everybody."""
         return sum(int(worker.ledger.report()["processed"]) for worker in self.workers)
 
     @property
     def merged_share(self) -> float:
-        """Of the tokens trained on, those that were merged, parameter-weighted."""
+        """The parameter-weighted share of trained tokens that was merged."""
         return sum(map(self.merged_of, self.workers)) / max(1, self.processed)
 
     def share_of(self, worker: Worker) -> float:
-        """The same, of one worker's tokens."""
         return self.merged_of(worker) / max(1, worker.ledger.processed)
 
     def merged_of(self, worker: Worker) -> float:
@@ -407,5 +401,5 @@ def _digest(theta: Float32) -> bytes:
 
 
 def _claim(owner: str, digest: bytes) -> messages.Claim:
-    """A claim check for a payload that never travels."""
+    """Return a blob reference for a payload that is never sent."""
     return messages.Claim(owner=owner, id="ab", bytes=1, chunk_bytes=1, codec="fp32", hashes=[], digest=digest)

@@ -111,10 +111,11 @@ def test_a_storm_is_summed_up(tmp_path: Path) -> None:
     assert found == expected
     baselines = {"barrier": {"goodput": 17.4}, "elastic": {"goodput": 80.6}}
     assert describe({**found, "baselines": baselines}) == (
-        "goodput 90 %, without faults 96 %; of the same faults a barrier would have made 17 %, an elastic one 81 % "
+        "goodput 90 %, without faults 96 %; under the same faults synchronous training would reach 17 %, "
+        "elastic training 81 % "
         "(computed)\n"
         "10 rounds and 4,000 tokens merged, without faults 20 and 8,000\n"
-        "75 % of the live workers took part, on average; 3.0 of 3 were live\n"
+        "75 % of the live workers contributed, on average; 3.0 of 3 were live\n"
         "3 of 4 killed workers came back, half of them within 3.0 s\n"
         "the ledger is balanced"
     )
@@ -257,7 +258,7 @@ async def test_a_storm_strikes_in_time_and_looks_meanwhile(tmp_path: Path, monke
     monkeypatch.setattr(storm, "_strike", strike)
     monkeypatch.setattr(storm, "_sample", sample)
     server: Any = None
-    await storm._weather(server)
+    await storm._inject_faults(server)
     assert looks == [0.0, 0.5, 1.0, 1.5, 2.0, 2.5]
     assert [kind for _, kind in struck] == ["kill", "nan", "stop"], "what comes after the end does not"
 
@@ -281,7 +282,7 @@ async def test_a_storm_from_beginning_to_end(tmp_path: Path, monkeypatch: pytest
     def step(name: str) -> Any:
         async def work(storm: Storm, *_: object) -> None:
             done.append(name)
-            if name == "weather":
+            if name == "inject_faults":
                 assert 0 <= storm.now < 1000, "time begins once everybody takes part"
             if name == "recover":
                 raise AnabranchError("over")
@@ -291,14 +292,14 @@ async def test_a_storm_from_beginning_to_end(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(storms, "EmbeddedServer", Server)
     monkeypatch.setattr(storms, "start", lambda name, *_: SimpleNamespace(name=name))
     monkeypatch.setattr(storms, "end", lambda children: done.append([child.name for child in children]))
-    for name in ("_everybody_takes_part", "_weather", "_recover"):
+    for name in ("_everybody_takes_part", "_inject_faults", "_recover"):
         monkeypatch.setattr(Storm, name, step(name.strip("_")))
     faults = [Fault(1.0, "partition", 1, 2.0), Fault(2.0, "kill", 0), Fault(3.0, "slow", 1, 2.0)]
     storm = Storm(Options(tmp_path / "storm", workers=3), faults, print)
     with pytest.raises(AnabranchError, match="over"):
         await storm.run()
     assert done == [
-        tmp_path / "storm" / "data", "everybody_takes_part", "weather", "recover",
+        tmp_path / "storm" / "data", "everybody_takes_part", "inject_faults", "recover",
         ["synchronizer", "w0", "w1", "w2"], "the server ends",
     ]  # fmt: skip
     assert list(storm.lines) == [1]
@@ -319,10 +320,10 @@ async def test_a_storm_begins_with_everybody_and_ends_once_all_are_back(
     monkeypatch.setattr(storms, "LOOK_S", 0.0)
     monkeypatch.setattr(storm, "_look", look)
     await storm._everybody_takes_part()
-    assert said == [f"{count} of 2 workers take part" for count in range(3)]
+    assert said == [f"{count} of 2 workers are contributing" for count in range(3)]
     monkeypatch.setattr(storms, "JOIN_S", -1.0)
     looks = iter([{}])
-    with pytest.raises(AnabranchError, match=f"only 0 workers took part in -1 s; see {tmp_path}"):
+    with pytest.raises(AnabranchError, match=f"only 0 workers contributed within -1 s; see {tmp_path}"):
         await storm._everybody_takes_part()
     storm.deaths, kept = [Death(0, 1.0, 1, back_at=2.0), Death(1, 1.0, 1)], list[bool]()
 

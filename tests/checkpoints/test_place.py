@@ -265,8 +265,8 @@ def test_a_clients_own_exceptions_become_os_errors(monkeypatch: pytest.MonkeyPat
 
 def test_errors_of_our_own_stay_what_they_are():
     place = ObjectStore(memory_url())
-    with pytest.raises(CheckpointError, match=r"^ends too early$"), place.saving("0-a") as (_, create), create("a"):
-        raise CheckpointError("ends too early")
+    with pytest.raises(CheckpointError, match=r"^is truncated$"), place.saving("0-a") as (_, create), create("a"):
+        raise CheckpointError("is truncated")
 
 
 class Buckets:

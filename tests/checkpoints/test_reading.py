@@ -167,7 +167,7 @@ async def test_a_later_format_is_no_damage_and_nothing_older_takes_its_place(whe
     location = await save(where, 2)
     later = {"format": FORMAT + 1, "release": "9.8.7"}
     write_bytes(location, MANIFEST, json.dumps(later).encode())
-    message = r"has format 2, this release .* up to 1: install anabranch 9\.8\.7"
+    message = r"has format 2, this release .* up to 1: upgrade to release 9\.8\.7"
     with pytest.raises(CheckpointError, match=message):
         newest(open_place(where))
     for named in (where, location):
@@ -196,9 +196,9 @@ def test_a_place_that_cannot_be_reached_is_named(monkeypatch):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"format": "1"}, "has no `format`"),
-        ({"format": True}, "has no `format`"),
-        ({"versions": None}, "versions = None is no list"),
+        ({"format": "1"}, "has no integer `format`"),
+        ({"format": True}, "has no integer `format`"),
+        ({"versions": None}, "versions = None is not of type list"),
         ({"versions": [1]}, "1 versions for 2 fragments"),
         ({"layout": {}}, "layout: must be a map"),
         ({"files": {}}, "files has no 'theta.safetensors'"),

@@ -89,7 +89,7 @@ def test_a_header_that_does_not_fit_the_layout_is_named(change: object, message:
 @pytest.mark.parametrize("data", [b"", b"1234", b"\xff" * 8, (9).to_bytes(8, "little") + b"not json!", bytes(8)])
 def test_what_is_no_safetensors_file_is_said_so(data: bytes) -> None:
     layout, _ = made([(2,)])
-    with pytest.raises(CheckpointError, match=r"ends too early|no safetensors file"):
+    with pytest.raises(CheckpointError, match=r"is truncated|not a safetensors file"):
         read_tensors(io.BytesIO(data), layout)
 
 

@@ -142,7 +142,7 @@ def test_unknown_codecs_name_the_known() -> None:
 
 
 def test_only_flat_float32() -> None:
-    with pytest.raises(ValueError, match="needed is a flat float32 vector"):
+    with pytest.raises(ValueError, match="expected a flat float32 vector"):
         encode("fp32", np.zeros(3))
     with pytest.raises(ValueError, match=r"shape \(2, 2\)"):
         encode("bf16", np.zeros((2, 2), np.float32))

@@ -84,7 +84,7 @@ def test_within_four_thirds_of_the_optimum(elements: list[int], fragments: int) 
         ([], 1, "model: has no tensors"),
         (MODEL, 0, "fragments = 0: must be 1 to 5"),
         (MODEL, 6, "fragments = 6: this model has 5 tensors.*1 to 5 are allowed; set fragments"),
-        ([*MODEL, MODEL[2]], 2, "'blocks.0.norm': is there 2 times"),
+        ([*MODEL, MODEL[2]], 2, "'blocks.0.norm': appears 2 times"),
         ([TensorSpec("empty", (3, 0))], 1, r"'empty': shape \(3, 0\) has no elements"),
         ([TensorSpec("n", (), "counter"), *MODEL], 2, "'embed': comes after a buffer; buffers must be the last ones"),
     ],
@@ -138,7 +138,7 @@ def test_wire_round_trip(elements: list[int], fragments: int, embedding: bool) -
         (wire(tensors=[["a", [1], True]]), "its kind must be one of weights, embedding"),
         (wire(tensors=[["a", [1], "bias"]]), "its kind must be one of weights, embedding"),
         (wire(tensors=[["a", [1], "counter"], ["b", [1], "weights"]]), "'b': comes after a buffer"),
-        (wire(tensors=[["a", [1], "weights"], ["a", [1], "weights"]]), "'a': is there 2 times"),
+        (wire(tensors=[["a", [1], "weights"], ["a", [1], "weights"]]), "'a': appears 2 times"),
     ],
 )
 def test_hostile_wire_input(obj: object, message: str) -> None:

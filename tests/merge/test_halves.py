@@ -34,7 +34,7 @@ def test_both_halves_are_the_whole(size: int, exact: int) -> None:
 
 def test_other_lengths_are_refused() -> None:
     members, rest = split(vector(40))
-    with pytest.raises(UnusablePayload, match="are not those of 41 elements"):
+    with pytest.raises(UnusablePayload, match="do not match 41 elements"):
         join(members, rest, 41)
-    with pytest.raises(UnusablePayload, match="are not those of 40 elements"):
+    with pytest.raises(UnusablePayload, match="do not match 40 elements"):
         join(members, rest[:-2], 40)

@@ -120,7 +120,7 @@ def test_impossible_momentum(momentum: float) -> None:
 def test_mismatched_inputs() -> None:
     a, b = np.zeros(3, np.float32), np.zeros(4, np.float32)
     for theta, buf, gradient in ((a, None, b), (a, b, a), (np.zeros(3), None, a)):
-        with pytest.raises(ValueError, match=r"needed are flat float32 vectors of one length"):
+        with pytest.raises(ValueError, match=r"expected flat float32 vectors with the shape"):
             OuterOptimizer(0.7, 0.9).step(theta, buf, gradient)
 
 

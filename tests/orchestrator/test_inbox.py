@@ -51,13 +51,13 @@ def test_each_message_is_heard_where_it_belongs_and_nowhere_else(kind: str) -> N
             assert isinstance(event, Heard)
             assert (event.sender, event.entry, event.data) == ("w", number, data)
         else:
-            assert event == Unreadable("w", number, f"a {kind} message does not belong in a {stream}")
+            assert event == Unreadable("w", number, f"a {kind} message is not allowed in the {stream}")
 
 
 def test_what_cannot_be_read_is_said_with_its_reason() -> None:
     for entry, why in (
         (Entry("x", b"1-0", {}), "not valid msgpack"),
-        (Entry("x", b"1-0", {}, too_long=70_000), "an entry of 70,000 bytes: it was not read"),
+        (Entry("x", b"1-0", {}, too_long=70_000), "an oversized entry of 70,000 bytes was skipped"),
     ):
         event = read_entry(entry, "inbox", "w", "run")
         assert isinstance(event, Unreadable)
@@ -107,7 +107,7 @@ def test_strangers_are_read_as_long_as_there_is_room_and_members_always() -> Non
     reader.announced("d", lambda: members)
     assert reader._reader.streams == streams_of("a", "d"), "who never registered says again that it is there"
     entries = [Entry(stream, b"1-0", {b"m": said("stop")}) for stream in (KEYS.progress("d"), KEYS.control, "gone")]
-    reason = "a stop message does not belong in a"
+    reason = "a stop message is not allowed in the"
     assert reader.events(entries) == [
         Unreadable("d", b"", f"{reason} progress stream"), Unreadable("", b"1-0", f"{reason} control stream")
     ]  # fmt: skip
@@ -173,7 +173,7 @@ async def test_a_stream_that_is_none_any_more_is_left_and_all_others_are_read_on
 
     stage = Stage(monkeypatch, redis=SimpleNamespace(type=kind))
     await stage.inbox._drop_damaged(wrong := CommandRefused("wrong type", "WRONGTYPE"))
-    assert stage.told == [Troubled("a stream of a is no stream any more: it is not read")]
+    assert stage.told == [Troubled("a stream key of a has the wrong type and is no longer read")]
     assert stage.inbox.inboxes._reader.streams == {KEYS.control, KEYS.contributions("a")}
     with pytest.raises(CommandRefused, match="wrong type"):
         await stage.inbox._drop_damaged(wrong)
@@ -216,7 +216,7 @@ async def test_joiners_are_listened_for_through_every_trouble(
     with pytest.raises(CommandRefused, match="the server refuses SUBSCRIBE"):
         await stage.inbox._listen(redis)
     assert stage.inbox.inboxes._reader.streams == streams_of("a", "b", "c")
-    assert caplog.messages == ["somebody wrote more than 8388608 bytes where names belong: it was not read"]
+    assert caplog.messages == ["a message of more than 8388608 bytes on the join channel was skipped"]
     begins, wait, reply = f"subscribe {KEYS.knock}", f"listen {module.SILENT_S:g}", f"listen {module.REPLY_S:g}"
     assert done == [
         begins, wait, wait, wait, "ping", reply, wait, wait, "ping", reply, "aclose", begins, wait, "aclose",

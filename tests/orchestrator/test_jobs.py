@@ -61,7 +61,7 @@ async def test_a_merged_version_is_kept_on_its_nodes_before_the_core_hears_of_it
     async def keep(context, model, merged):
         order.append((merged, stage.events.qsize()))
 
-    monkeypatch.setattr(jobs, "last_elsewhere", keep)
+    monkeypatch.setattr(jobs, "persist_in_other_slots", keep)
     stage = Stage(SimpleNamespace(rounds={7: None}), merge=merge, prepared={7: version})
     assert len(await stage.come_of(Merge("", 7, 0, 0, ()))) == 1
     assert order == [(version, 0)]

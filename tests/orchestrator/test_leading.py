@@ -71,7 +71,7 @@ async def test_a_server_that_forgets_again_and_again_is_written_to_less_often(mo
     for lasted_s in (1.0, 1.0, 1.0, 1.0, module.QUICK_S, 1.0):
         await mine._back_off(lasted_s)
         assert mine._standing_still is None
-    said = "the server lost what it acknowledged, or was started again, {} times in short order: waiting up to {} s"
+    said = "the server lost acknowledged writes or was restarted {} times in quick succession: waiting up to {} s"
     assert [line.partition(";")[0] for line in caplog.messages] == [said.format(3, 0.001), said.format(4, 0.0015)]
     assert mine.changed.is_set()
     assert mine.known.is_set()
@@ -109,7 +109,8 @@ async def test_who_stands_by_says_for_whom_and_takes_over(monkeypatch, caplog):
     ]  # fmt: skip
     assert (mine.standby_for, born) == (None, [])
     assert caplog.messages[1:] == [
-        "the server is fit again", "standby: run mine is led by one", "standby: run mine is led by two",
+        "the server passes the preflight check again",
+        "standby: run mine is led by one", "standby: run mine is led by two",
         "leading run mine, epoch 7",
     ]  # fmt: skip
     born.append(CommandRefused("not permitted", "NOPERM"))
@@ -205,7 +206,7 @@ async def test_what_ran_out_before_it_was_kept_is_uploaded_again(names_versions,
     assert kept == [(list(again), 70.0)]
     assert not writer.lasting
     answers.append(WriteRefused("fragment:0 exists"))
-    with pytest.raises(ServerChanged, match=r"somebody else wrote to the run \(fragment:0 exists\)"):
+    with pytest.raises(ServerChanged, match=r"another process wrote to the run \(fragment:0 exists\)"):
         await Term._store(term, "all of it", names_versions=names_versions)
 
 

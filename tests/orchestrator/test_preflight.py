@@ -88,7 +88,7 @@ async def test_while_the_server_may_evict_nothing_is_written(
         await run.redis.config_set("maxmemory-policy", "noeviction")
         await wait_until(lambda: run.synchronizer.core is not None, "it leads again")
         assert run.synchronizer.trouble is None
-        assert "the server is fit again" in caplog.messages
+        assert "the server passes the preflight check again" in caplog.messages
         await run.reach(max(run.versions()) + 1)
         assert len(run.tape("timeline")) <= 1
 
@@ -138,7 +138,7 @@ async def test_terms_that_end_at_once_are_waited_after(
     await synchronizer.run()
     pauses = [later - earlier for earlier, later in itertools.pairwise(begun)]
     assert all(pause >= least for pause, least in zip(pauses, [0, 0, 0.01, 0.02, 0.04, 0.04, 0.04], strict=True))
-    assert "was started again, 7 times in short order: waiting up to 0.04 s" in caplog.text
+    assert "was restarted 7 times in quick succession: waiting up to 0.04 s" in caplog.text
     assert synchronizer.trouble is None
 
 
@@ -151,7 +151,7 @@ async def test_a_term_that_lasted_makes_good_for_those_before(
         await synchronizer._back_off(lasted_s)
     assert not caplog.messages
     await synchronizer._back_off(1.0)
-    assert "was started again, 3 times in short order: waiting up to 0.001 s" in caplog.text
+    assert "was restarted 3 times in quick succession: waiting up to 0.001 s" in caplog.text
 
 
 # --- a server that refuses writes, or says nothing --------------------------------------------------------

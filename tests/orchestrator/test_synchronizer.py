@@ -178,7 +178,7 @@ async def test_a_run_without_a_model_takes_another_definition_and_dismisses_who_
         await wait_until(lambda: len(again.tape("gone")) == 2, "both are dismissed")
         assert again.tape("redefined")[0]["reason"].endswith("rounds.fragments = 3 now, 2 before")
         assert any(message.endswith("rounds.fragments = 3 now, 2 before") for message in caplog.messages)
-        assert [event["reason"].partition(" was turned away")[0] for event in again.tape("gone")] == [
+        assert [event["reason"].partition(" was expelled")[0] for event in again.tape("gone")] == [
             "asked",
             "waits",
         ]
@@ -196,7 +196,9 @@ async def test_a_mutable_setting_continues_as_stored(
         await wait_until(lambda: run.tape("set"), "the setting changed")
     async with bench(run_url, make_spec(run_name, rounds={"quorum": 1})) as again:
         assert again.state.spec.rounds.quorum == 3
-    said = "no say in a run that exists: rounds.quorum = 1 (the run has 3); `anabranch set` changes it there"
+    said = (
+        "ignored because the run already exists: rounds.quorum = 1 (the run has 3); use `anabranch set` to change it"
+    )
     assert said in caplog.messages
 
 
@@ -205,7 +207,7 @@ async def test_a_folder_with_checkpoints_of_another_run_is_refused(
 ) -> None:
     tensors = {tensor.name: np.zeros(tensor.shape, np.float32) for tensor in LAYOUT.tensors}
     await save_model(tmp_path / FOLDER, make_spec("theirs"), tensors)
-    with pytest.raises(CheckpointError, match=f"is a checkpoint of run 'theirs', not of '{run_name}': take another"):
+    with pytest.raises(CheckpointError, match=f"is a checkpoint of run 'theirs', not of '{run_name}': use another"):
         await Synchronizer(RunUrl.parse(run_url), make_spec(run_name), directory=tmp_path).run()
 
 
@@ -219,7 +221,7 @@ async def test_beside_checkpoints_no_new_model_is_begun(run_url: str, run_name: 
     await redis.flushall()
     await redis.aclose()
     init = tmp_path / "init.safetensors"
-    with pytest.raises(CheckpointError, match=r"--init .* would begin a new model, but .* is a checkpoint of run"):
+    with pytest.raises(CheckpointError, match=r"--init .* would start a new model, but .* is a checkpoint of run"):
         await Synchronizer(
             RunUrl.parse(run_url), make_spec(run_name), directory=tmp_path, options=LeadOptions(init=init)
         ).run()

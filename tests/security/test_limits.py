@@ -30,7 +30,7 @@ async def test_a_long_entry_in_an_inbox_is_set_aside_unread(run_url, run_name):
         inbox_of = Keys(run_name).contributions("honest")
         await run.redis.xadd(inbox_of, {"m": b"x" * LONG})
         said = await run.taped("refused")
-        assert any(f"an entry of {LONG + 1:,} bytes: it was not read" in event["reason"] for event in said), said
+        assert any(f"an oversized entry of {LONG + 1:,} bytes was skipped" in event["reason"] for event in said), said
         await run.reach(max(run.versions()) + 2)
         assert await run.redis.memory_usage(inbox_of) < LONG, "it is deleted"
 
@@ -66,7 +66,7 @@ async def test_nobody_fills_the_reader_whatever_he_writes(run_url, run_name):
 async def test_a_long_name_of_a_joiner_is_not_read(run_url, run_name, caplog):
     async with bench(run_url, make_spec(run_name)) as run:
         await run.redis.publish(Keys(run_name).knock, b"x" * (inbox.MOST_BYTES + 1))
-        await wait_until(lambda: "where names belong: it was not read" in caplog.text, "it is said")
+        await wait_until(lambda: "on the join channel was skipped" in caplog.text, "it is said")
         run.add("honest")
         await run.reach(1)
 
@@ -97,7 +97,7 @@ async def test_who_fills_the_server_is_held_back_and_rounds_go_on(tmp_path, monk
             reasons = [event["reason"] for event in synchronizer.tape.recent if event["kind"] == "trouble"]
             assert len(reasons) >= payload_quotas.PATIENCE
             assert all(reason.startswith("guest had ") for reason in reasons)
-            assert any(reason.endswith("that was deleted, and the invitation has ended") for reason in reasons)
+            assert any(reason.endswith("its data was deleted, and its invitation was revoked") for reason in reasons)
             before = [fragment.version for fragment in synchronizer.core.state.fragments]
             await wait_until(
                 lambda: all(f.version > v for f, v in zip(synchronizer.core.state.fragments, before, strict=True)),

@@ -75,9 +75,9 @@ def test_an_update_many_times_as_long_as_usual_is_refused() -> None:
     crew.cycles(1)
     refused = notes("rejected", crew.log)
     assert {said.details["name"] for said in refused} == {LIAR}
-    assert "30 times as long as usual" in refused[0].reason
+    assert "30 times the median" in refused[0].reason
     assert LIAR not in {offer.sender for offer, _ in only(do.Merge, crew.log)[-1].parts}
-    assert "30 times as long" in (view(crew.state, crew.now)["members"][-1]["complaint"] or "")
+    assert "30 times the median" in (view(crew.state, crew.now)["members"][-1]["complaint"] or "")
 
 
 @pytest.mark.parametrize("veterans", [2, 3])
@@ -148,7 +148,7 @@ def test_claimed_tokens_buy_neither_weight_nor_the_runs_clock() -> None:
     assert account.applied[0] + account.rejected[0] == 4 * TOKENS * MILLION, "its books add up all the same"
     assert crew.state.tokens <= (most + len(HONEST) * 5 * TOKENS) / 2  # one of two fragments
     cut = note("claim cut", crew.log)
-    assert "400,000,000 tokens that mallory claims for 4 steps 40,000 count" in cut.reason
+    assert "mallory reports 400,000,000 tokens for 4 steps, capped at 40,000" in cut.reason
     said = {"incarnation": 5, "name": LIAR, "fragment": 0, "tokens": 400_000_000, "counted": 40_000}
     assert cut.details == said
     assert "doubtful work" in {finding.kind for finding in findings(crew.state, crew.now)}
@@ -207,11 +207,11 @@ def test_who_goes_against_the_others_is_set_aside_and_said() -> None:
     assert not notes("set aside", crew.log), "few contributions decide nothing"
     crew.cycles(2)
     aside = note("set aside", crew.log)
-    assert "goes against the others'" in aside.reason
+    assert "oppose the others'" in aside.reason
     assert aside.details == {"incarnation": 5, "name": LIAR, "agreement": -0.1}
     shown = next(row for row in view(crew.state, crew.now)["members"] if row["name"] == LIAR)
     assert shown["condition"] == "set aside"
-    assert "mallory is set aside" in shown["complaint"]
+    assert "mallory is quarantined" in shown["complaint"]
     assert "doubtful work" in {finding.kind for finding in findings(crew.state, crew.now)}
     applied = list(crew.member().account.applied)
     crew.cycles(1)
@@ -225,7 +225,7 @@ def test_who_has_nothing_in_common_with_the_others_is_set_aside() -> None:
     crew.cycles(KNOWN)
     crew.cosines[LIAR] = 0.001
     crew.cycles(KNOWN // 2 + 1)
-    assert "nothing in common" in note("set aside", crew.log).reason
+    assert "uncorrelated" in note("set aside", crew.log).reason
 
 
 def test_who_disagrees_now_and_then_is_not() -> None:
@@ -260,7 +260,7 @@ def test_it_is_let_in_again_once_it_agrees_and_longer_set_aside_if_not() -> None
     assert standing.until - crew.state.merges > PAUSE * 2
     crew.cosines[LIAR] = 0.2
     crew.cycles(2 * PAUSE + 1)
-    assert "agrees with the others' again" in note("let in", crew.log).reason
+    assert "agree with the others' again" in note("let in", crew.log).reason
     assert crew.weight() == 1.0
 
 
@@ -271,7 +271,7 @@ def test_an_operator_lets_it_in_at_once() -> None:
     assert crew.member().standing.aside
     crew.command("admit", LIAR, by="eve")
     again = note("let in", crew.log)
-    assert "an operator says so (by eve)" in again.reason
+    assert "an operator admitted it (by eve)" in again.reason
     assert again.details == {"incarnation": 5, "name": LIAR, "agreement": 0.0}
     crew.cycles(1)
     assert crew.weight() == 1.0

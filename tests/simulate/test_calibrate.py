@@ -108,7 +108,7 @@ def test_a_look_is_what_came_between_two_heartbeats(monkeypatch: pytest.MonkeyPa
         said = Progress.model_construct(incarnation=incarnation, load=load, processed=tokens, bytes_sent=sent)
         watcher.watch(core, Heard("box", b"", said), now)
 
-    with pytest.raises(UsageError, match="no machine of this run also served"):
+    with pytest.raises(UsageError, match="no machine of this run served requests"):
         watcher.loads()
     heard(100.0, None)
     heard(101.0, Load(pressure=0.1, requests=10, late=1, latency_s=2.0), 50, 7)
@@ -119,7 +119,7 @@ def test_a_look_is_what_came_between_two_heartbeats(monkeypatch: pytest.MonkeyPa
     assert watcher.loads() == Loads([Look("box", 3.5, 2.5, 0.5, True, 1, 20, 3, 6.0, 30, 13)], core.state.spec)
     differs = SimpleNamespace(difference="round 3")
     monkeypatch.setattr(loads, "replay_decisions", lambda paths, watch: differs)
-    with pytest.raises(UsageError, match="this release decides otherwise than the run did: round 3"):
+    with pytest.raises(UsageError, match="the journal does not replay under this release: round 3"):
         loads.read_loads([])
 
 

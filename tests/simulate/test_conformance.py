@@ -234,7 +234,7 @@ class Live:
     def _rests(self) -> bool:
         core, state = self._term.core, self._term.core.state
         merging = any(round_.stage == "merging" for round_ in state.rounds.values())
-        return not (self._term._events.qsize() or core._out or core._said or state.verifying or merging)
+        return not (self._term._events.qsize() or core._out or core._decided or state.verifying or merging)
 
 
 @asynccontextmanager

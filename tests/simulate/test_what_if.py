@@ -88,14 +88,14 @@ def test_who_takes_part_again_is_who_trained() -> None:
 def test_a_run_that_would_be_decided_otherwise_now_is_not_played(monkeypatch: pytest.MonkeyPatch) -> None:
     differs = SimpleNamespace(difference="round 3")
     monkeypatch.setattr(module, "replay_decisions", lambda paths, watch: differs)
-    with pytest.raises(UsageError, match="this release decides otherwise than the run did: round 3"):
+    with pytest.raises(UsageError, match="the journal does not replay under this release: round 3"):
         read_recording([])
     differs.difference = None
-    with pytest.raises(UsageError, match="0 s of training are recorded at a stretch"):
+    with pytest.raises(UsageError, match="recording has 0 s of training"):
         read_recording([])
 
 
 def test_a_few_seconds_say_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     record(tmp_path, monkeypatch, 2.0)
-    with pytest.raises(UsageError, match="too few"):
+    with pytest.raises(UsageError, match="at least 5 s are needed"):
         read_recording(segments(tmp_path / FOLDER))

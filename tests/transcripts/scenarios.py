@@ -168,7 +168,7 @@ def death() -> Stage:
     stage.join("cid", life=2)
     stage.act(
         "Bob is killed just after it has answered a call. Its answer stays valid: ann's makes the quorum with it, "
-        "and only then bob's books are closed. The 200 tokens on the other fragment are lost."
+        "and only then bob's token ledger is closed. The 200 tokens on the other fragment are lost."
     )
     stage.steps(ann=1, bob=1)
     stage.steps(ann=1, bob=1)

@@ -1,1 +1,1 @@
-"""Every decision, and nothing else: no I/O, no clock, no torch. Begin with `port.py`."""
+"""The decision core, a state machine without I/O, clock or torch. Start reading at `port.py`."""

@@ -1,4 +1,4 @@
-"""The end of a run, and its last checkpoint."""
+"""Stopping a run and writing its final checkpoint."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def saved(state: State, event: Saved) -> Iterator[Instruction]:
         state.unsaved = ""
         yield Note(event.where, "checkpoint", details)
     else:
-        state.unsaved = state.unsaved if event.command else event.reason  # who asked is told
+        state.unsaved = state.unsaved if event.command else event.reason  # An operator gets the error directly.
         state.count("troubles")
         yield Note(f"no checkpoint was written: {event.reason}", "trouble", details)
     if event.last:

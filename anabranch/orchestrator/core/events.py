@@ -1,4 +1,4 @@
-"""What happens to the decision core. Events are frozen values; whatever a member says is one kind of event."""
+"""The immutable inputs of the decision core. Journals store their class and field names."""
 
 from __future__ import annotations
 
@@ -12,28 +12,27 @@ TimerName = Literal["round deadline", "grace", "sweep"]
 
 @dataclass(frozen=True)
 class Heard:
-    """A message was read from a stream. `sender` owns that stream; "" are the operators."""
+    """A message was read from the stream of `sender`, which is empty for operators."""
 
     sender: str
-    entry: bytes  # its id there; b"": nothing has to be consumed (heartbeats)
+    entry: bytes  # stream entry id; empty for heartbeats, which are not consumed
     message: Message
     data: bytes = field(default=b"", compare=False, repr=False)  # the envelope as it was read, for the journal
 
 
 @dataclass(frozen=True)
 class Offer:
-    """A contribution that was heard. The place of its entry tells it from all others."""
+    """A received contribution, identified by its sender and stream entry."""
 
     sender: str
     entry: bytes
     message: Contribution
-    length: float | None = None  # of its Δ, as `Fetched` said
-    agreement: float | None = None  # as well
-    counted: int | None = None  # of its tokens, those that count; None: all
+    length: float | None = None  # norm of its Δ, from `Fetched`
+    agreement: float | None = None  # from `Fetched`
+    counted: int | None = None  # capped token count; None if not capped
 
     @property
     def tokens(self) -> int:
-        """Those that count."""
         return self.message.tokens if self.counted is None else self.counted
 
     def is_stale(self, version: int) -> bool:
@@ -55,8 +54,7 @@ class Unreadable:
 
 @dataclass(frozen=True)
 class Started:
-    """A leader begins with this state. `fresh`: somebody has just started its process; `init_given`: version 0 comes
-    from a file."""
+    """A leader term starts. `fresh` marks a newly started process, `init_given` an initial model from a file."""
 
     fresh: bool = True
     init_given: bool = False
@@ -78,9 +76,8 @@ class Redefined:
 
 @dataclass(frozen=True)
 class Fetched:
-    """A contribution's payload was fetched and verified. `length`: of its Δ, without buffers; None: not measured, as
-    in journals of earlier releases, whose contributions count as they did. `agreement`: with what was merged lately
-    (`merge/agreement.py`); None: there is nothing to compare with."""
+    """A contribution's payload was verified. `length` is its norm without buffers (None in old journals, which replay
+    without the norm checks). `agreement` is its cosine with recent merges, if any (`merge/agreement.py`)."""
 
     incarnation: int
     sender: str
@@ -102,7 +99,7 @@ class FetchFailed:
 
 
 class Unread(NamedTuple):
-    """A contribution that could be read when it came, and not when it was to be merged: another process had it."""
+    """A contribution that another process verified, but that was unreadable at merge time."""
 
     sender: str
     entry: bytes
@@ -111,8 +108,7 @@ class Unread(NamedTuple):
 
 @dataclass(frozen=True)
 class Merged:
-    """The new version of a round's fragment is computed and uploaded. Without a claim there is none, and `reason`
-    says why; `unread`: because of these contributions, whose payloads cannot be read any more."""
+    """A merge finished. If it failed, `claim` is None and `unread` lists any unreadable contributions."""
 
     round: int
     claim: Claim | None
@@ -146,8 +142,7 @@ class TimerFired:
 
 @dataclass(frozen=True)
 class Saved:
-    """A checkpoint is written, at `where`; if that is "" it failed, and `reason` says why. `command`: of the operator
-    who asked for it; `last`: the last one of a run that was stopped."""
+    """A checkpoint was written to `where`, or failed if that is empty. The other fields echo `Checkpoint`."""
 
     where: str
     reason: str = ""
@@ -157,7 +152,7 @@ class Saved:
 
 @dataclass(frozen=True)
 class Troubled:
-    """The shell failed at something the run can go on without."""
+    """The driver hit a non-fatal error."""
 
     reason: str
 

@@ -1,9 +1,8 @@
-"""What the decision core says should be done. Frozen values; each carries the reason that tape, log, page and tests
-show.
+"""The immutable outputs of the decision core. Each carries a reason for the event log, the logs and the page.
 
 | when | which |
 | --- | --- |
-| at once: nobody sees it, and it comes back as an event | `SetTimer`, `Fetch`, `FetchInit`, `Drop`, `Merge` |
+| immediately; any result returns as an event | `SetTimer`, `Fetch`, `FetchInit`, `Drop`, `Merge` |
 | in the write that stores it | `Consume`, `Book`, `Commit`, `Birth`, `NewTimeline`, `CloseBooks`, `ForgetInbox` |
 | in that write, for members to read | `Tell` |
 | once it is stored | `Checkpoint`, `Ended` |
@@ -21,7 +20,7 @@ from anabranch.queue.protocol.messages import Init, Message
 
 @dataclass(frozen=True)
 class Instruction:
-    """Base. One with a `kind` becomes an event of the tape."""
+    """Base class. An instruction with a `kind` is written to the event log."""
 
     reason: str
     kind: ClassVar[str] = ""
@@ -29,7 +28,7 @@ class Instruction:
 
 @dataclass(frozen=True)
 class Tell(Instruction):
-    """Broadcast a message. `on_tape`: as an event of this kind, with these details besides what the message says."""
+    """Broadcast a message. If `on_tape` is set, also log it as an event of that kind, with `details`."""
 
     message: Message
     on_tape: str = ""
@@ -38,7 +37,7 @@ class Tell(Instruction):
 
 @dataclass(frozen=True)
 class Note(Instruction):
-    """Something that people should see. `what` never changes, so that it can be filtered by."""
+    """An entry for the event log. `what` is the event kind, a stable value for filtering."""
 
     what: str
     details: dict[str, Any] = field(default_factory=dict)
@@ -63,7 +62,7 @@ class Fetch(Instruction):
 
 @dataclass(frozen=True)
 class Drop(Instruction):
-    """Forget the payload of a contribution, which is named by the place of its entry."""
+    """Discard a contribution's buffered payload."""
 
     sender: str
     entry: bytes
@@ -89,7 +88,7 @@ class Merge(Instruction):
 
 @dataclass(frozen=True)
 class Consume(Instruction):
-    """Delete entries of an inbox: what they said is in the state now."""
+    """Delete inbox entries that the state now reflects."""
 
     sender: str  # "": the control stream
     entries: tuple[bytes, ...]
@@ -97,8 +96,6 @@ class Consume(Instruction):
 
 @dataclass(frozen=True)
 class Book(Instruction):
-    """Add tokens to the ledger."""
-
     incarnation: int
     fragment: int
     column: Column
@@ -107,7 +104,7 @@ class Book(Instruction):
 
 @dataclass(frozen=True)
 class Commit(Instruction):
-    """Make what a round merged the current version of its fragment."""
+    """Make a round's result the current version of its fragment."""
 
     round: int
     fragment: int
@@ -116,7 +113,7 @@ class Commit(Instruction):
 
 @dataclass(frozen=True)
 class Birth(Instruction):
-    """Make what was read as version 0 the run's model."""
+    """Commit the initial model."""
 
     kind: ClassVar[str] = "born"
     timeline: str
@@ -124,7 +121,7 @@ class Birth(Instruction):
 
 @dataclass(frozen=True)
 class NewTimeline(Instruction):
-    """State is older than what members may have seen: broadcast numbers jump, every member compares what it holds."""
+    """The state was rolled back. Broadcast numbers jump, and every member rechecks its versions."""
 
     kind: ClassVar[str] = "timeline"
     timeline: str
@@ -133,7 +130,7 @@ class NewTimeline(Instruction):
 
 @dataclass(frozen=True)
 class CloseBooks(Instruction):
-    """An incarnation is over: everything it sent has an outcome and its books are final."""
+    """Close the token ledger of an ended incarnation whose contributions are all settled."""
 
     kind: ClassVar[str] = "closed"
     incarnation: int
@@ -145,7 +142,7 @@ class CloseBooks(Instruction):
 
 @dataclass(frozen=True)
 class ForgetInbox(Instruction):
-    """Stop reading this inbox: nobody who was let in uses it."""
+    """Stop reading an inbox that no admitted member uses."""
 
     name: str
 
@@ -155,7 +152,7 @@ class ForgetInbox(Instruction):
 
 @dataclass(frozen=True)
 class Checkpoint(Instruction):
-    """Write a checkpoint of what is stored now; it comes back as `Saved`, with the same fields."""
+    """Checkpoint the stored state. `command` is the operator's command id; `last` marks a run's final checkpoint."""
 
     command: str = ""
     last: bool = False

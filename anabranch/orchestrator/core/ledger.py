@@ -1,7 +1,7 @@
-"""The synchronizer's side of the ledger: applied, rejected and lost tokens per (incarnation, fragment).
+"""The synchronizer's side of the token ledger: applied, rejected and lost tokens per (incarnation, fragment).
 
 `processed = applied + rejected + discarded + lost + pending`, in whole tokens, for every fragment: every token
-trains all of them. Workers report processed, discarded and pending; only the synchronizer books the other three.
+trains all of them. Workers report processed, discarded and pending; only the synchronizer records the other three.
 """
 
 from __future__ import annotations
@@ -16,8 +16,6 @@ COLUMNS: tuple[Column, ...] = ("applied", "rejected", "lost")
 
 @dataclass
 class Account:
-    """One incarnation's booked tokens, one item per fragment."""
-
     applied: list[int] = field(default_factory=list)
     rejected: list[int] = field(default_factory=list)
     lost: list[int] = field(default_factory=list)
@@ -34,7 +32,7 @@ class Account:
         return figures
 
     def weighted(self, sizes: Sequence[int]) -> dict[str, Any]:
-        """Each column as one figure, in tokens."""
+        """Return each column's parameter-weighted token count."""
         return {column: weighted(self.column(column), sizes) for column in COLUMNS}
 
     def settled(self, fragment: int) -> int:
@@ -43,12 +41,11 @@ class Account:
 
 
 def imbalance(account: Account, fragment: int, processed: int, discarded: int, pending: int = 0) -> int:
-    """processed − (applied + rejected + discarded + lost + pending): 0 if the ledger is right. Of an incarnation that
-    died: the tokens that were lost with it."""
+    """Return the tokens unaccounted for: 0 if the ledger balances, or the lost tokens of a dead incarnation."""
     return processed - discarded - pending - account.settled(fragment)
 
 
 def weighted(figures: Sequence[int], sizes: Sequence[int]) -> float:
-    """Parameter-weighted mean over fragments: one figure per worker, in tokens."""
+    """Return the parameter-weighted mean over fragments."""
     total = sum(sizes)
     return sum(f * s for f, s in zip(figures, sizes, strict=True)) / total if total else 0.0

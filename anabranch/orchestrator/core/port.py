@@ -1,25 +1,19 @@
-"""The decision core and its port: how to drive it.
+"""The decision core and the protocol for driving it.
 
-The core makes every decision of a run and does nothing else. It never waits, never reads a clock, and touches no
-network or disk. A driver does all that around it: `orchestrator/term.py` for a live run, `simulate/engine.py` in
-virtual time, `orchestrator/replay/decisions.py` from a journal. A driver has to do this:
+The core makes every decision of a run. It never waits, reads a clock or does I/O. Its drivers are
+`orchestrator/term.py` (live), `simulate/engine.py` (virtual time) and `orchestrator/replay/decisions.py`. They must:
 
-1. Make a `Core` of a state (`stored_state.py` reads one), and `step(Started(…), now)` before anything else.
-2. When something happens, `step(event, now)`. `events.py` lists what can happen. Whatever a member or an operator
-   says is a `Heard`. Several events that came together may be stepped one after the other.
-3. `take()` what was decided, as one `Batch`; None if that is nothing. Only one batch may be out at a time.
-4. Begin at once what `AT_ONCE` names: timers, fetching a contribution, merging, dropping one. What comes of such work
-   is an event (`Fetched`, `Merged`, …), for step 2.
-5. If the batch `writes`, store all its other instructions in one transaction, together with the members' records that
-   it names. It counts all or not at all: until it is stored nobody may see anything of it.
-6. `stored(batch, number, now)`, with the number of the last entry on the broadcast stream.
-7. Do what follows from it: adopt merged versions, write a checkpoint, end. Then go on with step 2.
+1. Build a `Core` from a state (see `stored_state.py`) and first call `step(Started(…), now)`.
+2. Call `step(event, now)` for one or more events (`events.py`). Messages of members and operators are `Heard`.
+3. Call `take()` to get the decisions as a `Batch`, or None. Only one batch may be outstanding.
+4. Start the `AT_ONCE` instructions. Their results (`Fetched`, `Merged`, …) are events for step 2.
+5. If the batch `writes`, store its other instructions and the member records that it names in one atomic transaction.
+   None of it may be visible earlier.
+6. Call `stored(batch, number, now)` with the number of the last broadcast entry.
+7. Apply the consequences (install versions, write a checkpoint, stop), and continue with step 2.
 
-Two rules about time. `now` is in seconds of any clock that never goes back. A timer that is set again takes the place
-of the one before, and before a timer fires, everything that already waits to be heard is stepped: a contribution that
-arrived in time must not lose against the deadline.
-
-Everybody may look at the core's state, and nobody else changes it.
+`now` is in seconds of any monotonic clock. Setting a timer again replaces it. All waiting messages must be stepped
+before a timer fires, so that a punctual contribution never misses its deadline. Only the core may modify its state.
 """
 
 from __future__ import annotations
@@ -66,52 +60,48 @@ SWEEPS_PER_HEARTBEAT = 2
 
 @dataclass(frozen=True)
 class Batch:
-    """What was decided, in order. Asking it changes nothing."""
+    """An immutable, ordered group of decisions."""
 
-    number: int  # of this core's batches, from 1
+    number: int  # counted from 1 per core
     instructions: tuple[Instruction, ...]
     writes: bool  # whether there is anything to store
     everything: bool = False  # store all members' records, whether or not they changed
     changed: frozenset[int] = frozenset()  # incarnations whose record differs from what is stored
     removed: frozenset[int] = frozenset()  # incarnations whose record is to be deleted
-    outcomes: tuple[tuple[int, int], ...] = ()  # incarnation, fragment: told for the first time
-    closed_at: tuple[float, ...] = ()  # of the rounds that are committed
+    outcomes: tuple[tuple[int, int], ...] = ()  # (incarnation, fragment) of new outcomes
+    closed_at: tuple[float, ...] = ()  # closing times of the committed rounds
 
 
 class Core:
-    """One run's state and what to do next."""
-
     def __init__(self, state: State) -> None:
         self.state = state
-        self._said: list[Instruction] = []
+        self._decided: list[Instruction] = []
         self._taken = 0
         self._out: Batch | None = None
 
     def step(self, event: Event, now: float) -> None:
-        """Take one event."""
-        self._said += self._dispatch(event, now)
+        self._decided += self._dispatch(event, now)
         if isinstance(event, Started):
-            return  # what is in inboxes has not been heard yet
+            return  # The inboxes have not been read yet.
         if not isinstance(event, Heard) or opening.makes_due(self.state, event.message):
-            self._said += opening.open_due(self.state, now)
+            self._decided += opening.open_due(self.state, now)
 
     def take(self, *, everything: bool = False) -> Batch | None:
-        """What was decided since the last time. `everything`: figures that change with every heartbeat, too, even if
-        nothing was decided."""
+        """Return the decisions since the last call. `everything` forces a batch that also stores heartbeat data."""
         assert self._out is None, f"batch {self._taken} is not stored yet"
-        state, said = self.state, tuple(self._said)
-        if not said and not everything:
+        state, decided = self.state, tuple(self._decided)
+        if not decided and not everything:
             return None
-        self._said = []
+        self._decided = []
         self._taken += 1
-        writes = everything or any(not isinstance(i, AT_ONCE) for i in said)
+        writes = everything or any(not isinstance(i, AT_ONCE) for i in decided)
         if writes:
             marks = frozenset(state.changed), frozenset(state.removed), tuple(state.unmarked), tuple(state.committing)
             state.changed.clear()
             state.removed.clear()
-            self._out = Batch(self._taken, said, True, everything, *marks)
+            self._out = Batch(self._taken, decided, True, everything, *marks)
         else:
-            self._out = Batch(self._taken, said, False)
+            self._out = Batch(self._taken, decided, False)
         return self._out
 
     def stored(self, batch: Batch, number: int, now: float) -> None:
@@ -166,34 +156,34 @@ class Core:
                 yield from self._start(event, now)
 
     def _heard(self, event: Heard, now: float) -> Iterator[Instruction]:
-        state, said = self.state, event.message
-        match said:
+        state, message = self.state, event.message
+        match message:
             case messages.Progress():
-                yield from heartbeats.progressed(state, event.sender, said, now)
+                yield from heartbeats.progressed(state, event.sender, message, now)
             case messages.Contribution():
-                yield from judgement.offered(state, event, said)
+                yield from judgement.offered(state, event, message)
             case messages.Decline():
-                yield from judgement.declined(state, event, said, now)
-            case messages.Register() if said.name == event.sender:
-                yield from joining.join(state, event, said, now)
+                yield from judgement.declined(state, event, message, now)
+            case messages.Register() if message.name == event.sender:
+                yield from joining.join(state, event, message, now)
             case messages.Farewell():
-                yield from leaving.leave(state, event, said)
+                yield from leaving.leave(state, event, message)
                 yield from closing.review_all(state, now)
             case messages.RangeRequest():
-                yield from ranges.asked(state, event, said)
+                yield from ranges.asked(state, event, message)
             case messages.StateRequest():
-                yield from warm_start.asked(state, event, said, now)
+                yield from warm_start.asked(state, event, message, now)
             case messages.StateOffer():
-                yield from warm_start.given(state, event, said)
+                yield from warm_start.given(state, event, message)
             case messages.Init():
-                yield from initial_model.offered(state, event, said)
+                yield from initial_model.offered(state, event, message)
             case messages.Command() if not event.sender:
-                yield from operators.commanded(state, event, said, now)
+                yield from operators.commanded(state, event, message, now)
             case messages.Register():
-                reason = f"registers as {said.name!r} in another's inbox"
+                reason = f"registers as {message.name!r} in another member's inbox"
                 yield from self._unreadable(event.sender, event.entry, reason)
             case _:
-                reason = f"a {said.type} message does not belong there"
+                reason = f"a {message.type} message is not allowed on this stream"
                 yield from self._unreadable(event.sender, event.entry, reason)
 
     def _unreadable(self, sender: str, entry: bytes, reason: str) -> Iterator[Instruction]:
@@ -205,10 +195,10 @@ class Core:
     def _start(self, event: Started, now: float) -> Iterator[Instruction]:
         state = self.state
         state.init_given = event.init_given
-        if state.stopped and event.fresh:  # whoever starts a synchronizer on a stopped run wants it to go on
+        if state.stopped and event.fresh:  # Starting a synchronizer resumes a stopped run.
             state.stopped = False
-            yield Note("the run had been stopped: it goes on", "continued")
-        yield from leaving.ask_for_init(state)  # whose offer the leader before was reading may have left
+            yield Note("the stopped run is resumed", "continued")
+        yield from leaving.ask_for_init(state)  # The worker that the previous leader asked may have left.
         yield SetTimer("sweep", "sweep", self._sweep_s)
         for round_ in state.rounds.values():
             left = max(0.0, round_.deadline_s - (now - round_.opened_at))

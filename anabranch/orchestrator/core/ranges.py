@@ -1,15 +1,12 @@
-"""The data queue: a dataset cut into ranges, leased to whoever asks, and leased again if their worker dies.
+"""The data queue: a dataset split into ranges, which are leased to workers and leased again if a worker dies.
 
-In an epoch every range is delivered for training exactly once, or noted as redone from some position on; none is
-skipped. A range is done once its worker reports it *settled* to its end: nothing of it is pending in any fragment.
-What comes back is handed out before anything new; when everything is handed out, the next epoch begins at once.
+In each epoch, every range is delivered exactly once or logged as redone from some position. A range is done when its
+worker reports it *settled*, with no tokens pending in any fragment. Returned ranges are leased first, and the next
+epoch starts as soon as all are leased. Nothing settles without merges, so a worker may hold at most `MOST_HELD`
+ranges (`rounds/eligibility.py`); further requests wait for a merge.
 
-A release may read more of the same files than the one before: then a run that goes on meets another dataset. It goes
-over to that once nobody trains on what it had, as far on as it was.
-
-While nothing is merged nothing settles, so a worker that trains on comes to hold more and more ranges. It gets no
-more than `MOST_HELD` (`rounds/eligibility.py`); what it asks for beyond that is remembered, and granted as soon as a
-merge has settled some.
+A new release may read the same files as a different dataset. A resumed run switches to it, at the same relative
+position, once no worker holds a lease on the old one.
 """
 
 from __future__ import annotations
@@ -25,34 +22,34 @@ from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import DataQueue, LeasedRange, Member, State
 from anabranch.queue.protocol.messages import Farewell, Held, Lease, Leases, RangeRequest
 
-RANGES_WANTED = 512  # per epoch, unless `data.range_items` says how long one is
-READING = 1  # one more with each release in which the same files may be another dataset
-LEAST_ITEMS, MOST_ITEMS = 16, 65_536  # of a range, then
-FEWEST = 16  # ranges, where there are so many items: every worker gets some of a small dataset
+RANGES_WANTED = 512  # per epoch, unless `data.range_items` is set
+READING = 1  # incremented by each release that may read the same files differently
+LEAST_ITEMS, MOST_ITEMS = 16, 65_536  # bounds of the automatic range size
+FEWEST = 16  # minimum number of ranges, so that every worker gets part of a small dataset
 
 
-def asked(state: State, event: Heard, said: RangeRequest) -> Iterator[Instruction]:
+def asked(state: State, event: Heard, request: RangeRequest) -> Iterator[Instruction]:
     """Grant ranges that are free. Grants that the worker has not confirmed are repeated: a repeat does no harm."""
     yield Consume("range request read", event.sender, (event.entry,))
-    member = yield from outcomes.speaker(state, said.incarnation, event.sender)
+    member = yield from outcomes.speaker(state, request.incarnation, event.sender)
     if member is None or not member.is_worker or not state.born:
         return
     if state.data is None:
-        state.data = _cut(state, said)
+        state.data = _cut(state, request)
         epochs = state.spec.data.epochs
         yield Note(
-            f"data: {said.items:,} items in {state.data.ranges:,} ranges of {state.data.range_items:,}"
+            f"data: {request.items:,} items in {state.data.ranges:,} ranges of {state.data.range_items:,}"
             + (f", {epochs} epochs" if epochs else ""),
             "data",
-            {"items": said.items, "ranges": state.data.ranges},
+            {"items": request.items, "ranges": state.data.ranges},
         )
-    may_change = _is_another(state.data, said) and state.data.reading < READING
+    may_change = _is_another(state.data, request) and state.data.reading < READING
     if may_change and not any(other.leases for other in state.members.values()):
-        yield from _read_anew(state, state.data, said)
+        yield from _switch_dataset(state, state.data, request)
     data = state.data
-    if _is_another(data, said):
+    if _is_another(data, request):
         reason = (
-            f"the dataset has {said.items:,} items (fingerprint {said.fingerprint[:12]}), the run's has "
+            f"the dataset has {request.items:,} items (fingerprint {request.fingerprint[:12]}), the run's has "
             f"{data.items:,} ({data.fingerprint[:12]}): every worker needs the same copy, or data of its own "
             "(--own-data)"
         )
@@ -62,13 +59,13 @@ def asked(state: State, event: Heard, said: RangeRequest) -> Iterator[Instructio
     if state.revision >= 2 and not member.shares_data:
         member.shares_data = True
         state.changed.add(member.incarnation)
-    unheard = [lease for lease in member.leases.values() if lease.number > said.after]
-    member.wants = min(max(0, said.wanted - len(unheard)), _share(state, data))
+    unheard = [lease for lease in member.leases.values() if lease.number > request.after]
+    member.wants = min(max(0, request.wanted - len(unheard)), _share(state, data))
     yield from _grant(state, member, unheard, answer=True)
 
 
-def _is_another(data: DataQueue, said: RangeRequest) -> bool:
-    return (data.items, data.fingerprint) != (said.items, said.fingerprint)
+def _is_another(data: DataQueue, message: RangeRequest) -> bool:
+    return (data.items, data.fingerprint) != (message.items, message.fingerprint)
 
 
 def _share(state: State, data: DataQueue) -> int:
@@ -77,32 +74,31 @@ def _share(state: State, data: DataQueue) -> int:
     whole = 2 if epochs is None else min(2, max(epochs - data.epoch, data.next > 0))
     free = len(data.returned) + (data.ranges * whole - data.next if whole else 0)
     workers = sum(member.live and member.is_worker for member in state.members.values())
-    return max(1, -(-free // max(1, workers)))  # who asks may be taken for gone: its next heartbeat is on its way
+    return max(1, -(-free // max(1, workers)))  # The requester may be marked as gone until its next heartbeat.
 
 
-def _cut(state: State, said: RangeRequest) -> DataQueue:
+def _cut(state: State, message: RangeRequest) -> DataQueue:
     length = state.spec.data.range_items
     if length is None:
-        least = min(LEAST_ITEMS, max(1, said.items // FEWEST))
-        length = min(MOST_ITEMS, max(least, said.items // RANGES_WANTED))
-    return DataQueue(said.items, said.fingerprint, length, reading=READING)
+        least = min(LEAST_ITEMS, max(1, message.items // FEWEST))
+        length = min(MOST_ITEMS, max(least, message.items // RANGES_WANTED))
+    return DataQueue(message.items, message.fingerprint, length, reading=READING)
 
 
-def _read_anew(state: State, before: DataQueue, said: RangeRequest) -> Iterator[Instruction]:
-    """Go over to the other dataset that a worker reads now. What was begun stays so: who comes next may be the one
-    that has the right files."""
+def _switch_dataset(state: State, before: DataQueue, message: RangeRequest) -> Iterator[Instruction]:
+    """Switch to the requester's dataset. `reading` is kept, because a later worker may have the right files."""
     begun = before.epoch + (before.next > 0)
     settled = begun * before.ranges - sum(before.left.values())
-    data = state.data = _cut(state, said)
+    data = state.data = _cut(state, message)
     data.epoch, data.next = divmod(settled * data.ranges // before.ranges, data.ranges)
     data.left = {data.epoch: data.ranges - data.next} if data.next else {}
     data.reading, data.next_lease = before.reading, before.next_lease
     data.done, data.redone = before.done, before.redone
     yield Note(
-        f"data: {said.items:,} items from now on, {before.items:,} before: an earlier release began this run and may "
-        "have read the same files otherwise",
+        f"data: {message.items:,} items from now on, {before.items:,} before: an earlier release started this run "
+        "and may have read the same files differently",
         "data",
-        {"items": said.items, "ranges": data.ranges},
+        {"items": message.items, "ranges": data.ranges},
     )
 
 
@@ -130,7 +126,7 @@ def _grant(state: State, member: Member, again: list[LeasedRange], *, answer: bo
         leases=[to_message(lease, state.data) for lease in [*again, *fresh]],
         exhausted=exhausted,
     )
-    yield Tell("no range is free" if exhausted else "asked for", message)
+    yield Tell("no range is free" if exhausted else "ranges requested", message)
 
 
 def _next(state: State, data: DataQueue) -> LeasedRange | None:
@@ -138,7 +134,7 @@ def _next(state: State, data: DataQueue) -> LeasedRange | None:
         epoch, range_, start = data.returned.pop(0)
     else:
         epochs = state.spec.data.epochs
-        if epochs is not None and data.epoch >= epochs and not data.next:  # one that has begun goes on to its end
+        if epochs is not None and data.epoch >= epochs and not data.next:  # A started epoch is completed.
             return None
         if data.next == 0:
             data.left[data.epoch] = data.ranges
@@ -167,7 +163,7 @@ def to_message(lease: LeasedRange, data: DataQueue) -> Lease:
 
 
 def reported(state: State, member: Member, leased: int, held: list[Held]) -> Iterator[Instruction]:
-    """Take from a heartbeat how far the member's ranges are. A range that it had and no longer lists is done."""
+    """Update lease progress from a heartbeat. A range that the member no longer lists is done."""
     if state.data is None:
         return
     figures = {item.number: item for item in held}
@@ -181,21 +177,20 @@ def reported(state: State, member: Member, leased: int, held: list[Held]) -> Ite
             del member.leases[number]
             state.changed.add(member.incarnation)
             yield from _done(state, state.data, lease.epoch)
-    if member.wants > 0:  # it may have held all that it may
+    if member.wants > 0:  # It may have been at the lease limit.
         yield from _grant(state, member, [], answer=False)
 
 
-def parted(member: Member, said: Farewell) -> None:
-    """Take from a farewell how far each range will be settled, once everything that was sent has its outcome."""
-    for item in said.leases:
+def parted(member: Member, message: Farewell) -> None:
+    """Record how far a leaving member's ranges will be settled once all its contributions are."""
+    for item in message.leases:
         if (lease := member.leases.get(item.number)) is not None:
             lease.delivered = max(lease.delivered, min(item.delivered, lease.stop))
             lease.parted = min(item.settled, lease.stop)
 
 
 def give_back(state: State, member: Member, *, lost: bool) -> Iterator[Instruction]:
-    """The incarnation is over: make its unsettled data free again. `lost`: some of what it trained on the rest is
-    lost, too."""
+    """Return an ended incarnation's unsettled data to the queue. `lost` means that some of its work was lost."""
     if (data := state.data) is None:
         return
     for number, lease in sorted(member.leases.items()):
@@ -203,7 +198,7 @@ def give_back(state: State, member: Member, *, lost: bool) -> Iterator[Instructi
         data.redone += max(0, lease.delivered - settled)
         if lost or lease.delivered > settled:  # it may have been given more than it had time to report
             yield Note(
-                f"{_name(lease)} is redone from position {settled} on: {member.name} had trained up to "
+                f"{_name(lease)} is redone from position {settled}: {member.name} had trained up to "
                 f"{lease.delivered} or further",
                 "redone",
                 {"epoch": lease.epoch, "range": lease.range, "from": settled, "delivered": lease.delivered},
@@ -217,7 +212,7 @@ def give_back(state: State, member: Member, *, lost: bool) -> Iterator[Instructi
 
 
 def serve_waiting(state: State) -> Iterator[Instruction]:
-    """Give what became free to workers that wait for data."""
+    """Lease freed ranges to workers that are waiting for data."""
     if state.data is None:
         return
     for member in state.members.values():

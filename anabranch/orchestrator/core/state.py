@@ -1,7 +1,6 @@
-"""What the decision core knows. Only the core changes it; everybody may look.
+"""The decision core's state. Only the core modifies it, and all times are readings of the core's clock.
 
-Instants are readings of the core's clock. What of this is stored, and what a successor makes of it, is said in
-`stored_state.py`.
+Field names are part of the stored format (`stored_state.py`).
 """
 
 from __future__ import annotations
@@ -20,8 +19,8 @@ from anabranch.queue.protocol.messages import OUTCOMES_KEPT, Contribution, Load,
 from anabranch.spec import RoundsSpec, RunSpec
 
 ROUNDS_KEPT = 32  # per fragment: to tell `late` from `stale`
-DEPARTED_KEPT = 64  # with their books of their own
-EARLIER_KEPT = 64  # names of those before them; whoever comes later is one of the others
+DEPARTED_KEPT = 64  # incarnations with individual ledgers
+EARLIER_KEPT = 64  # names with summed ledgers; further names are summed under `OTHERS`
 HELDOUT_KEPT = 400
 COMMANDS_KEPT = 64
 DROPPED_KEPT = 1000
@@ -37,14 +36,13 @@ T = TypeVar("T")
 
 
 def keep(items: list[T], item: T, most: int) -> None:
-    """Append; the oldest are forgotten."""
     items.append(item)
     del items[:-most]
 
 
 @dataclass
 class LeasedRange:
-    """A data range in a worker's hands. Positions count items in the range's own order, from its start."""
+    """A leased data range. Positions count items from the range's start, in its own order."""
 
     number: int
     epoch: int
@@ -53,7 +51,7 @@ class LeasedRange:
     stop: int  # items in the range
     delivered: int  # handed to its training loop, as last reported
     settled: int  # nothing below is pending, as last reported
-    parted: int = 0  # settled once everything it sent has its outcome, says its farewell
+    parted: int = 0  # position that a leaving worker's last contributions will settle
 
 
 @dataclass
@@ -63,53 +61,50 @@ class DataQueue:
     items: int
     fingerprint: str
     range_items: int
-    epoch: int = 0  # that is being handed out
+    epoch: int = 0  # the epoch being leased
     next: int = 0  # place in that epoch's order
     next_lease: int = 1
     done: int = 0  # ranges settled to their end, over all epochs
     redone: int = 0  # items
-    reading: int = 0  # `ranges.READING` of the release that began it; 0: of one that had none
+    reading: int = 0  # `ranges.READING` of the release that created the queue; 0 if it had none
     left: dict[int, int] = field(default_factory=dict)  # epoch begun and not done: ranges not settled
-    returned: list[tuple[int, int, int]] = field(default_factory=list)  # epoch, range, position to go on at
+    returned: list[tuple[int, int, int]] = field(default_factory=list)  # epoch, range, resume position
 
     @property
     def ranges(self) -> int:
         return -(-self.items // self.range_items)
 
     def length(self, range_: int) -> int:
-        """Items in one range; the last may be shorter."""
         return min(self.range_items, self.items - range_ * self.range_items)
 
 
 @dataclass
 class Lately:
-    """What had become of a member's tokens at the ends of its last spans (`status/goodput.py`), oldest first:
-    applied, rejected and discarded since it joined, parameter-weighted."""
+    """Cumulative applied, rejected and discarded tokens at the end of each recent span (`status/goodput.py`)."""
 
     ends: list[list[float]] = field(default_factory=list)
-    merges: int = 0  # of the run, when a span was looked for last
-    idle: int = 0  # cycles since one ended: none of its tokens got their outcome in these
+    merges: int = 0  # the run's merge count at the last check
+    idle: int = 0  # consecutive sync periods without an outcome
 
 
 @dataclass
 class Serving:
-    """A worker whose machine also serves requests: what is known of that, and whether it synchronizes
-    (`deferral.py`). No instants, so a successor goes on with it."""
+    """A serving worker's deferral state (`deferral.py`). It holds no timestamps, so a new leader can reuse it."""
 
-    known: bool = False  # its pressure
-    credit: float = 0.0  # synchronizations it has saved up; below 0: it is ahead of its budget
+    known: bool = False  # whether the pressure is known
+    credit: float = 0.0  # in synchronizations; negative when over budget
     expected: float = 0.0  # pressure that the next synchronization would meet
-    usual: list[float] = field(default_factory=list)  # seconds that this was in each of so many equal parts of [0, 1]
+    usual: list[float] = field(default_factory=list)  # histogram of the expected pressure, in seconds
     quiet_s: float = 0.0  # since it last served anything
-    age_s: float = 0.0  # since it is looked at
+    age_s: float = 0.0  # time under observation
     stage: Literal["free", "deferred", "synchronizing"] = "free"  # free: treated like any other worker
-    marks: list[int] = field(default_factory=list)  # tokens settled per fragment when it began to
-    steps: int = 0  # its step count when it last began to, or joined
+    marks: list[int] = field(default_factory=list)  # tokens settled per fragment when the synchronization began
+    steps: int = 0  # step count when it was last deferred, or joined
     synchronizations: int = 0
     deferrals: int = 0  # rounds that it was not called for
-    took_s: float = 0.0  # by all its synchronizations together
-    requests: int = 0  # answered meanwhile
-    late: int = 0  # of these, over the latency objective
+    took_s: float = 0.0  # total time spent synchronizing
+    requests: int = 0  # answered while synchronizing
+    late: int = 0  # those over the latency objective
 
 
 @dataclass
@@ -117,11 +112,11 @@ class Standing:
     """How a worker's contributions agree with the others' (`members/agreement.py`)."""
 
     agreement: float = 0.0  # running mean of cosines
-    idle: int = 0  # contributions in a row that had nothing in common with the others'
-    measured: int = 0  # contributions since it joined, or was let in again
-    aside: bool = False  # its work is compared, and not merged
-    until: int = 0  # merges of the run, after which it is looked at again
-    times: int = 0  # that it was set aside, or stayed so
+    idle: int = 0  # consecutive uncorrelated contributions
+    measured: int = 0  # contributions since it joined or was released
+    aside: bool = False  # quarantined
+    until: int = 0  # merge count at which the quarantine expires
+    times: int = 0  # number of quarantines and extensions
     shared: bool = False  # It was quarantined on the shared dataset, so rejoining without that does not release it.
 
 
@@ -130,47 +125,47 @@ class Member:
     """One incarnation."""
 
     incarnation: int
-    register: Register  # as it was let in
+    register: Register
     account: Account
     seen_at: float
     joined_at: float
-    away_s: float = 0.0  # its machine was, without a farewell, before it
+    away_s: float = 0.0  # downtime between the previous incarnation's failure and this join
     live: bool = True
-    left: bool = False  # said farewell
-    gone: str = ""  # why it is, in a sentence; "": it is here
-    expelled: bool = False  # turned away after it was let in: nothing of it counts any more
-    leave: str = ""  # why an operator wants it to leave; "": nobody does
+    left: bool = False  # left gracefully
+    gone: str = ""  # reason for its departure; empty while present
+    expelled: bool = False  # Its contributions no longer count.
+    leave: str = ""  # reason for an operator's request to leave, if any
     report: Progress | None = None  # its last heartbeat; None: none yet that fits the run's fragments
     adopted: list[int] = field(default_factory=list)  # version per fragment, of this timeline; -1: none
     held: list[int] = field(default_factory=list)  # tokens since it adopted the fragment
-    steps: int = 0  # of those it claims, what time allows
+    steps: int = 0  # reported steps, capped by elapsed time
     step_s: float = 0.0
     observed_s: float | None = None  # average time per step as the counter shows it
     stepped_at: float | None = None  # when the step counter last advanced; None: not since this leader began
     mark: float = 0.0  # step count from which its steps count for the next opening
-    marked_at: float = 0.0  # when that was set to where it stood
+    marked_at: float = 0.0  # when `mark` was last reset to the step count
     known: list[tuple[int, int]] = field(default_factory=list)  # newest (processed, discarded) per fragment
     fetching: dict[bytes, Offer] = field(default_factory=dict)  # by entry: payloads that are being verified
-    outcomes: dict[int, list[Outcome]] = field(default_factory=dict)  # of answers, by fragment
-    parcels: dict[int, list[Outcome]] = field(default_factory=dict)  # and of parcels
+    outcomes: dict[int, list[Outcome]] = field(default_factory=dict)  # answers' outcomes, by fragment
+    parcels: dict[int, list[Outcome]] = field(default_factory=dict)  # pushed updates' outcomes, numbered separately
     outcome_read: dict[int, int] = field(default_factory=dict)  # fragment: broadcast number of its last outcome
     imbalances: dict[int, int] = field(default_factory=dict)  # fragment: ledger mismatch last noted
     last_round: int = 0  # last merged round it took part in
-    lately: Lately = field(default_factory=Lately)  # what became of its newest tokens
+    lately: Lately = field(default_factory=Lately)  # recent token outcomes
     leases: dict[int, LeasedRange] = field(default_factory=dict)  # by number
     shares_data: bool = False  # A range request of this incarnation was accepted.
-    wants: int = 0  # ranges it asked for and that were not there
+    wants: int = 0  # ranges requested but not yet granted
     state_from: int = 0  # incarnation that was asked for its optimizer state on this one's behalf
     serving: Serving | None = None  # None: its machine serves nothing
-    distant: bool = False  # sends parcels by itself (`distance.py`)
-    helped: bool = True  # what was merged of it last was not too old
+    distant: bool = False  # in push mode (`distance.py`)
+    helped: bool = True  # Its last merged update was not too stale.
     refused_for: str = ""  # why its last contribution could not be used; "": it could
     claimed_newer: bool = False  # reported a version newer than the run's once: not believed again
     standing: Standing = field(default_factory=Standing)
-    weight: float = 1.0  # running mean of what it weighs in merges, in medians of their weights
+    weight: float = 1.0  # running mean of its merge weight, relative to the median
     counted: dict[int, int] = field(default_factory=dict)  # by fragment: steps whose tokens were merged
     twins: dict[int, str] = field(default_factory=dict)  # the newest `Fetched.twin` of each compared fragment
-    overclaims: str = ""  # what it said last that does not count; "": nothing
+    overclaims: str = ""  # message if its last token count was capped
 
     @cached_property
     def name(self) -> str:
@@ -190,12 +185,11 @@ class Member:
 
     @property
     def vanished(self) -> bool:
-        """Whether it fell silent without a word: killed, frozen or cut off."""
+        """Whether its heartbeats stopped without a graceful leave."""
         return not self.live and not self.left and not self.expelled
 
     @property
     def diverged(self) -> bool:
-        """Whether its loss is not a number."""
         return self.report is not None and self.report.diverged
 
     @property
@@ -205,12 +199,11 @@ class Member:
 
     @property
     def transfer_s(self) -> float:
-        """How long one fragment is on its network; 0: not known."""
+        """The transfer time of one fragment, or 0 if unknown."""
         return self.report.transfer_s if self.report is not None else 0.0
 
     @property
     def load(self) -> Load | None:
-        """What its machine serves, as last reported."""
         return self.report.load if self.report is not None else None
 
     @property
@@ -220,11 +213,10 @@ class Member:
 
     @property
     def synchronizing(self) -> bool:
-        """Was deferred, and takes part until each of its fragments had its turn."""
+        """Whether it has left deferral to synchronize each fragment once."""
         return self.serving is not None and self.serving.stage == "synchronizing"
 
     def synchronized(self, fragment: int) -> bool:
-        """Whether the synchronization it is in is over for this fragment."""
         serving = self.serving
         if serving is None or not self.synchronizing:
             return False
@@ -248,7 +240,7 @@ class Member:
         return self.report.pending if self.report is not None else [0] * len(self.adopted)
 
     def size_for(self, fragments: int) -> None:
-        """Prepare for a run with so many fragments. The member holds nothing of it yet."""
+        """Reset the per-fragment state for this number of fragments."""
         self.account = Account.empty(fragments)
         self.report, self.lately, self.serving = None, Lately(), None
         self.adopted, self.held, self.known = [-1] * fragments, [0] * fragments, [(0, 0)] * fragments
@@ -258,19 +250,19 @@ class Member:
         outcome = (verdict.parcel or verdict.base, verdict.applied, verdict.tokens)
         keep(known.setdefault(verdict.fragment, []), outcome, OUTCOMES_KEPT)
 
-    def outcome(self, said: Contribution) -> Outcome | None:
-        return next((o for o in self._known(said) if o[0] == said.number), None)
+    def outcome(self, message: Contribution) -> Outcome | None:
+        return next((o for o in self._known(message) if o[0] == message.number), None)
 
-    def is_history(self, said: Contribution) -> bool:
+    def is_history(self, message: Contribution) -> bool:
         """Whether a contribution was settled so long ago that its outcome is forgotten. Numbers only rise."""
-        known = self._known(said)
-        return len(known) == OUTCOMES_KEPT and said.number < min(outcome[0] for outcome in known)
+        known = self._known(message)
+        return len(known) == OUTCOMES_KEPT and message.number < min(outcome[0] for outcome in known)
 
-    def _known(self, said: Contribution) -> list[Outcome]:
-        return (self.parcels if said.parcel else self.outcomes).get(said.fragment, [])
+    def _known(self, message: Contribution) -> list[Outcome]:
+        return (self.parcels if message.parcel else self.outcomes).get(message.fragment, [])
 
     def learn(self, fragment: int, processed: int, discarded: int) -> None:
-        """Take newer cumulative figures of one fragment."""
+        """Update one fragment's cumulative counters."""
         old = self.known[fragment]
         if processed > old[0] or discarded > old[1]:
             self.known[fragment] = (max(old[0], processed), max(old[1], discarded))
@@ -278,7 +270,7 @@ class Member:
 
 @dataclass
 class Refusal:
-    """An answer on the standing base that is not taken; booked when the base is superseded."""
+    """A refused answer on the current version. It is settled when that version is superseded."""
 
     tokens: int
     reason: str
@@ -311,7 +303,7 @@ class Round:
 
 @dataclass
 class Fragment:
-    """One fragment's version and what has arrived for it."""
+    """A fragment's current version and buffered contributions."""
 
     index: int
     size: int  # parameters
@@ -320,14 +312,14 @@ class Fragment:
     in_hand: dict[int, Offer] = field(default_factory=dict)  # verified, for the next merge; by incarnation
     refused: dict[int, Refusal] = field(default_factory=dict)
     recent: list[tuple[int, int]] = field(default_factory=list)  # round, base
-    length: float = 0.0  # what was usual for a Δ in the last merge; 0: not known
-    stride: float = 0.0  # and of what is usual for one step of it
-    lengths: dict[int, tuple[float, float]] = field(default_factory=dict)  # both of each worker's newest Δ
+    length: float = 0.0  # median update norm at the last merge; 0 if unknown
+    stride: float = 0.0  # median norm per step
+    lengths: dict[int, tuple[float, float]] = field(default_factory=dict)  # both values for each worker's newest Δ
 
 
 @dataclass(frozen=True)
 class Joiner:
-    """Who would be let in if fewer members fetched the model just now."""
+    """A member waiting for a slot to download the model."""
 
     register: Register
     asked_at: float
@@ -335,7 +327,7 @@ class Joiner:
 
 @dataclass
 class Departed:
-    """The final books of a closed incarnation, parameter-weighted."""
+    """The final token ledger of a closed incarnation, parameter-weighted."""
 
     incarnation: int
     name: str
@@ -345,8 +337,8 @@ class Departed:
     rejected: float
     discarded: float
     lost: float
-    left: bool = False  # said farewell
-    expelled: bool = False  # was turned away
+    left: bool = False  # left gracefully
+    expelled: bool = False
     gone: str = ""  # why
     seen_at: float = 0.0
     away_s: float = 0.0  # before it joined
@@ -362,21 +354,21 @@ class Departed:
 
     @property
     def useful_s(self) -> float:
-        """In steps whose tokens were merged."""
+        """Time spent in steps whose tokens were merged."""
         return self.train_s * self.applied / self.processed if self.processed > 0 and self.helped else 0.0
 
     @property
     def allotted_s(self) -> float:
-        """That it was there for, if it trained at all."""
+        """Time available for training, or 0 if it never trained."""
         return self.away_s + self.life_s - self.rest_s if self.processed > 0 else 0.0
 
 
-OTHERS = "others before"  # no name: these have no spaces
+OTHERS = "others before"  # Member names contain no spaces, so this cannot collide.
 
 
 @dataclass
 class Earlier:
-    """What older incarnations of one name add up to, so that no count falls when they are forgotten one by one."""
+    """Totals of a name's older incarnations, so that counters never fall when those are forgotten."""
 
     processed: float = 0.0
     applied: float = 0.0
@@ -399,10 +391,8 @@ def _lowered(rounds: RoundsSpec, fragments: int) -> RoundsSpec:
 
 @dataclass
 class State:
-    """Everything the core decides from."""
-
     spec: RunSpec
-    nonce: str  # of this leader: what it calls a timeline that it begins
+    nonce: str  # identifies this leader and names the timelines that it starts
     revision: int = REVISION
     timeline: str = ""
     layout_hash: str | None = None
@@ -415,19 +405,19 @@ class State:
     next_incarnation: int = 1
     next_fragment: int = 0  # where the cycle over fragments stands
     asked_init: int = 0  # incarnation asked for version 0
-    init_given: bool = False  # version 0 comes from a file: nobody is asked
+    init_given: bool = False  # The initial model comes from a file.
     init_reading: bool = False  # one offer of version 0 is being verified
-    orphaned: bool = False  # unborn, yet a member holds a version: the server lost this run
+    orphaned: bool = False  # The server lost the run: there is no model, yet a member holds a version.
     adapted_at: int = 0  # merges when H was last looked at (`inner_steps.py`)
     fewer_steps: int = 0  # times in a row that a smaller H was found better
     paused: bool = False
-    paused_for: str = ""  # what is done meanwhile, by a program that ends the pause itself; "": an operator will
+    paused_for: str = ""  # purpose of an automatic pause; empty for an operator's pause
     stopped: bool = False
     usual_batch: float = 0.0  # tokens per step of the median worker; 0: not known
-    usual_step_s: float = 0.0  # and how long its steps take
+    usual_step_s: float = 0.0  # median step time
     memory: float = 0.0  # share of the server's memory that is used; 0: it has no limit
     unmerged_since: float | None = None  # since when something could have been merged, and was not
-    failure: str = ""  # why the last round came to nothing; "": something was merged since
+    failure: str = ""  # why the last round failed; cleared by a merge
     full: bool = False  # the server is nearly out of memory: no round opens
     unsaved: str = ""  # why the last checkpoint was not written; "": it was
     draining: bool = False  # this synchronizer is about to end: no round opens
@@ -437,11 +427,11 @@ class State:
     departed_books: list[list[int]] = field(default_factory=list)  # applied, rejected, lost per fragment
     departed: list[Departed] = field(default_factory=list)
     earlier: dict[str, Earlier] = field(default_factory=dict)  # by name: workers that left before these
-    joiners: dict[str, Joiner] = field(default_factory=dict)  # by name, first come: others fetch the model just now
-    dropped: list[str] = field(default_factory=list)  # names that operators keep out
-    doubted: dict[str, Standing] = field(default_factory=dict)  # of workers that were set aside and left, by name
-    commands: list[str] = field(default_factory=list)  # ids of those that were obeyed
-    data: DataQueue | None = None  # None: nobody has asked for a range yet
+    joiners: dict[str, Joiner] = field(default_factory=dict)  # waiting to download the model, by name in order
+    dropped: list[str] = field(default_factory=list)  # banned names
+    doubted: dict[str, Standing] = field(default_factory=dict)  # quarantine records of departed workers, by name
+    commands: list[str] = field(default_factory=list)  # ids of executed commands
+    data: DataQueue | None = None  # None before the first range request
     changed: set[int] = field(default_factory=set)  # members whose record has to be stored
     removed: set[int] = field(default_factory=set)  # members whose record is to be deleted
     unmarked: list[tuple[int, int]] = field(default_factory=list)  # incarnation, fragment: outcomes not yet stored
@@ -453,7 +443,7 @@ class State:
 
     @property
     def pacing(self) -> RoundsSpec:
-        """`spec.rounds` with P as it is: a model of fewer tensors has fewer fragments than the definition says."""
+        """`spec.rounds` with the actual P, which is lower for a model with few tensors."""
         rounds, count = self.spec.rounds, len(self.fragments)
         return rounds if not 0 < count < rounds.fragments else _lowered(rounds, count)
 
@@ -461,7 +451,7 @@ class State:
     def verifying(self) -> set[tuple[int, int]]:
         """(incarnation, fragment) of contributions whose payloads are on their way."""
         offers = [offer.message for member in self.members.values() for offer in member.fetching.values()]
-        return {(said.incarnation, said.fragment) for said in offers}
+        return {(message.incarnation, message.fragment) for message in offers}
 
     @property
     def sizes(self) -> list[int]:
@@ -483,10 +473,9 @@ class State:
 
     @property
     def bytes_sent(self) -> int:
-        """By everybody who ever took part."""
         here = sum(member.report.bytes_sent for member in self.members.values() if member.report is not None)
         gone: list[Departed | Earlier] = [*self.departed, *self.earlier.values()]
-        return here + sum(books.bytes_sent for books in gone)
+        return here + sum(ledger.bytes_sent for ledger in gone)
 
     def bury(self, final: Departed) -> None:
         """Remember a closed incarnation: the last few one by one, older ones added up by name."""
@@ -501,6 +490,6 @@ class State:
         return next((r for r in self.rounds.values() if r.fragment == fragment), None)
 
     def speaker(self, incarnation: int, sender: str) -> Member | None:
-        """The member, if the incarnation exists and speaks through its own inbox."""
+        """Return the member if the incarnation exists and belongs to the sender."""
         member = self.members.get(incarnation)
         return member if member is not None and member.name == sender else None

@@ -1,13 +1,8 @@
-"""The core's state as plain values: what a leader stores, what its successor makes of it, and exact images.
+"""Serialization of the core's state, for leaders only (members read `status/announcements.py`).
 
-Every field is stored unless it is named here with a reason. Two uses:
-
-- `core_record` and `member_record` are what lies in Redis and in checkpoints; `restore` is their inverse for
-  *another* process, whose clock is another and who has heard nothing yet.
-- `image` and `from_image` keep everything, instants as they are: a core that is fed the same events afterwards
-  decides the same, bit for bit. The journal begins with one.
-
-Both are the leader's own: members read messages instead (`status/announcements.py`).
+- `core_record` and `member_record` go to Redis and checkpoints, with every field not excluded below. `restore` loads
+  them into another process, which has a different clock and has read no messages yet.
+- `image` and `from_image` preserve everything, so the same events give identical decisions. Journals use them.
 """
 
 from __future__ import annotations
@@ -28,45 +23,45 @@ _DAMAGE = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeErr
 _STATE: TypeAdapter[State] = TypeAdapter(State)
 _MEMBER: TypeAdapter[Member] = TypeAdapter(Member)
 
-#: What is not stored of the state, and what a successor has instead.
+#: Fields that are not stored, and how a new leader recovers each.
 STATE_NOT_STORED = {
     "spec": "stored in the key `spec`",
     "nonce": "each leader has its own",
     "revision": "each leader decides by the rules of its release",
-    "members": "a record each",
-    "init_given": "said by `Started`",
+    "members": "stored as separate records",
+    "init_given": "set by `Started`",
     "init_reading": "it reads the offer again",
-    "orphaned": "any heartbeat says so again",
+    "orphaned": "detected again from any heartbeat",
     "joiners": "they ask again every heartbeat",
     "due_at": "it is due again at once",
-    "memory": "it looks itself",
-    "full": "it looks itself",
-    "unmerged_since": "it has the new leader's patience, too",
-    "failure": "the next round says why",
-    "unsaved": "it says so itself if it cannot write one either",
-    "draining": "it has only just come",
+    "memory": "polled again",
+    "full": "polled again",
+    "unmerged_since": "the timeout restarts with the new leader",
+    "failure": "set by the next failed round",
+    "unsaved": "set by the next failed checkpoint",
+    "draining": "a new leader is not shutting down",
     "changed": "everything is stored at its start",
     "removed": "everything is stored at its start",
     "unmarked": "their batch is stored with this record",
-    "committing": "its clock is another",
+    "committing": "relative to the old leader's clock",
 }
 FRAGMENT_NOT_STORED = {"in_hand": "its inbox entries are read again"}
 ROUND_NOT_STORED = {
     "stage": "it collects again",
     "quorum_at": "contributions are read again",
     "grace_s": "its window opens again",
-    "closed": "its merge is begun again",
-    "closed_at": "its merge is begun again",
+    "closed": "its merge is restarted",
+    "closed_at": "its merge is restarted",
     "parts": "contributions are read again",
 }
 MEMBER_NOT_STORED = {
     "account": "stored in the ledger",
-    "joined_at": "it has the new leader's patience, too",
+    "joined_at": "the timeout restarts with the new leader",
     "observed_s": "measured again",
     "marked_at": "its next step counts whole",
-    "stepped_at": "it has not been heard yet",
+    "stepped_at": "set by the next heartbeat",
     "fetching": "its inbox entries are read again",
-    "outcome_read": "before the last broadcast entry, all of them",
+    "outcome_read": "reset to the last broadcast entry",
     "imbalances": "noted again",
     "twins": "measured again",
     "lately": "measured again",
@@ -81,13 +76,12 @@ _STORED: Any = {
 
 
 def pack_record(value: object) -> bytes:
-    """msgpack, sets as lists in their order."""
     data: bytes = msgpack.packb(value, default=sorted)
     return data
 
 
 def core_values(state: State, now: float) -> dict[str, Any]:
-    """Everything but members, and the instant that its own are relative to."""
+    """Return the state without members, and the time that its timestamps are relative to."""
     return {"now": now, "state": _STATE.dump_python(state, exclude=_STORED)}
 
 
@@ -104,7 +98,7 @@ def member_record(member: Member, now: float) -> bytes:
 
 
 def saved_at(record: bytes) -> float:
-    """Where the clock stood that a core's record is relative to."""
+    """Return the core's clock reading when the record was written."""
     return float(unpack(record)["now"])
 
 
@@ -118,8 +112,8 @@ def restore(
     broadcast: int,
     now: float,
 ) -> State:
-    """What a new leader begins with. `accounts`: the ledger's booked figures by incarnation; `broadcast`: number of
-    the last entry, past every outcome stored so far. `MalformedMessage` if a record is damaged."""
+    """Build a new leader's state, or raise `MalformedMessage`. `accounts` is the token ledger by incarnation, and
+    `broadcast` is the number of the last entry, which follows every stored outcome."""
     try:
         held = unpack(record)
         ago = now - held["now"]
@@ -135,30 +129,30 @@ def restore(
         _check(state)
         state.rounds = {n: r for n, r in state.rounds.items() if state.fragments[r.fragment].version == r.base}
     except _DAMAGE as error:
-        said = f"{type(error).__name__} {' '.join(str(error).split()):.200}"
-        raise MalformedMessage(f"the stored state is damaged: {said}") from None
+        message = f"{type(error).__name__} {' '.join(str(error).split()):.200}"
+        raise MalformedMessage(f"the stored state is damaged: {message}") from None
     return state
 
 
 def _add_up_earlier(state: State) -> None:
-    """Fill in what an older release did not store: what the ledger has beyond the last members that departed."""
+    """Reconstruct `earlier`, which older releases did not store, from the ledger totals."""
     if len(state.departed) < DEPARTED_KEPT or not state.departed_books:
         return
     found = Earlier()
     for index, column in enumerate(COLUMNS):
-        booked = weighted([books[index] for books in state.departed_books], state.sizes)
+        booked = weighted([row[index] for row in state.departed_books], state.sizes)
         setattr(found, column, max(0.0, booked - sum(getattr(final, column) for final in state.departed)))
     found.processed = found.applied + found.rejected + found.lost
     state.earlier[OTHERS] = found
 
 
 def _check(state: State) -> None:
-    """Check what the core relies on and types cannot say; ValueError."""
+    """Raise `ValueError` if an invariant that types cannot express is violated."""
     count = len(state.fragments)
     if [fragment.index for fragment in state.fragments] != list(range(count)):
         raise ValueError("its fragments are not numbered from 0")
     if any(not 0 <= round_.fragment < count for round_ in state.rounds.values()):
-        raise ValueError("a round is on a fragment that is not there")
+        raise ValueError("a round refers to an unknown fragment")
     for member in state.members.values():
         account = member.account
         lengths = {
@@ -168,7 +162,7 @@ def _check(state: State) -> None:
             *(len(account.column(c)) for c in COLUMNS),
         }
         if lengths != {count}:
-            raise ValueError(f"incarnation {member.incarnation} has figures for other than {count} fragments")
+            raise ValueError(f"incarnation {member.incarnation} does not have counters for exactly {count} fragments")
 
 
 def _restore_member(
@@ -186,14 +180,12 @@ def _restore_member(
 
 
 def image(state: State) -> bytes:
-    """Everything, exactly."""
     return pack_record(
         {"spec": state.spec.model_dump(mode="json"), "state": _STATE.dump_python(state, exclude={"spec"})}
     )
 
 
 def from_image(data: bytes) -> State:
-    """The inverse of `image`; `MalformedMessage` if damaged."""
     held = unpack(data)
     try:
         return _STATE.validate_python({"revision": 1, **held["state"], "spec": parse_spec(held["spec"])})

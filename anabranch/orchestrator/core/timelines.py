@@ -1,17 +1,12 @@
-"""Timelines: what happens to a run whose server came back with less than it had acknowledged.
+"""Timelines: recovery after the server lost acknowledged writes.
 
-A version is (timeline, v). When state had to be restored from something older, the same v may come to stand for
-other bits, so the run goes on under a new timeline: a number and a nonce, compared for equality only. Members whose
-version and digest match what is restored keep their base and their work; the others join again and overwrite. What
-their old incarnation had pending is booked as lost, so its ledger never has to be reconciled.
+After a rollback, a version number may be reused for different weights, so a version is (timeline, v). A timeline is a
+number and a nonce, compared only for equality. Members whose version and digest match the restored state keep their
+work. The others rejoin, and their pending tokens are recorded as lost, so no ledger needs reconciling.
 
-What shows that acknowledged writes are gone: a connection that meets another life of the server (`ServerLife`), a
-stored run that names another one, a write that does not follow its predecessor or whose epoch is lower
-(`fenced_write.lua`), and a member that reports a newer version.
-
-The run goes on from the newest copy: what is stored, what this process held, or a checkpoint. Never silently from an
-older one: what a living leader has in memory is newer than any checkpoint, so a server that is emptied under it costs
-nothing.
+A loss is suspected when a connection or the stored run names another server instance (`ServerLife`), when a write is
+out of sequence or has a lower epoch (`fenced_write.lua`), or when a member reports a newer version. The run resumes
+from the newest of server, leader memory and checkpoints, so emptying the server under a live leader loses nothing.
 """
 
 from __future__ import annotations
@@ -25,13 +20,12 @@ from anabranch.orchestrator.core.rounds.closing import abandon
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.queue.protocol.messages import Born, Progress
 
-#: Numbers given out on the lost stretch must not come back for something else: counters jump over it. What was lost
-#: may have been a jump itself, so those of incarnations go each leader's own way.
+#: Counters jump so that numbers issued before a rollback are not reused. The lost writes may include a jump, so
+#: incarnation and lease numbers also get an offset specific to the leader.
 JUMP = 1_000_000
 
 
 def begin(state: State, reason: str) -> Iterator[Instruction]:
-    """Go on under a new timeline."""
     number = number_of(state.timeline) + 1
     for round_ in list(state.rounds.values()):
         yield from abandon(state, round_, "a new timeline began")
@@ -40,20 +34,20 @@ def begin(state: State, reason: str) -> Iterator[Instruction]:
     state.next_incarnation += JUMP + crc32(state.nonce.encode()) % JUMP
     if state.data is not None:
         state.data.next_lease += JUMP + crc32(state.nonce.encode()) % JUMP
-    for member in state.members.values():  # until they say what they hold now
+    for member in state.members.values():  # until their next heartbeat
         member.adopted = [-1] * len(state.fragments)
         member.held = [0] * len(state.fragments)
     yield NewTimeline(reason, state.timeline, JUMP)
-    yield Tell(reason, Born(timeline=state.timeline))  # members read `state` again; the jump says so, too
+    yield Tell(reason, Born(timeline=state.timeline))  # Members then reread `state`.
 
 
 def number_of(timeline: str) -> int:
-    """The counting part of a timeline's name; -1 before birth."""
+    """Return a timeline's number, or -1 before the initial model."""
     return int(timeline.partition("-")[0] or "-1")
 
 
 def raise_counters(state: State, other: State) -> None:
-    """Before a copy takes the place of what is stored: no number that was given out there may come back."""
+    """Advance a copy's counters past those of the state that it replaces, so that no number is reused."""
     state.timeline = max(state.timeline, other.timeline, key=number_of)
     state.next_round = max(state.next_round, other.next_round)
     state.next_incarnation = max(state.next_incarnation, other.next_incarnation)
@@ -61,14 +55,12 @@ def raise_counters(state: State, other: State) -> None:
         state.data.next_lease = max(state.data.next_lease, other.data.next_lease)
 
 
-def claim_of_newer(state: State, member: Member, said: Progress) -> str | None:
-    """Why a member's report shows that acknowledged writes were lost; None if it does not.
-
-    Each incarnation is believed once, so that a member that lies cannot keep the run from merging.
-    """
-    if member.claimed_newer or said.timeline != state.timeline:
+def claim_of_newer(state: State, member: Member, message: Progress) -> str | None:
+    """Return a reason if a heartbeat shows lost writes. An incarnation is believed once, so lies cannot stall a
+    run."""
+    if member.claimed_newer or message.timeline != state.timeline:
         return None
-    for fragment, version in zip(state.fragments, said.adopted, strict=True):
+    for fragment, version in zip(state.fragments, message.adopted, strict=True):
         if version > fragment.version:
             member.claimed_newer = True
             return (
@@ -79,8 +71,7 @@ def claim_of_newer(state: State, member: Member, said: Progress) -> str | None:
 
 
 class Place(NamedTuple):
-    """Where in a run's history a copy was made. A later timeline was begun by whoever knew that the one before had
-    lost something, so it comes first."""
+    """A copy's position in the run's history. A later timeline wins, because its leader knew of the loss."""
 
     timeline: int
     tokens: int
@@ -88,40 +79,39 @@ class Place(NamedTuple):
 
 
 def suspicion(*, born: bool, damage: str | None, lost: bool, life: tuple[str | None, str | None]) -> str | None:
-    """Why the server may have less than it acknowledged, None if it cannot. `lost`: this process noticed it.
-    `life`: run_id of the server that the stored run names, and of the one that answers."""
+    """Return why the server may have lost writes, if it may. `lost` means that this process noticed a loss. `life`
+    holds the server's run_id as stored and as it is now."""
     if damage is not None:
         return damage
     if not born:
-        return "the server holds nothing of this run any more"
+        return "the server has lost all data of this run"
     if lost:
-        return "the server lost acknowledged writes, or was started again"
+        return "the server lost acknowledged writes or was restarted"
     if None not in life and life[0] != life[1]:
-        return "the server was started again, or another one took its place: its last writes may be lost"
+        return "the server was restarted or replaced: its last writes may be lost"
     return None
 
 
 def is_overtaken(memory: Place, stored: Place | None) -> bool:
-    """Whether another leader went on without what this process held."""
+    """Whether another leader has started a timeline without this process's copy."""
     return stored is not None and memory.timeline < stored.timeline
 
 
 def is_put_back(copy: Place, stored: Place | None, damage: str | None) -> bool:
-    """Whether a copy takes the place of what is stored (None: nothing is)."""
+    """Whether a copy should replace the stored run."""
     return damage is not None or stored is None or copy > stored
 
 
 def nothing_left(run: str, *, born: bool, damage: str | None, saw_model: bool) -> str | None:
-    """Without any copy: why nothing may be written, None if the run can begin or go on. Whoever led may still hold
-    it."""
+    """Return why a run without a copy must not be written to, if so. An earlier leader may still hold it."""
     if damage is not None:
         return (
-            f"run {run!r}: {damage}, and there is no checkpoint to go on from: nothing is written. "
-            "Give --checkpoints, or `anabranch restore` one"
+            f"run {run!r}: {damage}, and there is no checkpoint to resume from, so nothing is written. Pass "
+            "--checkpoints, or use `anabranch restore`"
         )
     if saw_model and not born:
         return (
-            f"run {run!r} was under way, and the server holds nothing of it any more. This synchronizer "
-            "has no copy: it ends, no new model is begun. Give --checkpoints to all synchronizers of a run"
+            f"run {run!r} was in progress, but the server has lost all its data. This synchronizer has no copy, so "
+            "it exits without initializing a new model. Pass --checkpoints to all synchronizers of a run"
         )
     return None

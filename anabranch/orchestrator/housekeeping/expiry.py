@@ -1,4 +1,4 @@
-"""Ends invitations that have expired, on the run's server and on the one for payloads."""
+"""Revocation of expired invitations on the run's server and the payload servers."""
 
 from __future__ import annotations
 
@@ -19,15 +19,18 @@ LOOK_EVERY_S = 2.0
 
 
 async def end_expired_invitations(context: Context) -> None:
-    """Without end, or until it turns out that this server does not let us."""
+    """Run until cancelled, or until the server refuses the commands."""
     run, second = context.keys.run, context.open_second("expiry")
     others = [at_home(context.redis, home) for home in homes_of(context.redis)]  # each node has users of its own
     others += [second] if second is not None else []
     while True:
         try:
-            over = await context.persist(partial(end_expired, context.redis, run), "look at invitations")
+            over = await context.persist(partial(end_expired, context.redis, run), "check invitations")
         except ServerError as error:
-            log.info("invitations end by `anabranch revoke` alone: %s", str(error).partition(": use one")[0])
+            log.info(
+                "invitations cannot expire automatically, so use `anabranch revoke`: %s",
+                str(error).partition(": use one")[0],
+            )
             return
         for invitation in over:
             log.info("the invitation of %s has expired", invitation.name)

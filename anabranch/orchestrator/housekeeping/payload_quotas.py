@@ -1,7 +1,6 @@
-"""Holds back a member who fills the server, instead of everybody.
+"""Per-member storage quotas, so that one member cannot block all rounds by filling the server.
 
-No round opens on a full server. So once one is half full it is counted who has how much there, and whoever has more
-than any honest member needs loses it. Who does it again and again loses the invitation, too.
+Once the server is half full, a member over its quota has its data deleted. Repeated violations revoke its invitation.
 """
 
 from __future__ import annotations
@@ -27,17 +26,15 @@ if TYPE_CHECKING:
 log = logging.getLogger("anabranch.synchronizer")
 
 LOOK_EVERY_S = 1.0
-CROWDED = 0.5  # of the server's memory, from where on it is counted
-#: What is always allowed, and for each parameter of the model: an optimizer's state for a peer takes 8 bytes, version
-#: 0 and a contribution 4 each, and some contributions may wait for their outcome.
+CROWDED = 0.5  # share of server memory above which quotas are enforced
+#: The quota. Per parameter, optimizer state for a peer takes 8 bytes, the initial model and a contribution take 4
+#: each, and several contributions may be pending.
 LEAST_BYTES, BYTES_PER_PARAMETER = 64 * 2**20, 32
-PATIENCE = 3  # times in a minute or so
+PATIENCE = 3  # violations within `FORGIVEN_S`
 FORGIVEN_S = 60.0
 
 
-class PayloadShares:
-    """`parameters`: of the model, 0 while there is none."""
-
+class PayloadQuotas:
     def __init__(self, context: Context, events: asyncio.Queue[Event], parameters: Callable[[], int]) -> None:
         self._context = context
         self._events = events
@@ -51,7 +48,7 @@ class PayloadShares:
         looks = 0
         while True:
             for redis in self._servers:
-                with suppress(ServerError, *STALL):  # other tasks say what is wrong with it
+                with suppress(ServerError, *STALL):  # Other tasks report server errors.
                     async with asyncio.timeout(REPLY_S):
                         await self._look(redis)
             looks += 1
@@ -70,12 +67,16 @@ class PayloadShares:
                 continue
             await unlink(redis, held.names)
             self._times[name] += 1
-            says = f"{name} had {held.size / 1e6:,.0f} MB on the server, a member's share is {allowed / 1e6:,.0f} MB"
+            message = (
+                f"{name} had {held.size / 1e6:,.0f} MB on the server, and a member's quota is {allowed / 1e6:,.0f} MB"
+            )
             ended = self._times[name] >= PATIENCE and await self._end(name)
-            self._events.put_nowait(Troubled(f"{says}: that was deleted{', and the invitation has ended' * ended}"))
+            self._events.put_nowait(
+                Troubled(f"{message}: its data was deleted{', and its invitation was revoked' * ended}")
+            )
 
     async def _end(self, name: str) -> bool:
-        """Whether there was an invitation to end; who has the run's password can only be deleted after."""
+        """Revoke a member's invitations and return whether it had any. The run's password cannot be revoked."""
         found = False
         for redis in self._servers:
             theirs = [one for one in await invited(redis, self._context.keys.run) if one.name == name]

@@ -1,11 +1,10 @@
-"""Looks after payloads that lie in other slots of a cluster than the run, where no transaction reaches them.
+"""Maintenance of payloads in other cluster slots, which the run's transactions cannot reach.
 
-What holds here, whoever dies when:
-
-* What `state` names has no end, and was on a replica, if there is one, before `state` named it (`last_elsewhere`).
-* What it named before gets an end only once no fail-over of the run's node can bring that state back.
-* What has no end and no name gets one. A leader that was killed leaves such payloads, as does a node that was away.
-* A node that comes back without some is given them again, from this process's memory.
+These invariants hold across any crash:
+- A payload that `state` references has no TTL, and reached any replica first (`persist_in_other_slots`).
+- A superseded payload gets a TTL only once no failover can restore the state that referenced it.
+- Unreferenced payloads, left by a killed leader or an absent node, are given a TTL.
+- Payloads that a node has lost are uploaded again from memory.
 """
 
 from __future__ import annotations
@@ -35,20 +34,19 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("anabranch.synchronizer")
 
-LOOK_EVERY_S, QUIET_S = 0.5, 1.5  # together with a stored picture's age less than 3 s, within which trouble is said
+LOOK_EVERY_S, QUIET_S = 0.5, 1.5  # With the status snapshot's age, an outage is reported within 3 s.
 KEEP_EVERY_S, SWEEP_EVERY_S = 60.0, 600.0
-ORPHAN_S = 600.0  # until what has no name is gone
-LAG_S = 10  # a replica that says nothing for longer is not waited for: memory would fill up
+ORPHAN_S = 600.0  # TTL of unreferenced payloads
+LAG_S = 10  # A replica that lags more is not awaited, because memory would fill up.
 DISK_S = 2.0  # a server without a replica may lose that much when it is started again (`appendfsync everysec`)
 
 
-async def last_elsewhere(context: Context, model: GlobalModel, version: Version) -> None:
-    """Take the end off those payloads of a merged version that lie in other slots, before a commit names them: the
-    leader must not wait for their nodes while it decides."""
+async def persist_in_other_slots(context: Context, model: GlobalModel, version: Version) -> None:
+    """Remove the TTL of a version's payloads before its commit, so that deciding never waits for their nodes."""
     claims = [claim for part, claim in version.claims.items() if part != "difference" and home_of(claim.id)]
     while claims:
         try:
-            await context.persist(lambda: _keep_all(context, claims), "keep the model")
+            await context.persist(lambda: _keep_all(context, claims), "persist the model")
             return
         except WriteRefused as error:
             log.warning("%s: uploading again", error)
@@ -59,17 +57,17 @@ async def _keep_all(context: Context, claims: Sequence[Claim]) -> None:
     await asyncio.gather(*map(context.writer.keep, claims))
 
 
-class PayloadHomes:
-    """For one term of leading. `replaced`: what `state` still names until the term's first write."""
+class PayloadSlots:
+    """Maintains payloads for one term. `state` still references `replaced` until the term's first write."""
 
     def __init__(self, context: Context, model: GlobalModel, replaced: Sequence[Claim]) -> None:
         self._context = context
         self._model = model
         self._replaced = replaced
         self._homes = homes_of(context.redis)
-        self._lives = dict[int, str]()  # of the servers that have them
+        self._lives = dict[int, str]()  # server run_id by slot
         self._full = dict[int, float]()  # share of their memory that is taken
-        self._certain = -math.inf  # what was written to the run by then stays written
+        self._certain = -math.inf  # Writes up to this time are durable.
 
     @property
     def fullest(self) -> float:
@@ -77,26 +75,26 @@ class PayloadHomes:
 
     def begin(self) -> None:
         if self._homes:
-            self._context.spawn(self._watch_run(), "look whether writes are safe")
+            self._context.spawn(self._watch_run(), "watch write durability")
         for home in self._homes:
             self._context.spawn(self._watch(home), "watch a node with payloads")
-            self._context.spawn(self._look_after(home), "look after payloads")
+            self._context.spawn(self._look_after(home), "maintain payloads")
 
     async def part(self) -> None:
-        """Nobody may come after this term: let what it released run out, late enough for whoever does."""
+        """Give released payloads a TTL in case no leader follows, long enough for one that does."""
         released = [Released(one.claim, max(one.ttl_s, ORPHAN_S), one.since) for one in self._context.writer.released]
         for home in self._homes:
             with suppress(AnabranchError, *STALL):
                 await self._release(home, [one for one in released if home_of(one.claim.id) == home])
 
-    # --- looking --------------------------------------------------------------------------------------------
+    # --- monitoring -----------------------------------------------------------------------------------------
 
     async def _watch_run(self) -> None:
-        """Find out up to when nothing that was written to the run's own node can be lost any more."""
+        """Track the time up to which writes to the run's own node are durable."""
         offset, since = math.inf, time.monotonic()
         while True:
             began = time.monotonic()
-            with suppress(AnabranchError, *STALL):  # other tasks say what is wrong
+            with suppress(AnabranchError, *STALL):  # Other tasks report server errors.
                 async with asyncio.timeout(REPLY_S):
                     info = await _info(self._context.redis)
                 replicas = [int(one["offset"]) for one in info.values() if _may_take_over(one)]
@@ -108,7 +106,7 @@ class PayloadHomes:
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _watch(self, home: int) -> None:
-        """Say when the node that has these payloads does not answer, or is full."""
+        """Report when this slot's node is unreachable or full."""
         redis, outages, node = at_home(self._context.redis, home), self._context.outages, ""
         silent, full = f"payloads in {{{self._context.keys.run}/{home:04x}}}", f"memory for {home:04x}"
         try:
@@ -118,8 +116,8 @@ class PayloadHomes:
                         info = await _info(redis)
                 except (AnabranchError, *STALL):
                     where = node or "a node of the cluster"
-                    says = f"{where} does not answer: what needs the payloads there waits for it"
-                    outages.note(silent, says, is_reason=True)
+                    message = f"{where} does not answer: operations on its payloads are waiting"
+                    outages.note(silent, message, is_reason=True)
                 else:
                     outages.note(silent, None)
                     node, self._lives[home] = node_of(redis), str(info.get("run_id", ""))
@@ -135,13 +133,13 @@ class PayloadHomes:
             outages.forget(silent)
             outages.forget(full)
 
-    # --- looking after --------------------------------------------------------------------------------------
+    # --- maintenance ----------------------------------------------------------------------------------------
 
     async def _look_after(self, home: int) -> None:
         life, keep_at, sweep_at = "", 0.0, 0.0
         while True:
             now, lives = time.monotonic(), self._lives.get(home)
-            with suppress(AnabranchError, *STALL):  # `_watch` says what is wrong
+            with suppress(AnabranchError, *STALL):  # `_watch` reports errors.
                 if lives is not None and (lives != life or now >= keep_at):
                     await self._keep(home)
                     life, keep_at = lives, now + KEEP_EVERY_S
@@ -153,7 +151,7 @@ class PayloadHomes:
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _release(self, home: int, released: Sequence[Released]) -> None:
-        """Let them run out; they stay on the list until that is done."""
+        """Expire released payloads. They stay listed until that succeeds."""
         if not released:
             return
         keys, redis = self._context.keys, at_home(self._context.redis, home)
@@ -165,14 +163,14 @@ class PayloadHomes:
         self._context.writer.lasting -= done
 
     def _named(self) -> Iterable[Claim]:
-        """By what is stored, and by what may be at any moment."""
+        """Yield the payloads that the stored state references or is about to."""
         model = self._model
         initial = model.uncommitted.versions if model.uncommitted is not None else []
         for version in (*model.versions, *model.prepared.values(), *initial):
             yield from version.claims.values()
 
     async def _keep(self, home: int) -> None:
-        """Have what is named stay, and upload what this server does not have."""
+        """Persist referenced payloads, and upload those that the node lacks."""
         writer = self._context.writer
         for version in [*self._model.versions, *self._model.prepared.values()]:
             for part, claim in version.claims.items():
@@ -181,11 +179,11 @@ class PayloadHomes:
                 try:
                     await self._bounded(claim)
                 except WriteRefused as error:
-                    log.warning("%s after a fail-over: uploading again", error)
+                    log.warning("%s after a failover: uploading again", error)
                     await self._model.upload_again(version, only=(part,))
                     await self._bounded(claim)
                 if all(claim.id != named.id for named in self._named()):  # another took its place meanwhile
-                    ttl_s = self._model.spec.limits.superseded_ttl_s  # somebody may be fetching it
+                    ttl_s = self._model.spec.limits.superseded_ttl_s  # A member may be fetching it.
                     writer.released.append(Released(claim, ttl_s, time.monotonic()))
 
     async def _bounded(self, claim: Claim) -> None:
@@ -193,8 +191,8 @@ class PayloadHomes:
             await self._context.writer.keep(claim)
 
     async def _sweep(self, home: int) -> None:
-        """Give what has neither end nor name an end. If we were frozen there may be a successor with payloads of its
-        own: so we look who leads after we have seen a payload, and before we say that it has no name."""
+        """Give unreferenced payloads a TTL. Leadership is checked after each scan, because a frozen leader could
+        otherwise expire its successor's payloads."""
         context, redis = self._context, at_home(self._context.redis, home)
         async for names in lasting(redis, context.keys.at(home)):
             if await context.redis.get(context.keys.epoch) != context.writer.token.encode():
@@ -206,16 +204,16 @@ class PayloadHomes:
 
 
 async def _info(redis: Any) -> dict[str, Any]:
-    """{} where it is not permitted."""
+    """Return the server's INFO, or {} if that is not permitted."""
     try:
         return dict(await redis.info("server", "memory", "replication"))
     except CommandRefused:
         return {}
 
 
-def _may_take_over(said: Any) -> bool:
-    """Whether that is what INFO says of a replica that has its data, and answers."""
-    return isinstance(said, dict) and said.get("state") == "online" and int(said.get("lag", 0)) <= LAG_S
+def _may_take_over(replica: Any) -> bool:
+    """Whether an INFO value describes a synchronized, responsive replica."""
+    return isinstance(replica, dict) and replica.get("state") == "online" and int(replica.get("lag", 0)) <= LAG_S
 
 
 def _share(info: dict[str, Any]) -> float:

@@ -17,7 +17,7 @@ from anabranch.errors import BlobMissing, PayloadError, UnusablePayload
 from anabranch.merge.agreement import Course
 from anabranch.merge.codecs import decode, encoded_bytes
 from anabranch.merge.fragments import Fragment
-from anabranch.merge.merger import inspect, length
+from anabranch.merge.merger import inspect, total_norm
 from anabranch.merge.next_version import VersionData, next_version
 from anabranch.merge.version_parts import Part
 from anabranch.model import Float32, merger_for
@@ -112,7 +112,7 @@ class LocalBackend(MergeBackend):
         verified = await asyncio.get_running_loop().run_in_executor(self._threads, verify)
         self.buffered[offer.sender, offer.entry] = verified
         agreement = self._course(fragment).agreement(offer.sender, verified.sample)
-        whole = length(fragment, verified.norms)
+        whole = total_norm(fragment, verified.norms)
         twin = self._duplicates[fragment.index].twin(offer.sender)
         return Fetched(offer.message.incarnation, offer.sender, offer.entry, whole, agreement, twin)
 

@@ -45,7 +45,7 @@ async def from_worker(store: VersionStore, offer: messages.Init) -> ModelVersion
     if offer.description:
         described = messages.unpack(bytes(await store.blobs.get(offer.description, messages.DESCRIPTION_LIMIT)))
     if not isinstance(described, dict):
-        raise MalformedMessage("the model's description is no map")
+        raise MalformedMessage("the model's description is not a map")
     return ModelVersions(layout, versions, described)
 
 
@@ -84,7 +84,7 @@ def _read_safetensors(path: Path) -> dict[str, NDArray[Any]]:
         with safe_open(path, framework="np") as file:
             types = {name: file.get_slice(name).get_dtype() for name in file.keys()}  # noqa: SIM118 (no mapping)
         for name, kind in types.items():
-            if not re.fullmatch(r"BF16|F16|F32|F64|[IU]\d+|BOOL", kind):  # of few bits, or complex
+            if not re.fullmatch(r"BF16|F16|F32|F64|[IU]\d+|BOOL", kind):  # 8-bit floats or complex numbers
                 raise CheckpointError(f"--init {path}: tensor {name!r} is {kind}: write it as F32, BF16 or F16")
         tensors: dict[str, NDArray[Any]] = load_file(path)
     except (OSError, SafetensorError) as error:

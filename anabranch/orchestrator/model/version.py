@@ -13,7 +13,7 @@ from anabranch.merge.version_parts import Part
 from anabranch.model import Float32
 from anabranch.queue.protocol import messages
 
-MEMBERS: tuple[Part, ...] = ("theta", "difference")  # what they fetch
+MEMBERS: tuple[Part, ...] = ("theta", "difference")  # the parts that members fetch
 LEADERS: tuple[Part, ...] = ("rest", "momentum")  # not read during training
 
 
@@ -25,11 +25,11 @@ class Version:
     momentum: Float32 | None
     claims: dict[Part, messages.Claim] = field(default_factory=dict)
     exact: int = 0  # elements at the end that are never rounded
-    given: memoryview | None = None  # what members hold of it, if differences led there; else Θ, rounded
+    given: memoryview | None = None  # the workers' copy if a difference led to it; None: Θ, rounded
 
     @classmethod
     def stored(cls, claims: dict[Part, messages.Claim], exact: int) -> Version:
-        """Known by its payloads alone: its tensors are elsewhere."""
+        """Return a version with blob references but no tensors."""
         return cls(np.empty(0, np.float32), None, claims, exact)
 
     @property
@@ -39,7 +39,6 @@ class Version:
 
     @property
     def theta_claim(self) -> messages.Claim:
-        """What members are told of."""
         return self.claims["theta"]
 
 

@@ -1,1 +1,1 @@
-"""What a run was given and decided, kept, and done again."""
+"""Recording and replay of a run's decisions and merges."""

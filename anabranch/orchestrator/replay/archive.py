@@ -1,16 +1,16 @@
 """The archive (`--archive-mb`): every contribution that was merged, so that Θ can be computed again.
 
-`anabranch replay merges RUN` does, and names the first version whose bits differ. Frames of a segment:
+`anabranch replay merges RUN` recomputes it and reports the first version whose bits differ. Frames of a segment:
 
     [RUN, spec, layout, "medians", matrix rule, embeddings]    the first frame. Releases that treated every tensor as
         one matrix wrote the first four items, and those that merged mean norms wrote the first three
     [BASE, fragment, Θ, momentum, claims, given]   where the last merge did not lead to it; momentum None: zeros;
-        given: what members hold, if differences led there
+        given: the workers' copy, if differences led there
     [MERGED, fragment, round, base, codec, parts, claims]
-        parts: [sender, incarnation, tokens, digest of the base, weight, payload] of each, and a parcel's number
-        claims: [part, digest, bytes of a chunk] of what was uploaded of a version
+        parts: [sender, incarnation, tokens, digest of the base, weight, payload] of each, and its push number
+        claims: [part, digest, bytes of a chunk] of each uploaded part
 
-A merge is here before its commit, so a leader that was killed between the two leaves one that nobody took.
+A merge is archived before its commit, so a leader killed in between leaves an uncommitted merge.
 """
 
 from __future__ import annotations
@@ -45,14 +45,12 @@ if TYPE_CHECKING:
 FOLDER = "archive"
 RUN, BASE, MERGED = range(3)
 LENGTHS = "medians"
-_LEVEL = 0  # deltas are noise: nothing would be saved
+_LEVEL = 0  # Deltas do not compress.
 
 Payload = bytes | memoryview
 
 
 class Archive(Segments):
-    """Of one run directory."""
-
     def __init__(self, directory: Path, limit_bytes: int) -> None:
         super().__init__(directory / FOLDER, limit_bytes, _LEVEL)
         self._again_at = 0.0
@@ -69,8 +67,7 @@ class Archive(Segments):
         versions: Sequence[Version],
         new: Version,
     ) -> None:
-        """Write a merge down. `payloads`: of `order.parts`, as they came; `versions`: of all fragments, before the
-        merge. Blocks while the disk writes."""
+        """Archive a merge, blocking on disk I/O. `payloads` match `order.parts`; `versions` precede the merge."""
         with self._lock:
             if not self.open and time.monotonic() < self._again_at:
                 return
@@ -82,9 +79,17 @@ class Archive(Segments):
                     self._begin_with(fragment, version)
             self._begin_with(order.fragment, versions[order.fragment])
             parts = [
-                [offer.sender, said.incarnation, said.tokens, said.base_digest, weight, payload, said.parcel]
+                [
+                    offer.sender,
+                    message.incarnation,
+                    message.tokens,
+                    message.base_digest,
+                    weight,
+                    payload,
+                    message.parcel,
+                ]
                 for (offer, weight), payload in zip(order.parts, payloads, strict=True)
-                for said in [offer.message]
+                for message in [offer.message]
             ]
             frame = [MERGED, order.fragment, order.round, order.base, spec.workers.codec, parts, _claims(new)]
             self.add(msgpack.packb(frame))
@@ -103,29 +108,27 @@ class Archive(Segments):
 
 
 def _parcel(part: list[Any]) -> int:
-    """Its number; 0: an answer, as all were that older releases archived."""
+    """Return the push number, or 0 for an answer. Older releases archived only answers."""
     return part[6] if len(part) > 6 else 0
 
 
 def _claims(version: Version) -> list[list[Any]]:
-    """In one order, though uploads end in any: what a replay has is known by them."""
+    """List a version's parts in a fixed order, so that the list identifies the version."""
     return [[part, claim.digest, claim.chunk_bytes] for part, claim in sorted(version.claims.items())]
 
 
-# --- again ----------------------------------------------------------------------------------------------------
+# --- replay ---------------------------------------------------------------------------------------------------
 
 
 @dataclass
 class Index:
-    """What an archive says: the last Θ of each fragment, and (for `workers/replay/retrain.py`) what workers got and
-    sent."""
+    """Each fragment's last Θ, and the payloads that workers received and sent (for `workers/replay/retrain.py`)."""
 
     thetas: dict[int, Float32] = field(default_factory=dict)
     given: dict[bytes, tuple[str, Payload]] = field(default_factory=dict)
     sent: dict[tuple[int, int, bytes | int], tuple[int, Payload]] = field(default_factory=dict)
 
     def note(self, fragment: int, parts: list[list[Any]]) -> None:
-        """Note which contributions were merged."""
         for part in parts:
             _, incarnation, tokens, base, _, payload = part[:6]
             self.sent[incarnation, fragment, _parcel(part) or base] = tokens, payload
@@ -133,8 +136,6 @@ class Index:
 
 @dataclass
 class Remerged(Comparison):
-    """Versions, to the bit."""
-
     segments: int = 0
     merges: int = 0
     contributions: int = 0
@@ -149,8 +150,7 @@ def replay_merges(
     on_segment: Callable[[Path, Remerged], None] = lambda path, so_far: None,
     index: Index | None = None,
 ) -> Remerged:
-    """Compute every archived version of a run directory again, up to the first that differs. `index` is filled.
-    `UsageError` if there is no archive, or no merge that can be read."""
+    """Recompute archived versions up to the first difference, filling `index`. Raise `UsageError` without any."""
     paths = segments(run / FOLDER)
     if not paths:
         raise UsageError(f"{run} has no archive: `anabranch orchestrator` and `up` keep one with --archive-mb")
@@ -163,14 +163,14 @@ def replay_merges(
             total.difference = f"{path.name}: {total.difference}"
             break
     if not total.merges and total.difference is None:
-        raise UsageError(f"{run / FOLDER}: no merge can be read there, so nothing was compared")
+        raise UsageError(f"{run / FOLDER} contains no readable merge, so nothing was compared")
     return total
 
 
 def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
     frames = read_frames(path)
     first = next(frames, None)
-    if first is None:  # its leader died as it began it, or the run goes on and removed it
+    if first is None:  # Its leader died while creating it, or a live run removed it.
         return
     if first[0] != RUN:
         total.difference = "it does not begin with the run's definition"
@@ -185,7 +185,7 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
             theta = decode("fp32", flat, fragment.size)
             momentum = None if flat_momentum is None else decode("fp32", flat_momentum, fragment.size)
             new = VersionData(theta, momentum, memoryview(later[0]) if later and later[0] is not None else None)
-            where = f"fragment {fragment.index} as merging began with it"
+            where = f"the base version of fragment {fragment.index}"
         else:
             _, _, round_, base, codec, parts, claims = frame
             deltas = [decode(cast("Codec", codec), part[5], fragment.size, fragment.exact) for part in parts]
@@ -201,7 +201,7 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
         if new.difference is not None:
             there["difference"] = "int4", new.difference
         if (part := _differing(there, claims)) is not None:
-            total.difference = f"{where}: {part} has other bits than were uploaded"
+            total.difference = f"{where}: {part} differs from the uploaded version"
             return
         reached[fragment.index] = new
         if index is not None:
@@ -222,10 +222,10 @@ def _merger(spec: RunSpec, recorded: list[Any]) -> Merger:
 
 
 def _differing(there: dict[Part, tuple[str, memoryview]], claims: list[list[Any]]) -> str | None:
-    """The first part whose digest is not as claimed: Θ before what follows from it."""
+    """Name the first part whose digest differs, checking Θ first."""
     claimed = {part: (digest, chunk_bytes) for part, digest, chunk_bytes in claims}
-    if claimed.keys() | {"difference"} != there.keys() | {"difference"}:  # a base's is not in there
-        return "what is stored"
+    if claimed.keys() | {"difference"} != there.keys() | {"difference"}:  # A base frame has no difference.
+        return "the set of stored parts"
     for part, (codec, data) in there.items():
         digest, chunk_bytes = claimed.get(part, (None, None))
         if digest is not None and make_claim(SYNCHRONIZER, data, codec, most_bytes=chunk_bytes).digest != digest:

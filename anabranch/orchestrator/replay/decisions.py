@@ -1,8 +1,12 @@
-"""What a run decided, decided once more: its journal fed to a fresh core, every decision and reason compared."""
+"""Replay of a journal through a fresh core, comparing the kind, order and content of every decision.
+
+Reworded reasons are counted but are not differences. Checksums of earlier releases include free text, so they are
+verified by substituting the recorded wording. All other content is then checked exactly.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -10,25 +14,31 @@ from typing import Any
 from anabranch._util.recordings import Comparison, read_frames
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Event
+from anabranch.orchestrator.core.instructions import Instruction
 from anabranch.orchestrator.core.port import Batch, Core
-from anabranch.orchestrator.core.stored_state import from_image, image
+from anabranch.orchestrator.core.state import State
+from anabranch.orchestrator.core.stored_state import from_image, image, pack_record
 from anabranch.orchestrator.replay import journal
+from anabranch.queue.protocol.messages import REASON_LIMIT, VERDICT_REASON_LIMIT, unpack
+
+#: Free text in the state. Decisions depend only on whether it is empty.
+_TEXT_FIELDS = frozenset({"reason", "failure", "gone", "leave", "refused_for", "overclaims"})
 
 
 @dataclass
 class Replayed(Comparison):
-    """How many decisions were compared."""
-
     segments: int = 0
     terms: int = 0
     events: int = 0
     batches: int = 0
     decisions: int = 0
+    reworded: int = 0  # decisions that match except for the text of their reason
 
     @property
     def done(self) -> str:
         what = f"{self.decisions:,} decisions in {self.batches:,} batches over {self.events:,} events"
-        return f"{what}, {self.terms} term{'s' * (self.terms != 1)}"
+        note = f" (wording was not compared: it differs in {self.reworded:,} of the reasons)" if self.reworded else ""
+        return f"{what}, {self.terms} term{'s' * (self.terms != 1)}{note}"
 
 
 Watch = Callable[[Core, Event | Batch, float], None]
@@ -39,10 +49,9 @@ def replay_decisions(
     on_segment: Callable[[Path, Replayed], None] = lambda path, so_far: None,
     watch: Watch = lambda core, what, now: None,
 ) -> Replayed:
-    """Replay segments, oldest first, up to the first difference. `watch` is shown every event that the core was given
-    and every batch that it gave. `UsageError` if there are no segments, or none that can be read."""
+    """Replay segments in order up to the first difference. `watch` receives every event and batch."""
     if not paths:
-        raise UsageError("no journal there: `anabranch orchestrator` and `up` with --dir RUN write RUN/journal")
+        raise UsageError("no journal found: `anabranch orchestrator` and `up` with --dir RUN write RUN/journal")
     total, core = Replayed(), None
     for path in paths:
         core = _replay_segment(path, core, total, watch)
@@ -51,13 +60,12 @@ def replay_decisions(
             total.difference = f"{path.name}: {total.difference}"
             break
     if not total.segments and total.difference is None:
-        raise UsageError(f"{paths[0].parent}: no state can be read there, so nothing was compared")
+        raise UsageError(f"{paths[0].parent} contains no readable state, so nothing was compared")
     return total
 
 
 def _replay_segment(path: Path, before: Core | None, total: Replayed, watch: Watch) -> Core | None:
-    """Feed one segment to a core of its own. `before`: the core at the end of the segment before, which has to be as
-    this one begins if both are of one term."""
+    """Replay one segment. Within a term, it must start in the state of `before`, the previous segment's core."""
     core: Core | None = None
     out: Batch | None = None
     now = 0.0
@@ -70,8 +78,8 @@ def _replay_segment(path: Path, before: Core | None, total: Replayed, watch: Wat
             total.terms += not same_term
             gap = len(frame) > 3 and frame[3]
             # Both in the form of this release: the recording one may have had fewer fields.
-            if before is not None and same_term and not gap and image(before.state) != image(begins):
-                total.difference = "it begins with another state than the segment before it ended with"
+            if before is not None and same_term and not gap and _comparable(before.state) != _comparable(begins):
+                total.difference = "its initial state differs from the final state of the previous segment"
                 return core
             continue
         if core is None:
@@ -85,7 +93,7 @@ def _replay_segment(path: Path, before: Core | None, total: Replayed, watch: Wat
                 total.events += 1
             case journal.TAKEN:
                 out = core.take(everything=frame[1])
-                total.difference = _compare(out, frame[2], now)
+                total.difference = _compare(out, frame[2], now, total)
                 if out is not None:
                     watch(core, out, now)
                 total.batches += 1
@@ -98,21 +106,52 @@ def _replay_segment(path: Path, before: Core | None, total: Replayed, watch: Wat
     return core
 
 
-def _compare(batch: Batch | None, recorded: list[list[Any]], now: float) -> str | None:
-    """What differs first between a batch and its record."""
+def _comparable(state: State) -> bytes:
+    def strip(value: Any, key: object = None) -> Any:
+        if isinstance(value, dict):
+            return {name: strip(item, name) for name, item in value.items()}
+        if isinstance(value, list):
+            return [strip(item) for item in value]
+        return bool(value) if isinstance(value, str) and key in _TEXT_FIELDS else value
+
+    return pack_record(strip(unpack(image(state))))
+
+
+def _recorded_wording(batch: Batch, recorded: list[list[Any]]) -> Callable[[str], str]:
+    """Map a batch's texts to the recorded ones. Messages quote a reason whole, truncated or without its prefix."""
+    pairs = [(instruction.reason, old[1]) for instruction, old in zip(batch.instructions, recorded, strict=False)]
+    texts = {new.partition(": ")[2]: old.partition(": ")[2] for new, old in pairs if ": " in new}
+    for limit in (VERDICT_REASON_LIMIT, REASON_LIMIT, None):
+        texts |= {new[:limit]: old[:limit] for new, old in pairs}
+    return lambda text: texts.get(text, text)
+
+
+def _old_checksums(instruction: Instruction, wording: Callable[[str], str]) -> Iterator[int]:
+    """Yield the checksum with the recorded text for each length limit, which only the old text may have exceeded."""
+    for limit in (None, VERDICT_REASON_LIMIT, REASON_LIMIT):
+        yield journal.decision_record(instruction, lambda text: wording(text)[:limit])[2]  # noqa: B023
+
+
+def _compare(batch: Batch | None, recorded: list[list[Any]], now: float, total: Replayed) -> str | None:
+    """Describe the first difference between a batch and its record, and count reworded reasons."""
     if batch is None:
-        return f"at {now:.3f} s nothing is decided, recorded are {len(recorded)} decisions"
+        return f"at {now:.3f} s the replay decides nothing, but the journal has {len(recorded)} decisions"
     where = f"batch {batch.number}, at {now:.3f} s"
+    wording = _recorded_wording(batch, recorded)
     for index, instruction in enumerate(batch.instructions):
-        kind, reason, checksum = journal.said(instruction)
+        kind, reason, checksum = journal.decision_record(instruction)
         if index >= len(recorded):
-            return f"{where}: {kind} “{reason}” is decided, nothing of it is recorded"
-        if [kind, reason] != recorded[index][:2]:
+            return f"{where}: the replay decides {kind} “{reason}”, which is not in the journal"
+        if kind != recorded[index][0]:
             then = f"{recorded[index][0]} “{recorded[index][1]}”"
-            return f"{where}, decision {index + 1}: recorded is {then}, decided now {kind} “{reason}”"
-        if checksum != recorded[index][2]:
-            return f"{where}, decision {index + 1}: {kind} “{reason}” has another content now: {instruction!r:.400}"
+            return f"{where}, decision {index + 1}: the journal has {then}, but the replay decides {kind} “{reason}”"
+        if checksum != recorded[index][2] and recorded[index][2] not in _old_checksums(instruction, wording):
+            return (
+                f"{where}, decision {index + 1}: {kind} “{reason}” has different content in the replay: "
+                f"{instruction!r:.400}"
+            )
+        total.reworded += reason != recorded[index][1]
     if len(recorded) > len(batch.instructions):
         kind, reason, _ = recorded[len(batch.instructions)]
-        return f"{where}: recorded is {kind} “{reason}”, it is not decided now"
+        return f"{where}: the journal has {kind} “{reason}”, which the replay does not decide"
     return None

@@ -1,14 +1,14 @@
-"""The journal: everything a leading core was given and what it said, beside the tape in the run directory.
+"""The journal: a record of the leading core's events and decisions in the run directory.
 
-`anabranch replay decisions RUN` feeds it to a fresh core and compares every decision and reason (`decisions.py`).
-Each term begins a segment, and each begins with an image of the state, so any of them can be replayed by itself. What
-a batch decided is in the file before it is stored, so a process that is killed leaves the reasons for all it did.
+`anabranch replay decisions RUN` replays it (`decisions.py`). Each term starts a segment, and each segment starts with
+a state image, so it can be replayed alone. A batch is journaled before it is stored, so a killed process leaves the
+reasons for all its writes.
 
 | frame | content |
 | --- | --- |
 | `[IMAGE, note, image]` | the state, exactly (`core/stored_state.py`); `note` names the term, for people |
-| `[EVENT, now, kind, …]` | `step`; what was heard is kept as the envelope that was read |
-| `[TAKEN, everything, [[kind, reason, checksum], …]]` | `take`, and each instruction that came |
+| `[EVENT, now, kind, …]` | `step`; a message is kept as the envelope that was read |
+| `[TAKEN, everything, [[kind, reason, checksum], …]]` | `take`, and each instruction; checksums omit free text |
 | `[STORED, number, now]` | `stored` |
 
 Where the disk was full for a while, another segment begins in the middle of a term: `[IMAGE, note, image, True]`.
@@ -16,6 +16,7 @@ Where the disk was full for a while, another segment begins in the middle of a t
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, get_args
 from zlib import crc32
@@ -36,9 +37,9 @@ IMAGE, EVENT, TAKEN, STORED = range(4)
 
 _EVENTS: dict[str, TypeAdapter[Any]] = {kind.__name__: TypeAdapter(kind) for kind in get_args(Event)}
 
-_pack = msgpack.Packer().pack  # one for all: making a packer costs more than a frame
+_pack = msgpack.Packer().pack  # shared, because creating a packer costs more than packing a frame
 
-Said = tuple[str, str, int]  # kind, reason, checksum of everything in it
+DecisionRecord = tuple[str, str, int]  # kind, reason, checksum
 
 
 def image_frame(state: State, note: str, *, gap: bool = False) -> bytes:
@@ -57,7 +58,6 @@ def event_frame(event: Event, now: float, run: str) -> bytes:
 
 
 def read_event(frame: list[Any], run: str) -> tuple[Event, float]:
-    """The inverse of `event_frame`."""
     _, now, kind, *rest = frame
     if kind == "Heard":
         sender, entry, data = rest
@@ -67,7 +67,7 @@ def read_event(frame: list[Any], run: str) -> tuple[Event, float]:
 
 
 def taken_frame(batch: Batch, *, everything: bool) -> bytes:
-    frame: bytes = _pack((TAKEN, everything, [said(i) for i in batch.instructions]))
+    frame: bytes = _pack((TAKEN, everything, [decision_record(i) for i in batch.instructions]))
     return frame
 
 
@@ -76,21 +76,26 @@ def stored_frame(number: int, now: float) -> bytes:
     return frame
 
 
-def said(instruction: Instruction) -> Said:
-    """What is compared of an instruction, and shown where it differs."""
+def decision_record(instruction: Instruction, reword: Callable[[str], str] = lambda text: "") -> DecisionRecord:
+    """Return the journal's record of an instruction. The checksum covers all free text as `reword` returns it."""
     kind = type(instruction).__name__
     match instruction:
         case Tell(message=message):
-            kind = f"Tell {message.type}"
-            content: Any = [message.model_dump(), instruction.on_tape, instruction.details]
-        case Fetch(offer=offer):  # a contribution is what lies there: the journal has it already
+            kind, fields = f"Tell {message.type}", message.model_dump()
+            for part in (fields, *fields.get("verdicts", ())):
+                if "reason" in part:
+                    part["reason"] = reword(part["reason"])
+            if fields.get("refused"):  # The presence of this text is itself the decision.
+                fields["refused"] = reword(fields["refused"]) or True
+            content: Any = [fields, instruction.on_tape, instruction.details]
+        case Fetch(offer=offer):  # The journal already holds the contribution's envelope.
             content = [offer.sender, offer.entry]
         case Merge(parts=parts):
             content = [instruction.round, [[offer.sender, offer.entry, weight] for offer, weight in parts]]
         case FetchInit():
             content = [instruction.incarnation, instruction.entry]
         case _:
-            content = vars(instruction)
+            content = {**vars(instruction), "reason": reword(instruction.reason)}
     return kind, instruction.reason, crc32(_pack(content))
 
 
@@ -99,23 +104,20 @@ _LEVEL = 1  # heartbeats are alike: more effort saves little
 
 
 class Journal(Segments):
-    """Of one run directory."""
-
     def __init__(self, directory: Path, limit_bytes: int = LeadOptions.journal_mb * MB) -> None:
         super().__init__(directory / FOLDER, limit_bytes, _LEVEL)
 
     def begin(self, state: State, note: str, *, gap: bool = False) -> None:
-        """A new segment, from this state on. `gap`: what came before it could not be written."""
+        """Start a segment with this state. `gap` means that the preceding frames could not be written."""
         self.start(image_frame(state, note, gap=gap))
         if not self.open:
             self.remove_last()
 
 
 class JournaledCore(Core):
-    """A core whose port is written down."""
+    """A core that journals its calls. `note` is a human-readable name for the term."""
 
     def __init__(self, state: State, journal: Journal, note: str) -> None:
-        """`note`: which term this is, for people."""
         super().__init__(state)
         self._journal = journal
         self._note = note

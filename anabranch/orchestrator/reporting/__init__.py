@@ -1,1 +1,1 @@
-"""What a synchronizer tells beside its decisions: history, metrics, alerts, trackers, the tape."""
+"""Observability: history, metrics, alerts, experiment trackers and the event log."""

@@ -1,4 +1,4 @@
-"""Alerts to a webhook: what the diagnosis says, once when it begins and once when it is over."""
+"""Webhook alerts, sent once when a finding appears and once when it is resolved."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from anabranch.queue.client.retries import STALL
 
 log = logging.getLogger("anabranch.synchronizer")
 
-HOLD_S = 10.0  # what passes sooner alarms nobody
-OVER_S = 30.0  # after so long without a finding it is over; until then it is still the same one
+HOLD_S = 10.0  # Shorter findings raise no alert.
+OVER_S = 30.0  # time without a finding before it counts as resolved
 LOOK_S = 1.0
 POST_S = 10.0
 AGAIN_S = 30.0  # between two tries to reach the receiver
-MOST_WAITING = 100  # for a receiver that is away; the oldest go
+MOST_WAITING = 100  # alerts queued for an unreachable receiver; the oldest are dropped
 
-Finding = dict[str, str]  # as pictures have it
+Finding = dict[str, str]  # as in status snapshots
 
 
 @dataclass
@@ -38,18 +38,18 @@ class _Seen:
 
 @dataclass
 class Alerts:
-    """Which alerts are due: every kind of finding once, however often its figures change."""
+    """Deduplicates alerts by kind of finding."""
 
     run: str
     _seen: dict[str, _Seen] = field(default_factory=dict)  # by kind
 
     @property
     def told(self) -> list[Finding]:
-        """What was told and is not over."""
+        """The findings whose alerts are firing."""
         return [seen.finding for seen in self._seen.values() if seen.told]
 
     def take(self, findings: Iterable[Finding], now: float) -> list[dict[str, Any]]:
-        """What is to be told at this instant, in seconds of a clock that never goes back."""
+        """Return the alerts due at the monotonic time `now`."""
         for finding in findings:
             if finding["tone"] != "quiet":
                 seen = self._seen.setdefault(finding["kind"], _Seen(finding, now, now))
@@ -65,33 +65,33 @@ class Alerts:
         return due
 
     def _alert(self, finding: Finding, status: str) -> dict[str, Any]:
-        """`text` is what chat services show."""
-        over = "over: " if status == "resolved" else ""
+        """Build an alert. Chat services display its `text`."""
+        over = "resolved: " if status == "resolved" else ""
         text = f"run {self.run}: {over}{finding['says']}" + ("" if over else f"; {finding['remedy']}")
         return {"status": status, "run": self.run, **finding, "text": text, "time": round(time.time(), 3)}
 
 
 def check_receiver(url: str) -> None:
-    """Raises `UsageError` for what cannot be posted to."""
+    """Raise `UsageError` unless the URL is HTTP or HTTPS."""
     if not url.startswith(("http://", "https://")):
-        raise UsageError(f"--alert-url {url!r}: an address that takes a POST is expected, as https://host/path")
+        raise UsageError(f"--alert-url {url!r}: expected a URL that accepts a POST, such as https://host/path")
 
 
 @dataclass
 class _Leader:
-    """What another process that leads now has found."""
+    """The cached findings of another process that now leads."""
 
-    picture: Callable[[], Awaitable[dict[str, Any]]]
+    snapshot: Callable[[], Awaitable[dict[str, Any]]]
     looked_at: float = -math.inf
     findings: list[Finding] | None = None  # None: not known
 
     async def still(self, told: list[Finding], now: float) -> list[Finding]:
-        """Those of what we told that go on there."""
+        """Return those of our firing findings that the leader still reports."""
         if now - self.looked_at >= OVER_S / 3:
             self.looked_at, self.findings = now, None
             with suppress(AnabranchError, *STALL):
                 async with asyncio.timeout(POST_S):
-                    self.findings = (await self.picture())["findings"]
+                    self.findings = (await self.snapshot())["findings"]
         if self.findings is None:
             return told
         kinds = {finding["kind"] for finding in told}
@@ -99,16 +99,14 @@ class _Leader:
 
 
 async def send_alerts(
-    url: str, picture: Callable[[], dict[str, Any]], stored: Callable[[], Awaitable[dict[str, Any]]]
+    url: str, snapshot: Callable[[], dict[str, Any]], stored: Callable[[], Awaitable[dict[str, Any]]]
 ) -> None:
-    """Post each alert as JSON, without end. Whoever stands by is silent: the leader tells. Only of what it told while
-    it led itself it says when that is over, which it reads in the picture that the leader has `stored`.
-
-    The address is often a secret, so errors are said without their words, which quote it."""
+    """Post alerts as JSON until cancelled. A standby only resolves its own earlier alerts, using the leader's
+    `stored` snapshot. Error texts are not logged, because they quote the URL, which is often secret."""
     alerts, waiting, failed_at, leader = None, list[dict[str, Any]](), -AGAIN_S, _Leader(stored)
     async with ClientSession(timeout=ClientTimeout(total=POST_S), trust_env=True) as http:  # its proxies
         while True:
-            shown, now = picture(), time.monotonic()
+            shown, now = snapshot(), time.monotonic()
             if shown["leader"] and alerts is None:
                 alerts = Alerts(shown["run"])
             if alerts is not None:
@@ -122,10 +120,10 @@ async def send_alerts(
                         answer.raise_for_status()
                 except (ClientError, TimeoutError) as error:
                     failed_at = now
-                    said = (
+                    message = (
                         f"status {error.status}" if isinstance(error, ClientResponseError) else type(error).__name__
                     )
-                    log.warning("no alert was sent (%s): it is tried again; or change --alert-url", said)
+                    log.warning("an alert could not be sent (%s) and will be retried; check --alert-url", message)
                 else:
                     waiting.pop(0)
             await asyncio.sleep(LOOK_S)

@@ -1,10 +1,8 @@
-"""What a run was like from its beginning: a few figures at even times, fewer of them the longer it lasts.
+"""Downsampled time series of a run's metrics, for display only.
 
-For people only: nothing is decided by it. It lies in Redis and in checkpoints, so a page that is loaded again, a new
-leader and a restored run go on with the same curves, and count on from where they were.
-
-Fields of the key `history`, and of a checkpoint: `run` and `member:<name>` have a series, `new:<either>` what came
-after that was written, `newest` the run's last figures, which may be hours younger than the last row.
+They are stored in Redis and in checkpoints, so they survive failovers and restores. The fields `run` and
+`member:<name>` hold a series, `new:<either>` holds rows added since, and `newest` holds the run's latest values,
+which may be hours newer than the last row.
 """
 
 from __future__ import annotations
@@ -16,9 +14,9 @@ from typing import Any
 
 import msgpack
 
-Row = list[Any]  # instant in seconds since 1970, then figures; None: not known then
+Row = list[Any]  # Unix time, then values; None if unknown
 
-#: Columns of the run's own series. What is counted goes on over all members and leaders.
+#: Columns of the run's series. Counters accumulate over all members and leaders.
 RUN = (
     "time", "tokens", "trained", "merged_rounds", "abandoned_rounds", "bytes", "worker_s", "done",
     "live", "participating", "loss", "goodput", "memory",
@@ -28,13 +26,13 @@ MEMBER = ("time", "steps", "trained", "merged", "loss", "step_s", "pressure", "l
 
 RUN_ROWS, RUN_EVERY_S = 360, 1.0
 MEMBER_ROWS, MEMBER_EVERY_S = 120, 2.0
-MEMBERS_A_SECOND = 50  # of many members each is looked at less often
-NAMES_KEPT = 1024  # whoever was here last stays
-WRITE_EVERY_S = 10.0  # what a crash may cost of the curves
-LATELY_S = 30.0  # over which rates are taken
-COUNTED = ("trained", "bytes", "worker_s")  # here, and nowhere else: the other figures are the core's
+MEMBERS_A_SECOND = 50  # Larger runs sample each member less often.
+NAMES_KEPT = 1024  # the most recently seen
+WRITE_EVERY_S = 10.0  # history that a crash can lose
+LATELY_S = 30.0  # window for rates
+COUNTED = ("trained", "bytes", "worker_s")  # counted here; the other values come from the core
 _RUN_FIELD, _MEMBER_PREFIX, _NEW_PREFIX, _NEWEST_FIELD = "run", "member:", "new:", "newest"
-_NEW_SHARE = 4  # once more than one row in so many is new, all are written
+_NEW_SHARE = 4  # The series is rewritten once more than 1/4 of its capacity is new.
 _DAMAGE = (ValueError, TypeError, KeyError, IndexError, UnicodeDecodeError, msgpack.UnpackException)
 
 
@@ -46,9 +44,9 @@ class Series:
         self.newest: Row | None = None  # as offered, whether or not it was time for one
         self.every_s = every_s
         self._most = most
-        self._whole = 0  # of the rows, those that were written as one
-        self._whole_every_s = every_s  # when they were
-        self._written = 0  # and those that were written at all
+        self._whole = 0  # rows in the last full write
+        self._whole_every_s = every_s  # their interval
+        self._written = 0  # rows written in total
 
     def offer(self, row: Row) -> None:
         """Keep this row if it is time for one."""
@@ -79,7 +77,7 @@ class Series:
         return data
 
     def news(self) -> tuple[bytes | None, bytes | None]:
-        """What is to be written: the whole series, or the rows that were added since; None: nothing."""
+        """Return the pending write: either the whole series or the rows added since."""
         if self._written == len(self.rows):
             return None, None
         self._written = len(self.rows)
@@ -89,7 +87,7 @@ class Series:
         return self.pack(), None
 
     def columns(self, names: Sequence[str]) -> dict[str, list[Any]]:
-        """As charts want it: one list for each name, up to the newest figures."""
+        """Return one list per column, including the newest values."""
         rows = self.rows
         if self.newest is not None and (not rows or self.newest[0] > rows[-1][0]):
             rows = [*rows, self.newest]
@@ -97,13 +95,11 @@ class Series:
 
 
 class History:
-    """The series of one run."""
-
     def __init__(self, stored: Mapping[bytes, bytes] | None = None) -> None:
-        """`stored`: as `pack` gave it; what is damaged of it begins anew."""
+        """Load the output of `pack`. A damaged series starts empty."""
         self.run = Series(RUN_ROWS, RUN_EVERY_S)
         self.members: dict[str, Series] = {}
-        self.began: float | None = None  # as it was first said: what is named after it keeps its name
+        self.began: float | None = None  # never changes, because tracker runs are named after it
         stored = stored or {}
         for name, data in stored.items():
             if not name.startswith((_NEW_PREFIX.encode(), _NEWEST_FIELD.encode())):
@@ -117,9 +113,9 @@ class History:
         self.counted: dict[str, float] = {key: last[key] or 0.0 for key in COUNTED}
         self._counted_written = dict[str, float]()
         self._known: dict[int, tuple[float, float]] = {}  # incarnation: tokens trained and bytes sent, last seen
-        self._lately: deque[tuple[float, Row]] = deque()  # with an instant of a clock that nobody sets
-        self._written_at: float | None = None  # of that clock
-        self._now: float | None = None  # what it was, if somebody said so
+        self._lately: deque[tuple[float, Row]] = deque()  # with monotonic timestamps
+        self._written_at: float | None = None
+        self._now: float | None = None  # the caller's last monotonic time
 
     def _restore(self, name: str, data: bytes, new: bytes | None) -> None:
         every_s, rows = msgpack.unpackb(data)
@@ -139,8 +135,7 @@ class History:
             self.members[name.removeprefix(_MEMBER_PREFIX)] = series
 
     def _restore_newest(self, data: bytes) -> None:
-        """Restore the newest figures. An older release, which does not write them, may have led since: then the
-        higher count is right."""
+        """Restore the newest values, unless an older release that does not write them has counted further since."""
         began, row = msgpack.unpackb(data)
         if len(row) != len(RUN):
             raise ValueError(_NEWEST_FIELD)
@@ -149,8 +144,7 @@ class History:
             self.run.newest = row
 
     def take(self, shown: Mapping[str, Any], time: float, now: float | None = None) -> None:
-        """A picture of the run (`view.py`), as it is at this instant of the wall clock. `now`: of one that nobody
-        sets; without it the wall clock is believed as long as it goes on."""
+        """Record a status snapshot at the wall-clock `time`. Durations use the monotonic `now` if it is given."""
         passed_s = self._passed_s(time, now)
         self._count(shown, passed_s)
         row = [time, shown["tokens"], *self._figures(shown)]
@@ -162,21 +156,21 @@ class History:
         if self.began is None:
             self.began = time
         patience_s = len(shown["members"]) / MEMBERS_A_SECOND
-        newest = {member["name"]: member for member in shown["members"] if member["role"] == "worker"}  # of two lives
+        newest = {member["name"]: member for member in shown["members"] if member["role"] == "worker"}  # the latest
         for name, member in newest.items():
             series = self.members.setdefault(name, Series(MEMBER_ROWS, MEMBER_EVERY_S))
             series.every_s = max(series.every_s, patience_s)
             series.offer(_of_member(member, time))
 
     def _passed_s(self, time: float, now: float | None) -> float:
-        """Since the last picture; 0 for the first."""
+        """Return the time since the last snapshot, or 0 for the first."""
         before, self._now = self._now, now
         if not self._lately:
             return 0.0
         return max(0.0, time - self._lately[-1][1][0] if now is None or before is None else now - before)
 
     def _count(self, shown: Mapping[str, Any], passed_s: float) -> None:
-        """Keep counting what only ever grows, although members leave."""
+        """Accumulate counters that must not fall when members leave."""
         here: dict[int, tuple[float, float]] = {}
         for member in shown["members"]:
             if member["role"] == "worker":
@@ -206,7 +200,7 @@ class History:
         ]
 
     def pace(self) -> dict[str, float | None]:
-        """How fast it goes, over the last half minute; None: not known yet."""
+        """Return throughput over the last `LATELY_S`. Unknown values are None."""
         if not self._lately:
             return {}
         (since, oldest), (until, newest) = self._lately[0], self._lately[-1]
@@ -230,7 +224,6 @@ class History:
         }
 
     def pack(self) -> dict[str, bytes]:
-        """Everything, by field of the key `history`."""
         return {name: series.pack() for name, series in self._series()} | self._pack_newest()
 
     def _series(self) -> Iterator[tuple[str, Series]]:
@@ -244,8 +237,8 @@ class History:
         return {_NEWEST_FIELD: msgpack.packb([self.began, self.run.newest])}
 
     def news(self, *, last: bool = False) -> tuple[dict[str, bytes], list[str]]:
-        """The fields to write now, and those to delete. Counts are written whenever they changed: nobody may see a
-        figure that the next leader does not know. `last`: this leader writes nothing after this."""
+        """Return the fields to write and to delete. Changed counters are always written, so that the next leader
+        never shows lower values. `last` marks this leader's final write."""
         if not self._lately:
             return {}, []
         now, found, gone = self._lately[-1][0], dict[str, bytes](), list[str]()

@@ -1,23 +1,19 @@
-"""Whether the server's replicas keep up.
-
-The server drops one that is too far behind, and copies everything to it anew: where that happens again and again,
-nothing can take over from the server.
-"""
+"""Detection of lagging replicas. One that repeatedly needs a full resync cannot take over from the server."""
 
 from __future__ import annotations
 
 from collections import deque
 from typing import Any
 
-from anabranch.orchestrator.core.status import findings as troubles
+from anabranch.orchestrator.core.status import findings
 from anabranch.orchestrator.core.status.findings import Finding
 
 LATELY_S = 900.0
-MORE = 2  # full copies than replicas: each may have been attached just now, and one of them started again
+MORE = 2  # resyncs beyond one per replica; attaching each and restarting one is normal
 
 
 class Replicas:
-    """Counts how often the server copied everything to a replica lately."""
+    """Counts recent full resyncs."""
 
     def __init__(self) -> None:
         self.trouble: Finding | None = None
@@ -29,7 +25,7 @@ class Replicas:
         return self._counted is not None
 
     def look(self, info: dict[str, Any], now: float) -> None:
-        """`info`: its sections `stats` and `replication`; `now` in seconds of a clock that never goes back."""
+        """Read the INFO sections `stats` and `replication` at the monotonic time `now`."""
         counted = int(info.get("sync_full", 0))
         if self._counted is not None:
             self._copies.extend([now] * (counted - self._counted))
@@ -37,4 +33,4 @@ class Replicas:
         while self._copies and now - self._copies[0] > LATELY_S:
             self._copies.popleft()
         again = len(self._copies) >= max(1, int(info.get("connected_slaves", 0))) + MORE
-        self.trouble = troubles.lagging_replica(len(self._copies), LATELY_S) if again else None
+        self.trouble = findings.lagging_replica(len(self._copies), LATELY_S) if again else None

@@ -1,4 +1,4 @@
-"""The tape: every decision with its reason, as a stream and as a file in the run directory."""
+"""The event log ("tape"): every decision with its reason, as a stream and as a file in the run directory."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ _RECENT = 200  # events the page can show
 _LINE_BYTES = 8192  # generous for one event: a merge has a verdict for each worker
 
 
-#: What happens in every round: the log has it at `--debug` only, and the page where it is asked for.
+#: Per-round events, which are logged only with `--debug` and hidden on the page by default.
 ROUTINE = frozenset({"opened", "called", "merged", "settled", "told closed", "leased", "redone"})
 
 Event = dict[str, Any]
 
 
 def tape_event(instruction: Instruction) -> Event | None:
-    """An instruction as an event of the tape, with plain values; None if it is not for the tape."""
+    """Convert an instruction to an event log entry, or return None if it is not logged."""
     reason = instruction.reason
     match instruction:
         case Note():
@@ -45,13 +45,13 @@ def tape_event(instruction: Instruction) -> Event | None:
         case Tell():
             if not instruction.on_tape:
                 return None
-            said = {**plain(instruction.message), **plain(instruction.details), "reason": reason}
-            return {"kind": instruction.on_tape, **said}
+            fields = {**plain(instruction.message), **plain(instruction.details), "reason": reason}
+            return {"kind": instruction.on_tape, **fields}
     return {"kind": instruction.kind, **plain(instruction)} if instruction.kind else None
 
 
 def plain(value: Any) -> Any:
-    """As JSON and msgpack have it, without claims: where a payload lies says nothing to people."""
+    """Convert to JSON-compatible values, omitting blob references."""
     if isinstance(value, bytes):
         return value.hex()
     if isinstance(value, BaseModel):
@@ -66,27 +66,24 @@ def plain(value: Any) -> Any:
 
 
 class Tape:
-    """Events that are already stored in Redis, kept for the page and appended to `tape.jsonl`.
+    """Events already stored in Redis, cached for the page and appended to the rotating file `tape.jsonl`.
 
-    Lines are handed to the operating system as they come and fsynced on `close`; what a full disk does not take waits
-    for room. Wall-clock time is only a remark for people: nothing is decided by it. `id` numbers a run's events over
-    all leaders; what a crash kept out of the file is filled in from the stream by the next one.
-
-    The file is bounded: when it is full it becomes `tape.1.jsonl`, that `tape.2.jsonl` …, and the oldest goes.
+    Lines are written as they come, buffered while the disk is full, and fsynced on `close`. Timestamps are only
+    informative. Ids continue across leaders, and a new leader fills gaps in the file from the stream.
     """
 
     def __init__(self, directory: Path | None, limit_bytes: int = LeadOptions.tape_mb * MB) -> None:
-        """`limit_bytes`: what all files together may grow to, give or take an event; 0: no limit, one file."""
+        """`limit_bytes` approximately bounds all files together; 0 means one unlimited file."""
         self.recent: deque[dict[str, Any]] = deque(maxlen=_RECENT)
         self.number = 0
-        self.last_id = 0  # of the newest event stored
+        self.last_id = 0  # id of the newest stored event
         self._next_id = 1
         self._directory = directory
         self._part_bytes = limit_bytes // PARTS
         self._written = 0  # bytes in the current file
         self._file: FileIO | None = None
         self._waiting = bytearray()  # to be written
-        self.unstored: list[Event] = []  # of the transaction that is on its way
+        self.unstored: list[Event] = []  # events of the transaction in flight
         self.failing = False  # the file cannot be written: the stream must keep what is missing
         if directory is not None:
             for event in _last_events(directory, _RECENT):
@@ -108,7 +105,7 @@ class Tape:
         return stamped
 
     def catch_up(self, stored: list[dict[str, Any]]) -> None:
-        """Take over from another leader, or a former life: what the stream has and the file lacks, oldest first."""
+        """Append stored events that the file lacks, after a failover or restart."""
         for event in stored:
             if event.get("id", 0) > self.last_id:
                 self.append(event)
@@ -125,8 +122,7 @@ class Tape:
             self._written += len(line)
 
     def _begin_another(self) -> None:
-        """Begin a new file when this one is full: each file gets the next older name. If renaming fails, the file
-        goes on to grow."""
+        """Rotate the files. If renaming fails, the current file keeps growing."""
         assert self._directory is not None
         assert self._file is not None
         self._write()
@@ -150,7 +146,7 @@ class Tape:
 
     def _write(self) -> None:
         assert self._file is not None
-        while self._waiting:  # of a large write only a part may be done
+        while self._waiting:  # Writes may be partial.
             del self._waiting[: self._file.write(self._waiting)]
 
     def _guarded(self, action: Callable[[], object]) -> None:
@@ -175,12 +171,12 @@ class Tape:
 
 
 def parts(directory: Path) -> list[Path]:
-    """The tape's files in a run directory, oldest first."""
+    """The event log's files in a run directory, oldest first."""
     return [path for name in reversed(_NAMES) if (path := directory / name).exists()]
 
 
 def events_in(directory: Path) -> Iterator[Event]:
-    """Everything on file, oldest first; a line that a crash cut short is left out."""
+    """Yield all events on disk, oldest first, skipping truncated lines."""
     with _opened(directory) as files:
         for file in reversed(files):
             yield from filter(None, map(_read_line, file))
@@ -188,8 +184,7 @@ def events_in(directory: Path) -> Iterator[Event]:
 
 @contextmanager
 def _opened(directory: Path) -> Iterator[list[BinaryIO]]:
-    """The tape's files, newest first. A run that goes on gives them older names meanwhile: in this order a file may
-    be met twice, but none is missed."""
+    """Open the files newest first. In this order a concurrent rotation can repeat a file but not hide one."""
     with ExitStack() as stack:
         files: list[BinaryIO] = []
         for name in _NAMES:
@@ -218,7 +213,7 @@ def _cut_short(path: Path) -> bool:
 
 
 def _last_events(directory: Path, most: int) -> list[dict[str, Any]]:
-    """The end of a tape from an earlier life, oldest first."""
+    """Return the last events on disk, oldest first."""
     events: list[dict[str, Any]] = []
     with _opened(directory) as files:
         for file in files:

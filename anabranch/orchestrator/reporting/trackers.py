@@ -1,7 +1,4 @@
-"""A run's figures in an experiment tracker, over global tokens: TensorBoard, Weights & Biases, trackio, MLflow.
-
-The leader writes them. A new leader, or the same run another day, goes on in the same place.
-"""
+"""Export of metrics by global tokens to TensorBoard, W&B, trackio or MLflow. A new leader continues the series."""
 
 from __future__ import annotations
 
@@ -23,16 +20,16 @@ from anabranch.errors import UsageError
 log = logging.getLogger("anabranch.synchronizer")
 
 EVERY_S = 10.0
-CLOSE_S = 10.0  # for what is still on its way to a tracker
+CLOSE_S = 10.0  # time to flush a tracker at shutdown
 
 Figures = Mapping[str, float]
 
 
 class Sink(Protocol):
-    """A place for figures. All calls come from one thread at a time; any of them may take long, or raise."""
+    """A tracker. Calls come from one thread at a time, and may block or raise."""
 
     def log(self, tokens: int, figures: Figures) -> None:
-        """`tokens` never falls for one figure."""
+        """Log values. `tokens` never decreases for a given metric."""
 
     def close(self) -> None: ...
 
@@ -43,7 +40,7 @@ class TensorBoard:
     def __init__(self, where: str, name: str, identity: str) -> None:
         self._writer = import_module("tensorboardX").SummaryWriter(
             f"{where}/{identity}",
-            filename_suffix=f".{secrets.token_hex(4)}",  # two of one second must not be one
+            filename_suffix=f".{secrets.token_hex(4)}",  # Files created in the same second must differ.
         )
 
     def log(self, tokens: int, figures: Figures) -> None:
@@ -71,8 +68,6 @@ class WandB:
 
 
 class Trackio:
-    """A run of a project."""
-
     def __init__(self, where: str, name: str, identity: str) -> None:
         self._run = import_module("trackio").init(
             project=where, name=identity, resume="allow", auto_log_cpu=False, auto_log_gpu=False
@@ -86,7 +81,7 @@ class Trackio:
 
 
 class MLflow:
-    """A run of an experiment, found again by its tag; where the server is says MLFLOW_TRACKING_URI."""
+    """An MLflow run on MLFLOW_TRACKING_URI, resumed by its tag."""
 
     def __init__(self, where: str, name: str, identity: str) -> None:
         self._mlflow = import_module("mlflow")
@@ -114,12 +109,11 @@ SINKS: dict[str, Callable[[str, str, str], Sink]] = {
 }
 
 
-_PACKAGES = {"tensorboard": "tensorboardX"}  # that are not called as their kind is
+_PACKAGES = {"tensorboard": "tensorboardX"}  # where the package name differs
 
 
 def parse_sink(text: str) -> tuple[str, str]:
-    """Kind and place of `tensorboard:FOLDER`, `wandb:PROJECT` …; `UsageError` for anything else, and if the tracker's
-    package is missing: it is imported when there are figures, which may be hours later."""
+    """Parse `KIND:WHERE`. The package is checked now, because its import may happen hours later."""
     kind, _, where = text.partition(":")
     if kind not in SINKS or not where:
         raise UsageError(f"--sink {text!r}: expected KIND:WHERE, where KIND is one of {', '.join(SINKS)}")
@@ -128,14 +122,13 @@ def parse_sink(text: str) -> tuple[str, str]:
     return kind, where
 
 
-async def fill(kind: str, where: str, picture: Callable[[], dict[str, Any]]) -> None:
-    """Write a run's figures now and then while this process leads it, without end. What a tracker cannot take is
-    said in the log, and training goes on."""
+async def fill(kind: str, where: str, snapshot: Callable[[], dict[str, Any]]) -> None:
+    """Export metrics periodically while this process leads. Tracker errors are logged and never stop training."""
     filling, failing = _Filling(kind, where), False
     try:
         while True:
             await asyncio.sleep(EVERY_S)
-            shown = picture()
+            shown = snapshot()
             if not shown["leader"] or shown["began"] is None:
                 continue
             try:
@@ -143,7 +136,7 @@ async def fill(kind: str, where: str, picture: Callable[[], dict[str, Any]]) -> 
                 failing = False
             except Exception as error:  # whatever a tracker raises
                 if not failing:
-                    log.warning("--sink %s:%s: %s: %s; training goes on", kind, where, type(error).__name__, error)
+                    log.warning("--sink %s:%s: %s: %s; training continues", kind, where, type(error).__name__, error)
                 failing = True
     finally:
         if filling.sink is not None:
@@ -153,20 +146,20 @@ async def fill(kind: str, where: str, picture: Callable[[], dict[str, Any]]) -> 
 
 
 class _Filling:
-    """What one tracker was told so far."""
+    """The export position of one tracker."""
 
     def __init__(self, kind: str, where: str) -> None:
         self.sink: Sink | None = None
         self._make = partial(SINKS[kind], where)
-        self._tokens, self._measured = 0, -1  # of the last figures, and of the last held-out loss
+        self._tokens, self._measured = 0, -1  # token counts of the last export and the last held-out loss
 
     def write(self, shown: dict[str, Any]) -> None:
         if self.sink is None:
             self.sink = self._make(shown["run"], f"{shown['run']}-{shown['began']:.0f}")
-            if shown.get("epoch") != 1:  # what was before, another leader has written
+            if shown.get("epoch") != 1:  # An earlier leader exported the previous values.
                 self._measured = max((tokens for tokens, _ in shown["heldout"]), default=-1)
         for tokens, loss in shown["heldout"]:
-            if tokens > self._measured:  # which may be long ago: it takes its time to measure
+            if tokens > self._measured:  # Evaluation may lag far behind training.
                 self.sink.log(tokens, {"loss/heldout": loss})
                 self._measured = tokens
         self._tokens = max(self._tokens, shown["tokens"])
@@ -174,7 +167,6 @@ class _Filling:
 
 
 def _figures(shown: dict[str, Any]) -> dict[str, float]:
-    """All others, as they are now."""
     own = [m["loss"] for m in shown["members"] if m["condition"] == "live" and m["loss"] is not None]
     pace = shown["pace"]
     figures = {

@@ -1,1 +1,1 @@
-"""A run on its server and in checkpoints: written, found again, put back."""
+"""Storing, loading and restoring a run on its server and in checkpoints."""

@@ -1,7 +1,4 @@
-"""One batch of the core as one fenced transaction: writes, broadcasts, tape, and the core's new state.
-
-Describing a batch changes neither the core nor the global model.
-"""
+"""Translation of a batch into one fenced transaction, without modifying the core or the global model."""
 
 from __future__ import annotations
 
@@ -17,12 +14,11 @@ from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.ledger import COLUMNS
 from anabranch.orchestrator.core.port import Batch, Core
 from anabranch.orchestrator.core.state import State
-from anabranch.orchestrator.core.status import announcements
-from anabranch.orchestrator.core.status import findings as troubles
+from anabranch.orchestrator.core.status import announcements, findings
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.version import LEADERS, MEMBERS, Version
 from anabranch.orchestrator.reporting.history import History
-from anabranch.orchestrator.reporting.overview import picture
+from anabranch.orchestrator.reporting.overview import status_snapshot
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Event as TapeEvent
 from anabranch.orchestrator.reporting.tape import Tape, tape_event
@@ -47,8 +43,6 @@ from anabranch.queue.protocol.record_changes import Records
 
 
 class BatchWriter:
-    """Describes the batches of one term."""
-
     def __init__(
         self,
         keys: Keys,
@@ -69,8 +63,8 @@ class BatchWriter:
         self._replicas = replicas or Replicas()
         self._outages = outages
         self._records = Records(stored_state.pack_record)
-        self._decided = False  # something was, since everything was stored last
-        self.shown: dict[str, Any] | None = None  # the picture that was described last
+        self._decided = False  # whether anything was decided since the last full write
+        self.shown: dict[str, Any] | None = None  # the latest status snapshot
 
     # --- a term's first and last write --------------------------------------------------------------------
 
@@ -81,10 +75,8 @@ class BatchWriter:
         broadcast: int = 0,
         replaced: Sequence[messages.Claim] = (),
     ) -> Transaction:
-        """The first write of a term, besides its first decisions: which life of the server it trusts. `restored`: a
-        copy of the model was put back. It is stored in full and replaces the stored members (of these incarnations)
-        and blobs (`replaced`). `broadcast`: by how much the numbers of broadcast entries have to catch up with what
-        members saw."""
+        """Begin a term's first write, which records the server instance. After a restore, it also stores the whole
+        model, deletes the `restored` incarnations and `replaced` blobs, and advances the numbering by `broadcast`."""
         transaction = Transaction(self._keys)
         transaction.set(self._keys.spec, self._run.pack())
         if without_secret(self._run.payloads) != self._run.payloads:  # invited members read `spec`
@@ -115,23 +107,21 @@ class BatchWriter:
         return transaction
 
     def _accounts(self) -> Iterator[tuple[str, dict[str, int]]]:
-        """The fields of the ledger, by incarnation."""
         state = self._core.state
         for member in state.members.values():
             yield (
                 str(member.incarnation),
                 {f"{f}:{c}": member.account.column(c)[f] for f in range(len(state.fragments)) for c in COLUMNS},
             )
-        books = enumerate(state.departed_books)
-        yield "departed", {f"{f}:{c}": n for f, row in books for c, n in zip(COLUMNS, row, strict=True)}
+        rows = enumerate(state.departed_books)
+        yield "departed", {f"{f}:{c}": n for f, row in rows for c, n in zip(COLUMNS, row, strict=True)}
 
     # --- a batch ------------------------------------------------------------------------------------------
 
     def describe(
         self, batch: Batch, now: float, begun: Transaction | None = None, untold: Sequence[TapeEvent] = ()
     ) -> tuple[Transaction, list[TapeEvent]]:
-        """The transaction for a batch, and its events for the tape, after those `untold` so far. `begun`: a
-        transaction that is to hold this batch, too."""
+        """Return a batch's transaction (extending `begun`, if given) and its log events, preceded by `untold`."""
         state = self._core.state
         transaction = begun if begun is not None else Transaction(self._keys)
         tape_events = [self._tape.stamp(event) for event in untold]
@@ -160,11 +150,11 @@ class BatchWriter:
             case do.Commit():
                 self._commit(instruction, transaction, state)
             case do.Birth():
-                self._birth(transaction)
+                self._initialize(transaction)
             case do.NewTimeline(jump=jump):
                 transaction.hincrby(keys.state, BROADCAST_FIELD, jump)
             case do.CloseBooks():
-                self._close_books(instruction, transaction)
+                self._close_ledger(instruction, transaction)
             case do.ForgetInbox(name=name):
                 transaction.drop_if_empty(keys.contributions(name))
 
@@ -186,12 +176,12 @@ class BatchWriter:
         new, old = self._global_model.prepared[commit.round], self._global_model.versions[commit.fragment]
         self._keep(transaction, commit.fragment, commit.version, new)
         for part, claim in old.claims.items():
-            if part in MEMBERS or self._global_model.store.being_read[claim.id]:  # somebody may be fetching it
+            if part in MEMBERS or self._global_model.store.being_read[claim.id]:  # It may be being fetched.
                 transaction.expire_blob(claim, state.spec.limits.superseded_ttl_s)
             else:
                 transaction.drop_blob(claim)
 
-    def _birth(self, transaction: Transaction) -> None:
+    def _initialize(self, transaction: Transaction) -> None:
         initial = self._global_model.uncommitted
         assert initial is not None
         layout, versions, description = initial
@@ -204,7 +194,7 @@ class BatchWriter:
     def _keep(self, transaction: Transaction, fragment: int, number: int, version: Version) -> None:
         """Make a version the stored one, provided that every chunk of it is there."""
         for part, claim in version.claims.items():
-            if part != "difference":  # it runs out by itself: whoever comes late fetches the whole
+            if part != "difference":  # It may expire, because late members fetch the whole version.
                 transaction.require_blob(claim)
                 transaction.keep_blob(claim)
         head = messages.FragmentHead(version=number, claim=version.theta_claim)
@@ -219,7 +209,7 @@ class BatchWriter:
     def _for_members(self, message: messages.Message) -> bytes:
         return messages.encode(message, self._keys.run, self._run.schema, messages.STATE_LIMIT)
 
-    def _close_books(self, closing: do.CloseBooks, transaction: Transaction) -> None:
+    def _close_ledger(self, closing: do.CloseBooks, transaction: Transaction) -> None:
         """Add an incarnation's ledger to the run's and delete its streams, so that both stay bounded."""
         keys, fields = self._keys, []
         for fragment, booked in enumerate(closing.books):
@@ -234,13 +224,13 @@ class BatchWriter:
 
     def _store_state(self, batch: Batch, now: float, transaction: Transaction, state: State) -> None:
         put = self._records.fields
-        # The release before reads whole records alone: what two of them say of one data range has to agree.
+        # The previous release reads only whole records, which must agree with each other about data ranges.
         decided = bool(batch.changed) or any(not isinstance(i, do.AT_ONCE) for i in batch.instructions)
         since = self._decided = self._decided or decided
         fields: dict[str, bytes | str | int] = {HEAD_FIELD: self._for_members(announcements.head(state))}
         fields |= put(CORE_FIELD, stored_state.core_values(state, now), now, whole=decided)
         if batch.everything:
-            fields |= put(PICTURE_FIELD, self._picture(transaction, now), now, whole=since)
+            fields |= put(PICTURE_FIELD, self._status_snapshot(transaction, now), now, whole=since)
             self._decided = False
         for number in sorted(state.members if batch.everything else batch.changed):
             if (member := state.members.get(number)) is not None:
@@ -250,16 +240,17 @@ class BatchWriter:
         transaction.hdel(self._keys.state, self._fields_of(sorted(batch.removed)))
 
     def _fields_of(self, gone: Iterable[int]) -> list[str]:
-        """All that is stored of these incarnations."""
         return [name for i in gone for name in (*self._records.forget(member_field(i)), own_field(i))]
 
-    def _picture(self, transaction: Transaction, now: float) -> dict[str, Any]:
-        """What `anabranch status` shows; the history takes note of it."""
-        shown = picture(self._core.state, now, self._tape, self._history, self._replicas, self._global_model.trouble)
+    def _status_snapshot(self, transaction: Transaction, now: float) -> dict[str, Any]:
+        """Build the snapshot for `anabranch status`, and record it in the history."""
+        shown = status_snapshot(
+            self._core.state, now, self._tape, self._history, self._replicas, self._global_model.trouble
+        )
         self._history.take(shown, time.time(), time.monotonic())
         self._write_history(transaction)
         if self._outages is not None and (trouble := self._outages.noted) is not None:
-            troubles.first(shown, troubles.server(trouble))
+            findings.first(shown, findings.server(trouble))
         self.shown = {**shown, "pace": self._history.pace(), "began": self._history.began}  # as it is by now
         return self.shown
 
@@ -270,8 +261,7 @@ class BatchWriter:
 
 
 def in_envelopes(message: messages.Message, run: str) -> list[messages.Message]:
-    """Split a list of verdicts that is too long for one envelope. The merge itself comes last: whoever reads of a new
-    version already knows what became of its own contribution."""
+    """Split oversized verdict lists. The merge comes last, so that workers learn their outcome before the version."""
     if not isinstance(message, messages.Merged | messages.Verdicts) or len(message.verdicts) < 2:
         return [message]
     with suppress(OversizedMessage):

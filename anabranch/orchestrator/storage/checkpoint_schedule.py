@@ -1,4 +1,4 @@
-"""Checkpoints of one term: begun at a moment, written beside everything else."""
+"""Scheduling of one term's checkpoints, which are written in the background."""
 
 from __future__ import annotations
 
@@ -12,12 +12,10 @@ from anabranch.orchestrator.core.events import Event, Saved
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.storage.checkpoints import Snapshot
 
-NO_PLACE = "this synchronizer has no place for one; give it --dir or --checkpoints"
+NO_PLACE = "this synchronizer has no checkpoint location; pass --dir or --checkpoints"
 
 
 class CheckpointSchedule:
-    """Begins checkpoints and knows which are being written."""
-
     def __init__(
         self,
         context: Context,
@@ -25,13 +23,13 @@ class CheckpointSchedule:
         snapshot: Callable[[], Snapshot | None],
         global_model: GlobalModel,
     ) -> None:
-        """`snapshot` gives this moment; None while there is no model."""
+        """`snapshot` captures the current state, or returns None without a model."""
         self._global_model = global_model
         self._context = context
         self._events = events
         self._snapshot = snapshot
         self._running: set[asyncio.Task[None]] = set()
-        self._said: str | None = None  # the last result; None: none yet
+        self._last_location: str | None = None  # the last result; None: none yet
 
     def begin(self, command: str = "", *, last: bool = False) -> None:
         """Begin a checkpoint of this moment, if there is a model and a place for it. The core is told (`Saved`)."""
@@ -44,19 +42,18 @@ class CheckpointSchedule:
         task.add_done_callback(self._running.discard)
 
     def keep(self, every_s: float | None) -> None:
-        """Begin one every so many seconds; None: never."""
+        """Start a checkpoint every `every_s` seconds, unless that is None."""
         if every_s is not None:
             self._context.spawn(self._keep(every_s), "keep checkpoints")
 
     async def finish(self) -> None:
-        """Wait for all that were begun."""
         while self._running:
             await asyncio.wait(self._running)
 
     async def _keep(self, every_s: float) -> None:
         while True:
             await asyncio.sleep(every_s)
-            await self.finish()  # each that waits for a slow place holds a whole model
+            await self.finish()  # Each pending checkpoint holds a whole model in memory.
             self.begin()
 
     async def _save(
@@ -66,7 +63,7 @@ class CheckpointSchedule:
         reason = "there is no model yet" if snapshot is None else NO_PLACE
         if checkpoints is None or snapshot is None:
             if not command and not last:
-                return  # nobody asked
+                return  # Only requested checkpoints report this.
         else:
             try:
                 async with needed:
@@ -78,6 +75,6 @@ class CheckpointSchedule:
                 ServerError,
             ) as error:  # a full disk, an unreachable store or a refused command must not stop training
                 reason = str(error)
-        if command or last or where != self._said:  # a moment that is saved already is said once
+        if command or last or where != self._last_location:  # Report an unchanged checkpoint only once.
             self._events.put_nowait(Saved(where, reason, command, last))
-        self._said = where
+        self._last_location = where

@@ -1,7 +1,6 @@
 """Writing checkpoints: safetensors under the model's own parameter names, the core's state, the manifest last.
 
-What makes a checkpoint complete, and how one is read, is said in `anabranch/checkpoints/`. A term begins one at a
-given moment (`checkpoint_schedule.py`), and it is written beside everything else.
+`anabranch/checkpoints/` defines completeness and reads them; `checkpoint_schedule.py` decides when to write.
 """
 
 from __future__ import annotations
@@ -39,16 +38,16 @@ _SAME = ("format", "run", "timeline", "versions", "layout", "spec")
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A consistent picture of a run: versions are never changed in place, so holding them is enough."""
+    """A consistent snapshot of a run: versions are never changed in place, so holding them is enough."""
 
     manifest: dict[str, Any]  # but for `files`, which is known once they are written
     layout: Layout
     versions: tuple[Version, ...]
     state: bytes  # the core's records, members and ledger: opaque here
-    bring: Callable[[int, Version], Version] | None = None  # with its tensors, where they are elsewhere; in a thread
+    bring: Callable[[int, Version], Version] | None = None  # fetches remote tensors; called in a thread
 
     def restored(self, location: str) -> Restored:
-        """What reading this moment back would give, without writing it. Shares its arrays."""
+        """Return the snapshot as if it had been written and read back, sharing its arrays."""
         thetas = [version.theta for version in self.versions]
         momenta = [v.momentum if v.momentum is not None else np.zeros_like(v.theta) for v in self.versions]
         given = [version.given for version in self.versions]
@@ -64,7 +63,7 @@ def take_snapshot(
     description: Mapping[str, Any] | None = None,
     bring: Callable[[int, Version], Version] | None = None,
 ) -> Snapshot:
-    """What a checkpoint of this moment contains. Synchronous: nothing changes meanwhile. `bring`: see `Snapshot`."""
+    """Capture a checkpoint's content synchronously, so that it is consistent."""
     manifest: dict[str, Any] = {
         "format": FORMAT,
         "release": VERSION,
@@ -90,11 +89,9 @@ def complete_checkpoints(directory: Path) -> list[Path]:
 class Checkpoints:
     """The checkpoints of one run in a folder or an object store: written off the event loop, the last few kept.
 
-    **Pruning** follows each save. The newest `keep` complete checkpoints stay, so the newest complete one always
-    does: numbers grow with every save, whatever versions do. Of what is older than the newest complete one, other
-    complete checkpoints go, and incomplete ones go if nobody can still be writing them; nothing newer is touched.
-    Complete means here that the manifest is there and sizes fit: reading all digests at every save would cost more
-    than the save.
+    Pruning after each save keeps the newest `keep` complete checkpoints. It removes older complete ones and older
+    abandoned ones, and never touches anything newer. It checks only the manifest and file sizes, because reading all
+    digests would cost more than the save.
     """
 
     def __init__(self, where: str | Path, keep: int) -> None:
@@ -106,7 +103,7 @@ class Checkpoints:
         self.latest: str | None = None
 
     async def write(self, snapshot: Snapshot) -> str:
-        """Write one in a thread, so that rounds go on; its location. The newest one if nothing was merged since.
+        """Write a checkpoint in a thread and return its location. Reuse the newest if nothing was merged since.
 
         The thread does not hold up the end of the process: a save that is cut off is an incomplete one.
 
@@ -140,7 +137,7 @@ class Checkpoints:
         return self._place.location(name)
 
     def _unchanged(self, snapshot: Snapshot) -> str | None:
-        """The newest complete checkpoint if nothing was merged since. It is verified once in a process's life."""
+        """The newest complete checkpoint if nothing was merged since. It is verified once per process."""
         name = next((n for n in reversed(self._place.names()) if reading.is_complete(self._place, n)), None)
         if name is None:
             return None
@@ -169,11 +166,11 @@ class Checkpoints:
                     continue
                 if name in complete or place.abandoned(name, newest):
                     place.remove(name)
-        except OSError as error:  # the new one is there: what could not be removed is removed next time
-            log.warning("old checkpoints in %s are still there: %s", place.where, error)
+        except OSError as error:  # The save succeeded, and the next one retries the pruning.
+            log.warning("old checkpoints in %s could not be removed: %s", place.where, error)
 
     def _best(self, complete: list[str]) -> list[str]:
-        """The newest few, by what is in them."""
+        """Return the newest `keep` checkpoints by training progress."""
 
         def rank(name: str) -> tuple[int, ...]:
             try:

@@ -1,8 +1,7 @@
-"""The beginning of a term: from what is stored, or from the newest copy of it if the server lost that.
+"""Loading a run at the start of a term.
 
-A run goes on from its stored state; only if that is gone, damaged, or older than what this process still holds or a
-checkpoint has, the newest of those is put back (`core/timelines.py` decides). Whenever members may have seen more
-than there is now, the run goes on under a new timeline.
+If the stored state is missing, damaged or outdated, the newest copy in memory or in a checkpoint replaces it
+(`core/timelines.py` decides). A new timeline starts whenever members may have seen a later state.
 """
 
 from __future__ import annotations
@@ -35,24 +34,22 @@ from anabranch.spec import RunSpec, parse_spec
 
 log = logging.getLogger("anabranch.synchronizer")
 
-MEMORY = "this synchronizer's memory"  # where a copy comes from that is no checkpoint
+MEMORY = "this synchronizer's memory"  # the location of an in-memory copy
 
 
 @dataclass
 class Loaded:
-    """What a term begins with."""
-
     state: State
     record: RunRecord
     global_model: GlobalModel
-    returned: str | None = None  # why members may have seen more than there is: a new timeline begins
-    restored: tuple[int, ...] | None = None  # put back: incarnations whose stored records it replaces
-    replaced: tuple[Claim, ...] = ()  # put back: blobs of what it takes the place of
-    broadcast: int = 0  # put back: by how much the broadcast numbering lags behind what members saw
+    returned: str | None = None  # reason to start a new timeline
+    restored: tuple[int, ...] | None = None  # after a restore: incarnations whose records are replaced
+    replaced: tuple[Claim, ...] = ()  # after a restore: obsolete blobs
+    broadcast: int = 0  # after a restore: how far the broadcast numbering must advance
     heard: int = 0  # number of the last broadcast entry that members may have seen
     redefined: str | None = None  # how the definition differs from what members know
     history: History = field(default_factory=History)
-    untold: Sequence[Event] = ()  # put back from memory: what was decided with it and is not on the tape
+    untold: Sequence[Event] = ()  # after a restore from memory: events missing from the event log
 
 
 def pack_stored(state: State, broadcast: int, now: float, history: History) -> bytes:
@@ -64,16 +61,15 @@ def pack_stored(state: State, broadcast: int, now: float, history: History) -> b
 
 
 async def load_run(context: Context, memory: Restored | None) -> Loaded:
-    """Load, or put back, or begin. `memory`: what an earlier term held when the server lost it. `CheckpointError` if
-    the run was here and nothing of it is left."""
+    """Load, restore or create the run. `memory` is an earlier term's copy. Raise `CheckpointError` if it is lost."""
     loaded = await _load(context, memory)
     context.stack.callback(loaded.global_model.close)
     loaded.global_model.local.payloads = context.second_server()
     loaded.record = replace(loaded.record, payloads=context.payloads_told)
-    if context.checkpoints is not None:  # whoever goes on with a run need not have its definition
+    if context.checkpoints is not None:  # A resuming process may not have been given the definition.
         context.checkpoints.keep = loaded.state.spec.checkpoint.keep
     tape = context.tape
-    missed = await context.persist(lambda: read_tape(context.redis, context.keys, tape.last_id), "read the tape")
+    missed = await context.persist(lambda: read_tape(context.redis, context.keys, tape.last_id), "read the event log")
     tape.catch_up(missed)
     return loaded
 
@@ -85,7 +81,9 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
         "read the stored run",
     )
     if context.fresh and context.spec is not None and (overruled := context.spec.overruled(stored.state.spec)):
-        log.warning("no say in a run that exists: %s; `anabranch set` changes it there", ", ".join(overruled))
+        log.warning(
+            "ignored because the run already exists: %s; use `anabranch set` to change it", ", ".join(overruled)
+        )
     await _make_room(context, damaged=False)
     state, place = stored.state, _stored_place(stored)
     description = stored.record.description
@@ -105,11 +103,11 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
         global_model.close()
         try:
             return await _put_back(context, stored, newest, suspicion, nonce, roster)
-        except ServerChanged as error:  # others had the tensors, and are gone, too
+        except ServerChanged as error:  # The mergers that held the tensors are gone too.
             newest = await _newest_copy(context, stored, None) if newest is memory else None
             if newest is None:
                 raise
-            log.warning("%s: taking %s", error, newest.location)
+            log.warning("%s: falling back to %s", error, newest.location)
             return await _put_back(context, stored, newest, suspicion, nonce, roster)
     end = timelines.nothing_left(run, born=state.born, damage=damage, saw_model=context.saw_model)
     if end is not None:
@@ -144,17 +142,17 @@ def _schema(stored: Stored) -> int:
 
 async def _make_room(context: Context, *, damaged: bool) -> None:
     make = partial(make_room, context.redis, context.writer, context.keys, damaged=damaged)
-    if names := await context.persist(make, "rename what is damaged"):
+    if names := await context.persist(make, "rename damaged keys"):
         log.error("damaged: %s; renamed to …:damaged", ", ".join(names))
 
 
 async def _load_tensors(context: Context, stored: Stored, global_model: GlobalModel) -> str | None:
-    """Fetch Θ and momentum. Returns what is wrong with the stored ones; None if they are fine."""
+    """Fetch Θ and momentum, and return a description of any damage."""
     layout = stored.record.layout
     if stored.damage is not None or not stored.state.born:
         return stored.damage
     if layout is None:
-        return "its stored layout is gone"
+        return "its stored layout is missing"
     try:
         load = partial(load_tensors, context.redis, context.keys, global_model, layout, stored.state)
         await context.persist(load, "fetch the model", bounded=False)
@@ -164,18 +162,17 @@ async def _load_tensors(context: Context, stored: Stored, global_model: GlobalMo
 
 
 async def _newest_copy(context: Context, stored: Stored, memory: Restored | None) -> Restored | None:
-    """The newest of our own memory and the checkpoints."""
     run = context.keys.run
     kept = await context.checkpoints.newest() if context.checkpoints is not None else None
     if kept is not None and kept.manifest["run"] != run:
         raise CheckpointError(
-            f"{kept.location} is a checkpoint of run {kept.manifest['run']!r}, not of {run!r}: take another --dir, "
+            f"{kept.location} is a checkpoint of run {kept.manifest['run']!r}, not of {run!r}: use another --dir, "
             "or `anabranch restore` it into this run"
         )
     if kept is not None and context.init is not None and not stored.state.born:
         raise CheckpointError(
-            f"--init {context.init} would begin a new model, but {kept.location} is a checkpoint of run "
-            f"{run!r}: leave out --init to go on from it, or take another --dir for a new run"
+            f"--init {context.init} would start a new model, but {kept.location} is a checkpoint of run {run!r}: "
+            "omit --init to resume from it, or use another --dir for a new run"
         )
     found = [copy for copy in (memory, kept) if copy is not None]
     return max(found, key=_place, default=None)
@@ -249,8 +246,7 @@ async def put_back(
 
 
 def state_of(copy: Restored, spec: RunSpec, nonce: str = "", now: float | None = None) -> tuple[State, History]:
-    """The state that a checkpoint holds. `now`: of the clock that will go on with it; None: as it was when it was
-    saved."""
+    """Return a checkpoint's state, with its timestamps rebased to `now` if that is given."""
     held = unpack(copy.state)
     core, members, broadcast = held["core"], held["members"], held["broadcast"]
     accounts = {int(i): Account(*columns) for i, columns in held["accounts"].items()}
@@ -262,7 +258,7 @@ def state_of(copy: Restored, spec: RunSpec, nonce: str = "", now: float | None =
 
 
 def _count_on(state: State, history: History) -> None:
-    """Fill in what an older release did not store: the bytes sent by members that departed long ago."""
+    """Reconstruct the bytes sent by long-departed members, which older releases did not store."""
     others = state.earlier.get(OTHERS)
     if others is not None and others.bytes_sent == 0:
         others.bytes_sent = max(0, round(history.counted["bytes"]) - state.bytes_sent)

@@ -1,4 +1,4 @@
-"""`anabranch restore`: put a checkpoint in the place of what a server holds of a run, under a new timeline."""
+"""`anabranch restore`: replace a run on the server with a checkpoint, under a new timeline."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import read_tape
 from anabranch.spec import parse_spec
 
-LEASE_S = 600.0  # nobody else may lead meanwhile; given back at the end
+LEASE_S = 600.0  # excludes other leaders until the restore ends
 
 
 async def _keep_lease(writer: FencedWriter) -> None:
     while True:
         await asyncio.sleep(LEASE_S / 3)
-        with suppress(*STALL):  # what is uploaded meets the same trouble, and says so
+        with suppress(*STALL):  # The upload reports the same outage.
             await writer.renew(LEASE_S)
 
 
 async def restore(url: RunUrl, where: str, *, force: bool = False) -> str:
-    """Write the checkpoint at `where` into the server; returns what was done, for people.
+    """Write the checkpoint at `where` into the server; return a summary.
 
     `UsageError` while a synchronizer leads the run, or if the server holds a model of it already and not `force`.
     """
@@ -50,7 +50,7 @@ async def restore(url: RunUrl, where: str, *, force: bool = False) -> str:
         stack.enter_context(plainly(url))
         writer = FencedWriter(redis, keys, f"restore-{secrets.token_hex(4)}")
         if (holder := await writer.acquire(LEASE_S)) is not None:
-            raise UsageError(f"run {url.run!r} is led by {holder.owner}: end its synchronizer first, then restore")
+            raise UsageError(f"run {url.run!r} is led by {holder.owner}: stop its synchronizer first, then restore")
         stack.push_async_callback(writer.renew, 0)
         keeping = asyncio.create_task(_keep_lease(writer), name="keep lease")  # a large model takes longer to upload
         stack.push_async_callback(end_tasks, keeping)
@@ -58,8 +58,8 @@ async def restore(url: RunUrl, where: str, *, force: bool = False) -> str:
         stored = await read_stored(redis, keys, None, nonce, 0.0)
         if stored.state.born and not force:
             raise UsageError(
-                f"the server holds run {url.run!r} with {stored.state.tokens:,} tokens applied; --force puts "
-                f"{copy.location} ({copy.tokens:,} tokens) in its place"
+                f"the server holds run {url.run!r} with {stored.state.tokens:,} tokens applied; --force replaces it "
+                f"with {copy.location} ({copy.tokens:,} tokens)"
             )
         spec = parse_spec({**copy.manifest["spec"], "name": url.run})
         if stored.damage is not None:
@@ -71,7 +71,7 @@ async def restore(url: RunUrl, where: str, *, force: bool = False) -> str:
         tape.catch_up(await read_tape(redis, keys, 0))
         core = Core(loaded.state)
         batch_writer = BatchWriter(keys, core, global_model, tape, loaded.record, loaded.history)
-        reason = f"restored by hand from {copy.location}, {copy.tokens:,} tokens applied"
+        reason = f"restored manually from {copy.location}, {copy.tokens:,} tokens applied"
         opening = batch_writer.opening(info.get("run_id"), loaded.restored, loaded.broadcast, loaded.replaced)
         core.step(Returned(reason), 0.0)
         batch = core.take(everything=True)

@@ -1,4 +1,4 @@
-"""The stored run as a new leader finds it, and what differs between two definitions of one."""
+"""Reading and validation of the stored run, and comparison of run definitions."""
 
 from __future__ import annotations
 
@@ -41,26 +41,23 @@ T = TypeVar("T")
 
 @dataclass
 class Stored:
-    """A run as its keys describe it; an unborn state if there is none."""
+    """A run as read from its keys. The state is empty if the run does not exist."""
 
     state: State
     record: RunRecord
-    run_id: str | None = None  # of the server's life that the last leader wrote to
+    run_id: str | None = None  # the server instance that the last leader wrote to
     broadcast: int = 0  # number of the last entry
     members: tuple[int, ...] = ()  # incarnations that have a record
     claims: tuple[messages.Claim, ...] = ()  # blobs that it names
-    damage: str | None = None  # why it cannot be read; the state is an unborn one then
+    damage: str | None = None  # why it is unreadable; the state is then empty
     redefined: str | None = None  # how the definition differs from what members know
 
 
 async def read_stored(
     redis: Redis, keys: Keys, spec: RunSpec | None, nonce: str, now: float, *, may_change: bool = False
 ) -> Stored:
-    """Read a stored run, or begin one. `SpecError` if `spec` differs from the stored one in what cannot change.
-
-    `spec` None takes the stored one. Mutable settings continue as stored. `may_change`: `spec` takes its place if the
-    run has no model yet. Whatever cannot be read is `damage`.
-    """
+    """Read or create a run. Raise `SpecError` if `spec` differs in an immutable setting, unless `may_change` is set
+    and there is no model yet. Mutable settings keep their stored values. Unreadable data is reported as `damage`."""
     found = await _read_stored(redis, keys, spec, nonce, now)
     stored, state = found.record.spec, found.state
     if spec is None or (spec := spec.as_before(stored)).hash == stored.hash:
@@ -81,7 +78,7 @@ async def _read_stored(redis: Redis, keys: Keys, spec: RunSpec | None, nonce: st
         record is not None and record.layout is not None
     )
     if record is None and was_born:
-        found.append("its definition is gone")
+        found.append("its definition is missing")
     if record is None:
         record = RunRecord(spec or RunSpec(name=keys.run), None, homes=_homes(redis, keys.run))
     stored = Stored(State(record.spec, nonce), record, claims=tuple(_claims(fields, keys.run)))
@@ -90,18 +87,19 @@ async def _read_stored(redis: Redis, keys: Keys, spec: RunSpec | None, nonce: st
         if CORE_FIELD.encode() in fields and not found:
             _restore(stored, fields, booked, nonce, now)
         if stored.state.born != was_born and not found:
-            found.append("its core is gone, or of before its birth" if was_born else "its versions are gone")
+            found.append(
+                "its core record is missing or predates the initial model" if was_born else "its versions are missing"
+            )
     except (MessageError, *records.DAMAGE) as error:
         found.append(str(error) if isinstance(error, MessageError) else records.said(error))
     if found:
         stored.state = State(record.spec, nonce, timeline=_timeline(fields, keys.run))
-        stored.damage = f"what is stored is damaged ({found[0]})"
+        stored.damage = f"the stored run is damaged ({found[0]})"
     return stored
 
 
 def _homes(redis: Redis, run: str) -> tuple[int, ...]:
-    """Of the payloads of a run that begins: every node of a cluster has a share. If its record was lost, members know
-    those that it had."""
+    """Choose a payload slot on every cluster node, or reuse the slots that members know if the record was lost."""
     known = settled_homes(redis)
     homes = known if known is not None else homes_over(run, primaries_of(redis))
     settle(redis, homes)
@@ -109,7 +107,7 @@ def _homes(redis: Redis, run: str) -> tuple[int, ...]:
 
 
 async def _read(reading: Awaitable[T], found: list[str]) -> T | None:
-    """Read the stored run. If something is wrong with it the result is None, and `found` gets what."""
+    """Await a read. If the data is damaged, append the problem to `found` and return None."""
     try:
         return await reading
     except MalformedMessage as error:
@@ -117,7 +115,7 @@ async def _read(reading: Awaitable[T], found: list[str]) -> T | None:
     except CommandRefused as error:
         if error.code != "WRONGTYPE":
             raise
-        found.append("a key is of another type")
+        found.append("a key has the wrong type")
     return None
 
 
@@ -127,7 +125,7 @@ async def _read_hash(redis: Redis, key: str, found: list[str]) -> dict[bytes, by
 
 
 def _restore(stored: Stored, fields: dict[bytes, bytes], booked: dict[bytes, bytes], nonce: str, now: float) -> None:
-    """Restore everything that was stored. What cannot be read raises one of `records.DAMAGE` or `MessageError`."""
+    """Restore the state. Unreadable data raises `MessageError` or one of `records.DAMAGE`."""
     numbers = sorted(int(key[7:]) for key in fields if key.startswith(b"member:"))  # as they came
     members = {number: latest(fields, member_field(number)) or b"" for number in numbers}
     spec = stored.record.spec
@@ -142,13 +140,13 @@ def _restore(stored: Stored, fields: dict[bytes, bytes], booked: dict[bytes, byt
         now=now,
     )
     if state.born and b"broadcast" not in fields:
-        raise MalformedMessage("the number of the last broadcast entry is gone")
+        raise MalformedMessage("the number of the last broadcast entry is missing")
     if state.applied_parameter_tokens and not booked:
-        raise MalformedMessage("the ledger is gone")
+        raise MalformedMessage("the ledger is missing")
     if state.members.keys() != members.keys():
-        raise MalformedMessage("a member's record is another's")
+        raise MalformedMessage("a member's record is stored under the wrong incarnation")
     if layout is not None and [f.size for f in layout.fragments] != state.sizes:
-        raise MalformedMessage("the core's fragments are not those of the layout")
+        raise MalformedMessage("the core's fragments do not match the layout")
     state.departed_books = _departed(booked, len(state.fragments)) or state.departed_books
     server = fields.get(SERVER_FIELD.encode())
     stored.state, stored.members = state, tuple(members)
@@ -163,8 +161,8 @@ def _timeline(fields: dict[bytes, bytes], run: str) -> str:
 
 
 async def make_room(redis: Redis, writer: FencedWriter, keys: Keys, *, damaged: bool) -> list[str]:
-    """Rename keys that a term could not write to, and return their names. Nothing is lost by that: what streams held
-    is sent again. `damaged`: what is stored cannot be read, and a copy is about to replace it."""
+    """Rename keys of the wrong type and return their names. Nothing is lost, because stream entries are resent. With
+    `damaged`, also clear the way for a copy that replaces the stored run."""
     expected = {**dict.fromkeys((keys.broadcast, keys.tape, keys.control), "stream"), keys.history: "hash"}
     if damaged:
         expected |= {keys.spec: "string", keys.ledger: "hash", keys.state: ""}
@@ -199,7 +197,7 @@ async def load_tensors(redis: Redis, keys: Keys, global_model: GlobalModel, layo
         found: list[Any] = await redis.hmget(keys.state, names)
         head = records.read_record(messages.FragmentHead, found[0], keys.run)
         if (head.version, head.claim.digest) != (fragment.version, fragment.digest):
-            raise MalformedMessage(f"fragment {fragment.index} is not the one that the core knows")
+            raise MalformedMessage(f"fragment {fragment.index} does not match the core's record")
         of: dict[Part, messages.Claim] = {"theta": head.claim}
         of |= {part: records.unpack_claim(data) for part, data in zip(LEADERS, found[1:], strict=True) if data}
         needed: dict[Part, bool] = {
@@ -208,7 +206,7 @@ async def load_tensors(redis: Redis, keys: Keys, global_model: GlobalModel, layo
         }
         for part, is_needed in needed.items():
             if is_needed and part not in of:
-                raise MalformedMessage(f"the {part} of fragment {fragment.index} is gone")
+                raise MalformedMessage(f"the {part} of fragment {fragment.index} is missing")
         claims.append(of)
     await global_model.load(layout, claims)
 
@@ -225,8 +223,8 @@ def _accounts(fields: dict[bytes, bytes], fragments: int) -> dict[int, Account]:
 
 def _departed(fields: dict[bytes, bytes], fragments: int) -> list[list[int]]:
     """The ledgers of all closed incarnations, added up; empty if none was closed."""
-    books = [[int(fields.get(f"departed:{f}:{c}".encode(), b"0")) for c in COLUMNS] for f in range(fragments)]
-    return books if any(map(any, books)) else []
+    rows = [[int(fields.get(f"departed:{f}:{c}".encode(), b"0")) for c in COLUMNS] for f in range(fragments)]
+    return rows if any(map(any, rows)) else []
 
 
 def _first_difference(new: RunSpec, stored: RunSpec, here: str = "here", there: str = "in the run") -> str:

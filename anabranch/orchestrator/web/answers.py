@@ -1,4 +1,4 @@
-"""What the page and its API answer: plain values, made of what the synchronizer knows."""
+"""Response bodies of the status page's API."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from anabranch._version import VERSION
 from anabranch.errors import UsageError
-from anabranch.orchestrator.core.status import diagnosis
-from anabranch.orchestrator.core.status import findings as troubles
+from anabranch.orchestrator.core.status import diagnosis, findings
 from anabranch.orchestrator.core.status.view import ledger_rows, needs_attention
 from anabranch.orchestrator.reporting import history, overview
 from anabranch.orchestrator.reporting.tape import ROUTINE
@@ -33,7 +32,7 @@ MOST = 1000  # members or events in one answer
 
 
 def picture(synchronizer: Synchronizer) -> dict[str, Any]:
-    """Everything there is to see of the run now."""
+    """Return the full status snapshot."""
     shared: dict[str, Any] = {
         "release": VERSION,
         "run": synchronizer.keys.run,
@@ -45,19 +44,19 @@ def picture(synchronizer: Synchronizer) -> dict[str, Any]:
     }
     term, trouble = synchronizer.term, synchronizer.trouble
     if term is None:
-        troubles.first(shared, trouble or troubles.standby(synchronizer.standby_for))
-        return troubles.addressed(shared, address(synchronizer))
+        findings.first(shared, trouble or findings.standby(synchronizer.standby_for))
+        return findings.addressed(shared, address(synchronizer))
     now, tape, replicas = synchronizer.clock.now, synchronizer.tape, synchronizer.replicas
-    shown = overview.picture(term.core.state, now, tape, term.history, replicas, term.global_model.trouble)
+    shown = overview.status_snapshot(term.core.state, now, tape, term.history, replicas, term.global_model.trouble)
     if trouble is not None:
-        troubles.first(shown, trouble)
+        findings.first(shown, trouble)
     checkpoint = synchronizer.checkpoints.latest if synchronizer.checkpoints is not None else None
-    shown = troubles.addressed(shown, address(synchronizer))
+    shown = findings.addressed(shown, address(synchronizer))
     return {**shared, **shown, "epoch": term.epoch, "ledger": ledger_rows(shown), "checkpoint": checkpoint}
 
 
 def address(synchronizer: Synchronizer) -> str:
-    """What to type for this run in commands on this machine: its folder, else its URL, if that holds no password."""
+    """Return the run's address for local commands: its folder, or else its URL if that has no password."""
     if synchronizer.directory is not None:
         folder = synchronizer.directory.absolute()
         with suppress(OSError, ValueError):  # the folder we began in may be gone, and this one need not be in it
@@ -67,7 +66,7 @@ def address(synchronizer: Synchronizer) -> str:
 
 
 def health(synchronizer: Synchronizer) -> dict[str, Any]:
-    """Whether this process can lead or stand by; `findings` is what is wrong with the run besides."""
+    """Report whether this process can lead or stand by, and the run's findings."""
     why, core, where = synchronizer.trouble, synchronizer.core, address(synchronizer)
     found = diagnosis.findings(core.state, synchronizer.clock.now) if core is not None else []
     if (model := synchronizer.global_model) is not None:
@@ -90,14 +89,14 @@ def select(shown: dict[str, Any], words: str = "", offset: int = 0, limit: int =
         member
         for member in shown.get("members", [])
         if words.lower() in f"{member['name']} {member['label']} {member['condition']} {member['role']}".lower()
+        or (member["condition"] == "set aside" and words.lower() in "quarantined")  # the name that the page shows
     ]
     found.sort(key=lambda member: (not needs_attention(member), member["role"] != "worker", member["name"]))
     return {"total": len(found), "members": found[offset : offset + limit]}
 
 
 def for_page(shown: dict[str, Any], price_per_hour: float | None = None) -> dict[str, Any]:
-    """The picture as pages are told it again and again: of many members only some, and what can be told of all only
-    by who knows them all."""
+    """Reduce a status snapshot for streaming: one page of members, plus aggregates over all of them."""
     if "members" not in shown:
         return shown
     members, here = select(shown)["members"], {member["name"] for member in shown["members"]}
@@ -120,7 +119,7 @@ def for_page(shown: dict[str, Any], price_per_hour: float | None = None) -> dict
 
 
 def one_member(synchronizer: Synchronizer, shown: dict[str, Any], name: str) -> dict[str, Any] | None:
-    """All lives of a name that are remembered, and its curves; None if it is nobody's."""
+    """Return a name's known incarnations and history, or None for an unknown name."""
     here = [member for member in shown.get("members", []) if member["name"] == name]
     before = [final for final in shown.get("departed", []) if final["name"] == name]
     series = synchronizer.term.history.members.get(name) if synchronizer.term is not None else None
@@ -140,7 +139,7 @@ def one_member(synchronizer: Synchronizer, shown: dict[str, Any], name: str) -> 
 
 
 def curves(synchronizer: Synchronizer) -> dict[str, Any]:
-    """The run's figures over its whole life, by column, and its held-out losses over tokens merged."""
+    """Return the run's history by column, and its held-out losses by tokens merged."""
     term = synchronizer.term
     if term is None:
         return {"run": None, "heldout": []}
@@ -151,15 +150,14 @@ def curves(synchronizer: Synchronizer) -> dict[str, Any]:
 
 
 def latest_events(synchronizer: Synchronizer, number: int) -> list[dict[str, Any]]:
-    """Tape events newer than `number` (of this process's own numbering), oldest first."""
+    """Return events newer than `number` (of this process's own numbering), oldest first."""
     return [event for event in synchronizer.tape.recent if event["number"] > number][-EVENTS_SHOWN:]
 
 
 async def events(
     synchronizer: Synchronizer, wanted: Callable[[dict[str, Any]], bool], after: int | None, before: str, limit: int
 ) -> dict[str, Any]:
-    """Events from the run's tape in Redis. With `after`, an event's id: those that came later, oldest first. Else
-    newest first, and `older` is what to ask for as `before` to go on; "": there are none."""
+    """Read the event log: oldest first after the id `after`, or else newest first from the cursor `before`."""
     async with _redis(synchronizer) as redis:
         if after is not None:
             found = await read_tape(redis, synchronizer.keys, after)
@@ -169,7 +167,7 @@ async def events(
 
 
 def chooser(kinds: Collection[str], name: str, *, rare: bool) -> Callable[[dict[str, Any]], bool]:
-    """Of these kinds (none: all), about this member ("": all), and if `rare` nothing that happens in every round."""
+    """Return an event filter. Empty `kinds` and `name` match everything, and `rare` excludes routine events."""
 
     def wanted(event: dict[str, Any]) -> bool:
         of_kind = event["kind"] in kinds if kinds else not (rare and event["kind"] in ROUTINE)
@@ -197,7 +195,7 @@ def number(text: str | None, key: str, default: int, most: int = MOST) -> int:
 
 
 def to_json(value: Any) -> str:
-    """Strict JSON: a figure that is not finite is null, and `not_finite` says so."""
+    """Serialize to strict JSON. Non-finite numbers become null and set `not_finite`."""
     try:
         return json.dumps(value, separators=(",", ":"), allow_nan=False)
     except ValueError:

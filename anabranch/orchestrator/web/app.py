@@ -1,7 +1,7 @@
 """The status page as an aiohttp application: one static page, server-sent events, JSON, a health check.
 
 Loopback by default. Requests must name the page's own host (a page elsewhere cannot reach it through a rebound
-DNS name); whatever changes the run needs the control token.
+DNS name); requests that change the run need the control token.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ from anabranch.queue.protocol.messages import LABEL_LIMIT
 if TYPE_CHECKING:
     from anabranch.orchestrator.synchronizer import Synchronizer
 
-REFRESH_S = 0.25  # at most four pictures per second and page
-MOST_BUSY = 0.05  # share of the event loop's time that pictures for pages may take
+REFRESH_S = 0.25  # at most four snapshots per second and page
+MOST_BUSY = 0.05  # share of the event loop's time that snapshots may take
 RETRY_MS = 1000  # how soon a page that lost its stream asks again
 MOST_STREAMS = 32  # held open at the same time
-MOST_ANSWERED = 4 * MOST_STREAMS  # with those that get one picture and ask again
-MOST_HERE = 5  # of them for one address: a browser has six connections to a host, and needs one for all else
+MOST_ANSWERED = 4 * MOST_STREAMS  # including those that get one snapshot and reconnect
+MOST_HERE = 5  # per address: a browser has six connections to a host and needs one for other requests
 CONTROL_S = 5.0  # a command that Redis does not take for so long fails
 MOST_LINE = 64 * 1024  # bytes of a header's line or an address: cookies of everything on localhost come along
 SHUTDOWN_S = 1.0  # for requests under way; streams are ended
@@ -73,7 +73,6 @@ FRAMES: web.AppKey[_Frames] = web.AppKey("frames")
 
 
 def make_app(synchronizer: Synchronizer, options: PageOptions) -> web.Application:
-    """The application; it holds no state of its own."""
     app = web.Application(middlewares=[_guard], client_max_size=16 * 1024)
     app[SYNCHRONIZER], app[OPTIONS], app[STREAMS] = synchronizer, options, {}
     app[FRAMES] = _Frames(synchronizer, options.price_per_hour)
@@ -131,8 +130,8 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
         if not _is_ours(request.host, request.app[OPTIONS]):
             name = _without_port(request.host)
             reason = (
-                f"host {name!r} is not this page's: open it by its address; or, where a proxy sends this name, "
-                f"start it with --page-name {name}"
+                f"host {name!r} is not allowed: open the page by its own address or, behind a proxy, start it with "
+                f"--page-name {name}"
             )
             raise web.HTTPForbidden(text=reason + "\n")
         response = await handler(request)
@@ -147,7 +146,7 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
 
 
 def _is_ours(host: str, options: PageOptions) -> bool:
-    """Whether this page answers to a name. Whoever binds everything has chosen to be reachable by any."""
+    """Whether the host name is allowed. Binding to all interfaces allows any name."""
     own = {options.host.lower(), f"[{options.host.lower()}]", *(name.lower() for name in options.names)}
     return options.host in {"0.0.0.0", "::"} or _without_port(host).lower() in _LOOPBACK | own
 
@@ -157,7 +156,7 @@ def _without_port(host: str) -> str:
 
 
 async def _page(name: str, request: web.Request) -> web.Response:
-    """With a button for each action of operators."""
+    """Serve an HTML page, inserting a button for each operator action."""
     text = (_STATIC / name).read_text(encoding="utf-8")
     for place in get_args(Takes):
         text = text.replace(
@@ -197,7 +196,7 @@ async def _member(request: web.Request) -> web.Response:
     synchronizer = request.app[SYNCHRONIZER]
     found = answers.one_member(synchronizer, answers.picture(synchronizer), request.match_info["name"])
     if found is None:
-        raise web.HTTPNotFound(text="nobody of this name was ever here, or it is long ago\n")
+        raise web.HTTPNotFound(text="no current or recent member has this name\n")
     return _json(found)
 
 
@@ -213,7 +212,7 @@ async def _events(request: web.Request) -> web.Response:
     wanted = answers.chooser(kinds, query.get("name", ""), rare=query.get("rare") == "1")
     before = query.get("before", "")
     if before and not _ENTRY.fullmatch(before):
-        raise UsageError(f"before = {before!r:.40}: what an answer said as `older` is expected")
+        raise UsageError(f"before = {before!r:.40}: expected the `older` value of a previous response")
     try:
         async with asyncio.timeout(CONTROL_S):
             found = await answers.events(request.app[SYNCHRONIZER], wanted, after, before, max(1, limit))
@@ -250,7 +249,7 @@ def _json(value: Any, status: int = 200) -> web.Response:
 
 
 class _Frames:
-    """What all pages are told, made once for all of them."""
+    """The serialized status snapshot, cached for all pages."""
 
     def __init__(self, synchronizer: Synchronizer, price_per_hour: float | None) -> None:
         self._synchronizer = synchronizer
@@ -260,7 +259,7 @@ class _Frames:
         self._frame = b""
 
     def newest(self, now: float) -> bytes:
-        """The picture as JSON, at most half as old as pages are refreshed, unless that would take too much time."""
+        """Return the snapshot as JSON, rebuilt twice per refresh interval unless that exceeds `MOST_BUSY`."""
         if now - self._made_at >= max(REFRESH_S / 2, self._took_s / MOST_BUSY):
             began = time.perf_counter()
             shown = answers.for_page(answers.picture(self._synchronizer), self._price)
@@ -270,15 +269,14 @@ class _Frames:
 
 
 async def _stream(request: web.Request) -> web.StreamResponse:
-    """Server-sent events: `status` with the picture, `names` of all members by incarnation when they change, `tape`
-    with new events. Resumes by Last-Event-ID.
+    """Stream `status` snapshots, changed member `names` and new `tape` events, resuming by Last-Event-ID.
 
-    Once streams hold all connections that a browser has to a host, its next page would wait without a word: so those
-    beyond `MOST_HERE` end with `again` after one picture, and their pages ask again a second later. Those beyond
-    `MOST_STREAMS` do, too: it takes minutes to notice a page that never reads, and nobody has to wait for that."""
+    Streams beyond `MOST_HERE` would exhaust a browser's connections, so they end with `again` after one snapshot and
+    the page polls. So do those beyond `MOST_STREAMS`, because detecting a dead reader takes minutes.
+    """
     synchronizer, streams, frames = request.app[SYNCHRONIZER], request.app[STREAMS], request.app[FRAMES]
     if len(streams) >= MOST_ANSWERED:
-        raise web.HTTPServiceUnavailable(text=f"{MOST_ANSWERED} pages are watching already\n")
+        raise web.HTTPServiceUnavailable(text=f"too many open status pages (limit {MOST_ANSWERED})\n")
     task, loop = asyncio.current_task(), asyncio.get_running_loop()
     assert task is not None
     held = len(streams) < MOST_STREAMS and list(streams.values()).count(request.remote) < MOST_HERE
@@ -321,7 +319,7 @@ def _names(synchronizer: Synchronizer) -> dict[int, str]:
 
 
 def _resume(synchronizer: Synchronizer, last: str) -> int:
-    """The tape number a page has seen. Numbers begin anew with every synchronizer, so an id names its owner."""
+    """Return the last event number that a page saw. Numbers restart per synchronizer, so ids name their owner."""
     owner, _, number = last.partition("-")
     known = owner == synchronizer.owner and number.isdecimal() and len(number) < 16
     return int(number) if known else 0
@@ -340,7 +338,7 @@ def _sse(event: str, data: bytes, identity: str) -> bytes:
 
 
 async def _settings(request: web.Request) -> web.Response:
-    """What `set` may change, and what it is now."""
+    """Return the mutable settings and their values."""
     core = request.app[SYNCHRONIZER].core
     return _json(core.state.spec.mutable() if core is not None else {})
 
@@ -348,10 +346,10 @@ async def _settings(request: web.Request) -> web.Response:
 async def _control(request: web.Request) -> web.Response:
     options, synchronizer = request.app[OPTIONS], request.app[SYNCHRONIZER]
     given = request.headers.get("Authorization", "").removeprefix("Bearer ").encode(errors="surrogateescape")
-    token = (options.token or "").encode()  # the page quotes it: browsers take few letters in a header
-    if not token or not any(hmac.compare_digest(said, token) for said in (given, unquote_to_bytes(given))):
+    token = (options.token or "").encode()  # The page URL-encodes it, because headers allow few characters.
+    if not token or not any(hmac.compare_digest(text, token) for text in (given, unquote_to_bytes(given))):
         raise web.HTTPUnauthorized(text="needs the run's control token: Authorization: Bearer $(cat DIR/token)\n")
-    origin = request.headers.get("Origin")  # a browser says from which page a request comes
+    origin = request.headers.get("Origin")  # set by browsers
     if origin is not None and not _is_ours(urlsplit(origin).netloc, options):
         raise web.HTTPForbidden(text=f"a page of {origin} may not control this run\n")
     named = request.match_info["action"]
@@ -362,8 +360,8 @@ async def _control(request: web.Request) -> web.Response:
         async with aclosing(connect(synchronizer.url, name="anabranch-page")) as redis, asyncio.timeout(CONTROL_S):
             await send_command(redis, synchronizer.keys, action, by="page", **details)
     except (CommandRefused, *STALL) as error:
-        said = str(error) or NO_ANSWER
-        raise web.HTTPServiceUnavailable(text=f"{said}; nothing was asked for\n") from None
+        text = str(error) or NO_ANSWER
+        raise web.HTTPServiceUnavailable(text=f"{text}; the command was not sent\n") from None
     return _json({"ok": True, "action": action}, status=202)
 
 
@@ -373,8 +371,8 @@ async def _details(request: web.Request, action: Action, synchronizer: Synchroni
         return {}
     example = '{"key": "rounds.quorum", "value": 2}' if takes == "setting" else '{"key": "box-1"}'
     try:
-        said = await request.json()
-        details = {"key": said["key"], **({"value": said["value"]} if takes == "setting" else {})}
+        text = await request.json()
+        details = {"key": text["key"], **({"value": text["value"]} if takes == "setting" else {})}
     except (ValueError, KeyError, TypeError):
         raise UsageError(f"{action}: a body like {example} is expected") from None
     if not isinstance(details["key"], str) or len(details["key"]) > LABEL_LIMIT:

@@ -67,9 +67,10 @@ def test_long_plans_keep_the_promises_and_meet_everything_that_can_happen(adopti
         seen += World(seed, 1 + seed % 3, 1 + seed % 2, adoption).run(START + random_plan(seed, 250)).seen
     expected = {
         "Commit", "merged", "all arrived", "grace expired", "late", "stale", "unknown base", "not finite",
-        "told again", "quorum 1/2", "nobody left who was called", "nothing to merge", "declined", "refused", "back",
+        "outcome repeated", "quorum 1/2", "no called worker remains", "nothing to merge",
+        "declined", "refused", "back",
         "distant", "near",
         "failover", "resend", "turned away", "CloseBooks", "told closed", "Drop", "NewTimeline",
-        "its base has other bits than the run's (digest)",
+        "its base weights differ from the run's (digest)",
     }  # fmt: skip
     assert not {what for what in expected if not seen[what]}, f"never happened; seen: {dict(seen)}"

@@ -10,7 +10,7 @@ import pytest
 from anabranch.errors import ServerError
 from anabranch.orchestrator.core.events import Troubled
 from anabranch.orchestrator.housekeeping import expiry, payload_quotas
-from anabranch.orchestrator.housekeeping.payload_quotas import LEAST_BYTES, PATIENCE, PayloadShares
+from anabranch.orchestrator.housekeeping.payload_quotas import LEAST_BYTES, PATIENCE, PayloadQuotas
 from anabranch.queue.client.runs import Held
 from anabranch.queue.client.url import Invitation
 from anabranch.queue.protocol.keys import Keys
@@ -44,7 +44,7 @@ def stage(monkeypatch):
         monkeypatch.setattr(payload_quotas, name, stand_in)
     stage.redis = SimpleNamespace(info=answer("info"))
     context = SimpleNamespace(redis=stage.redis, keys=Keys("run"), open_second=lambda name: None)
-    stage.shares = PayloadShares(context, stage.events, lambda: stage.parameters)
+    stage.shares = PayloadQuotas(context, stage.events, lambda: stage.parameters)
     stage.parameters = PARAMETERS
     return stage
 
@@ -77,9 +77,9 @@ async def test_who_has_more_than_a_share_loses_it_and_in_the_end_the_invitation(
         await stage.shares._look(stage.redis)
     assert stage.deleted == PATIENCE * [b"a", b"b"]
     assert stage.ended == stage.invited[:1]
-    said = "greedy had 198 MB on the server, a member's share is 99 MB: that was deleted"
+    said = "greedy had 198 MB on the server, and a member's quota is 99 MB: its data was deleted"
     told = [stage.events.get_nowait() for _ in range(PATIENCE)]
-    assert told == [*(PATIENCE - 1) * [Troubled(said)], Troubled(f"{said}, and the invitation has ended")]
+    assert told == [*(PATIENCE - 1) * [Troubled(said)], Troubled(f"{said}, and its invitation was revoked")]
     stage.invited = []
     await stage.shares._look(stage.redis)
     assert stage.events.get_nowait() == Troubled(said), "who has the run's password can only be deleted after"
@@ -118,5 +118,6 @@ async def test_where_nobody_may_manage_users_invitations_end_by_hand(caplog):
 
     context = SimpleNamespace(redis=None, keys=Keys("run"), open_second=lambda name: None, persist=persist)
     await expiry.end_expired_invitations(context)
-    said = "invitations end by `anabranch revoke` alone: this URL may not manage the server's users"
+    said = "invitations cannot expire automatically, so use `anabranch revoke`: "
+    said += "this URL may not manage the server's users"
     assert caplog.messages == [said]

@@ -12,7 +12,13 @@ import pytest
 
 from anabranch.errors import CommandRefused
 from anabranch.orchestrator.housekeeping import payload_slots
-from anabranch.orchestrator.housekeeping.payload_slots import DISK_S, LAG_S, ORPHAN_S, PayloadHomes, last_elsewhere
+from anabranch.orchestrator.housekeeping.payload_slots import (
+    DISK_S,
+    LAG_S,
+    ORPHAN_S,
+    PayloadSlots,
+    persist_in_other_slots,
+)
 from anabranch.orchestrator.model.version import Version
 from anabranch.queue.client.connection import connect, settle
 from anabranch.queue.client.scripts import FencedWriter, Released, WriteRefused, chunk_keys
@@ -53,7 +59,7 @@ def model_of(claim: Claim) -> Any:
 
 async def test_nothing_is_remembered_of_what_was_released(context: Any, claim: Claim) -> None:
     """A run has new versions for months."""
-    homes, writer = PayloadHomes(context, model_of(claim), ()), context.writer
+    homes, writer = PayloadSlots(context, model_of(claim), ()), context.writer
     await homes._keep(HOME)
     assert writer.lasting
     writer.released.append(Released(claim, 0.0, 0.0))
@@ -69,7 +75,7 @@ async def test_what_is_superseded_while_it_is_kept_can_still_be_fetched(context:
         model.versions.clear()
 
     context.writer.keep = superseded
-    homes = PayloadHomes(context, model, ())
+    homes = PayloadSlots(context, model, ())
     await homes._keep(HOME)
     await homes._release(HOME, context.writer.released)
     assert await RedisBlobs(context.redis, context.keys).has(claim)
@@ -77,7 +83,7 @@ async def test_what_is_superseded_while_it_is_kept_can_still_be_fetched(context:
 
 async def test_what_was_released_runs_out_in_time(context: Any, claim: Claim) -> None:
     """While a term goes on as soon as was said; at its end late enough for whoever comes next."""
-    homes, writer, [key] = PayloadHomes(context, model_of(claim), ()), context.writer, chunk_keys(context.keys, claim)
+    homes, writer, [key] = PayloadSlots(context, model_of(claim), ()), context.writer, chunk_keys(context.keys, claim)
     for ends, left_s in ((homes._release, 60.0), (lambda *_: homes.part(), ORPHAN_S)):
         writer.released = [Released(claim, 60.0, 0.0)]
         await ends(HOME, writer.released)
@@ -108,8 +114,8 @@ async def test_a_merged_version_stays_before_it_is_named(context: Any, claim: Cl
     context.persist = persist
     model: Any = SimpleNamespace(upload_again=upload_again)
     difference = claim.model_copy(update={"id": payload_id(HOME)})
-    await last_elsewhere(context, model, Version.stored({"theta": claim, "difference": difference}, 0))
-    assert refused == ["keep the model"]
+    await persist_in_other_slots(context, model, Version.stored({"theta": claim, "difference": difference}, 0))
+    assert refused == ["persist the model"]
     assert await context.redis.pttl(key) == -1
 
 
@@ -132,7 +138,7 @@ async def test_writes_are_certain_once_no_fail_over_can_lose_them(
 ) -> None:
     """The server is looked at each second from 10 on, and has written 120 bytes by then."""
     model: Any = SimpleNamespace()
-    now, looks, homes = 8.0, iter(replicas), PayloadHomes(context, model, ())
+    now, looks, homes = 8.0, iter(replicas), PayloadSlots(context, model, ())
 
     async def info(redis: Any) -> dict[str, Any]:
         if (offsets := next(looks, None)) is None:
@@ -160,7 +166,7 @@ async def test_a_node_with_payloads_is_watched(monkeypatch: pytest.MonkeyPatch) 
         note=lambda *said, **how: told.append((*said, *how)), forget=lambda what: told.append((what,))
     )
     context: Any = SimpleNamespace(redis=None, keys=Keys("run"), writer=writer, outages=outages)
-    homes, seen = PayloadHomes(context, model_of(claim_of(HOME)), ()), list[tuple[Any, ...]]()
+    homes, seen = PayloadSlots(context, model_of(claim_of(HOME)), ()), list[tuple[Any, ...]]()
     looks: list[Any] = [
         OSError(), {"run_id": "x", "connected_slaves": 0, "maxmemory": 100, "used_memory": 90}, OSError(),
         {"run_id": "y", "connected_slaves": 1, "maxmemory": 100, "used_memory": 10},
@@ -180,7 +186,7 @@ async def test_a_node_with_payloads_is_watched(monkeypatch: pytest.MonkeyPatch) 
     with pytest.raises(Over):
         await homes._watch(HOME)
     silent, full = "payloads in {run/0005}", "memory for 0005"
-    says = "does not answer: what needs the payloads there waits for it"
+    says = "does not answer: operations on its payloads are waiting"
     assert told == [
         (silent, f"a node of the cluster {says}", "is_reason"), (silent, None),
         (full, "10.0.0.7:1 is 80% full or more: no round opens; raise its maxmemory"),
@@ -194,7 +200,7 @@ async def test_what_has_neither_end_nor_name_gets_an_end_from_who_leads(context:
     orphan = claim.model_copy(update={"id": payload_id(HOME)})
     await blobs.put_again(orphan, await blobs.get(claim, claim.bytes), 60.0)
     [named], [nameless] = chunk_keys(context.keys, claim), chunk_keys(context.keys, orphan)
-    homes = PayloadHomes(context, model_of(claim), ())
+    homes = PayloadSlots(context, model_of(claim), ())
     assert await context.writer.acquire(60.0) is None
     for leads in (False, True):
         await context.redis.persist(named)

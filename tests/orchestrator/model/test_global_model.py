@@ -169,7 +169,7 @@ async def test_version_0_is_taken_whole_or_not_at_all():
     assert (await take(ones, ones)).description == {}
     with pytest.raises(MalformedMessage, match="1 fragments sent, 2 expected"):
         await take(ones)
-    with pytest.raises(MalformedMessage, match="the model's description is no map"):
+    with pytest.raises(MalformedMessage, match="the model's description is not a map"):
         await take(ones, ones, described=[7])
     with pytest.raises(UnusablePayload, match="non-finite"):
         await take(ones, np.nan * ones)

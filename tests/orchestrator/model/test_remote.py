@@ -240,7 +240,7 @@ async def test_a_run_that_is_not_there_is_said_and_waited_for(run_url, caplog):
     url = RunUrl.parse(run_url)
     async with merging(url, "one") as [process]:
         await wait_until(lambda: f"no run {url.run!r} on this server" in caplog.text, "it says so")
-        assert "takes part" not in caplog.text
+        assert "joined run" not in caplog.text
         async with bench(run_url, make_spec(url.run)) as run:
             await wait_until(lambda: process.name in run.synchronizer.global_model.roster.names, "it takes part")
 
@@ -487,7 +487,7 @@ async def test_who_says_nothing_while_the_server_answers_is_gone(monkeypatch, ca
     roster = Roster(context)
     with pytest.raises(Over):
         await roster._listen(SimpleNamespace(read=read))
-    gone = "two is gone: others merge what it had"
+    gone = "two is gone: other mergers take over its fragments"
     assert lost == {
         0.0: (["one", "two"], None), **{at / 2: (["one", "two"], None) for at in range(1, 6)},
         3.0: (["one"], gone), 3.5: (["one"], gone), 10.0: (["one"], gone),
@@ -512,8 +512,8 @@ def test_a_merger_of_another_release_gets_nothing_and_nor_does_who_is_none(roste
     for said in (heard("one"), *2 * [heard("old", release="0.0.1")], {b"m": b"\xc1"}, {b"x": b""}):
         roster._hear(said, 0.0)
     assert roster.names == ["one"]
-    stranger = f"something that is no merger writes to {Keys('run').mergers}"
-    refused = f"merger old is of release 0.0.1, this is {VERSION}: it gets nothing"
+    stranger = f"ignoring a malformed merger message on {Keys('run').mergers}"
+    refused = f"ignoring merger old: it runs release 0.0.1, and this synchronizer runs {VERSION}"
     assert caplog.messages == [refused, stranger, stranger]
 
 

@@ -128,14 +128,14 @@ def digest(part: str) -> Callable[[list[Any]], None]:
     ("number", "change", "says"),
     [
         (0, lambda frame: frame.__setitem__(0, MERGED), "it does not begin with the run's definition"),
-        (1, lambda frame: digest("theta")(frame[4]), "fragment 0 as merging began with it: Θ has other bits"),
-        (3, lambda frame: digest("theta")(frame[6]), "round 1, fragment 0, version 1: Θ has other bits"),
+        (1, lambda frame: digest("theta")(frame[4]), "the base version of fragment 0: Θ differs"),
+        (3, lambda frame: digest("theta")(frame[6]), "round 1, fragment 0, version 1: Θ differs"),
         (
             3,
             lambda frame: digest("momentum")(frame[6]),
-            "round 1, fragment 0, version 1: the momentum has other bits",
+            "round 1, fragment 0, version 1: the momentum differs",
         ),
-        (3, lambda frame: frame[6].pop(), "round 1, fragment 0, version 1: what is stored has other bits"),
+        (3, lambda frame: frame[6].pop(), "round 1, fragment 0, version 1: the set of stored parts differs"),
         (
             -1,
             lambda frame: frame[5][0].__setitem__(5, np.full(3, np.inf, np.float32).tobytes()),
@@ -218,7 +218,7 @@ async def test_the_first_version_that_differs_is_named(server_factory: ServerFac
     _, fragment, round_, base, *_ = merges[2]
     assert said["merges"] == 2
     place = f"{path.name}: round {round_}, fragment {fragment}, version {base + 1}: "
-    assert said["difference"].startswith(f"{place}Θ has other bits")
+    assert said["difference"].startswith(f"{place}Θ differs")
 
 
 def test_without_an_archive_it_says_where_one_comes_from(tmp_path: Path) -> None:

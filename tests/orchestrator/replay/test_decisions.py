@@ -7,6 +7,7 @@ import json
 import zlib
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from anabranch.cli import app
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.port import Batch
+from anabranch.orchestrator.core.rounds import credit, outcomes
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.stored_state import pack_record
 from anabranch.orchestrator.replay import journal
@@ -74,7 +76,8 @@ def test_the_same_events_give_the_same_decisions(tmp_path: Path) -> None:
     frames = Counter(frame[0] for frame in read_frames(path))
     events, batches, decisions = frames[journal.EVENT], frames[journal.TAKEN], len(bench.log)
     assert vars(again) == {
-        "difference": None, "segments": 1, "terms": 1, "events": events, "batches": batches, "decisions": decisions
+        "difference": None, "segments": 1, "terms": 1, "events": events, "batches": batches, "decisions": decisions,
+        "reworded": 0,
     }  # fmt: skip
     assert decisions > 30
     assert again.summary == f"the same again: {decisions} decisions in {batches} batches over {events} events, 1 term"
@@ -126,7 +129,7 @@ def test_states_at_the_seam_of_two_segments_are_compared(tmp_path: Path) -> None
     second.unlink()
     difference = replay_decisions([first, third]).difference
     assert difference is not None
-    assert "begins with another state than the segment before it ended with" in difference
+    assert "differs from the final state of the previous segment" in difference
     assert replay_decisions([first, second, third]).difference is None, "a run that goes on removed it meanwhile"
 
 
@@ -159,11 +162,11 @@ def decided(found: list[list[Any]], kind: str) -> list[Any]:
 @pytest.mark.parametrize(
     ("what", "kind", "words"),
     [
-        ("reason", "Merge", "recorded is Merge “because”, decided now Merge “all arrived"),
-        ("content", "Tell call", "Tell call “b made 2 steps (H/P = 2)” has another content now: Tell("),
+        ("kind", "Merge", "”, but the replay decides Merge “all arrived"),
+        ("content", "Tell call", "Tell call “b made 2 steps (H/P = 2)” has different content in the replay: Tell("),
         ("missing", "Tell merged", "Tell merged “all arrived after"),
-        ("invented", "Tell merged", "recorded is Tell stop “no”, it is not decided now"),
-        ("unasked", "", "at 0.000 s nothing is decided, recorded are 1 decisions"),
+        ("invented", "Tell merged", "the journal has Tell stop “no”, which the replay does not decide"),
+        ("unasked", "", "at 0.000 s the replay decides nothing, but the journal has 1 decisions"),
         ("headless", "", "it does not begin with a state"),
     ],
 )
@@ -182,8 +185,8 @@ def test_the_first_difference_is_named(tmp_path: Path, what: str, kind: str, wor
             said = next(f[2] for f in found if f[0] == journal.TAKEN and any(s[0] == kind for s in f[2]))
             said[:] = said[:-1] if what == "missing" else [*said, ["Tell stop", "no", 1]]
         else:
-            at = 1 if what == "reason" else 2
-            decided(found, kind)[at] = "because" if what == "reason" else 12345
+            at = 0 if what == "kind" else 2
+            decided(found, kind)[at] = "Drop" if what == "kind" else 12345
 
     change(path, edit)
     done = replay_decisions([path])
@@ -195,6 +198,35 @@ def test_the_first_difference_is_named(tmp_path: Path, what: str, kind: str, wor
     assert words in result.output
     told = CliRunner().invoke(app, ["replay", "decisions", str(tmp_path), "--json"])
     assert words in json.loads(told.stdout)["difference"], "one document, for other programs"
+
+
+@pytest.mark.parametrize("text_in_checksum", [False, True], ids=["current format", "earlier releases"])
+@pytest.mark.parametrize(("old", "new"), [("old", "new"), ("old " * 300, "new"), ("old", "new " * 300)], ids=len)
+def test_rewording_is_reported_and_a_changed_decision_still_fails(tmp_path, monkeypatch, text_in_checksum, old, new):
+    def refuse_c(reason):
+        monkeypatch.setattr(
+            credit, "excessive_norm", lambda state, member, *_: reason if member.name == "c" else None
+        )
+
+    refuse_c(old)
+    with monkeypatch.context() as patch:
+        if text_in_checksum:
+            patch.setattr(journal, "decision_record", partial(journal.decision_record, reword=str))
+        bench = Recorded(tmp_path)
+        for name in "abc":
+            bench.worker(name)
+        bench.steps(a=2, b=2, c=2)
+        bench.merge(one(do.Merge, [order for name in "cab" for order in bench.contribute(name, 0)]))
+        bench.journal.begin(bench.state, "a segment whose state holds the old wording")
+        bench.journal.close()
+    refuse_c(new)
+    paths = segments(tmp_path / FOLDER)
+    again = replay_decisions(paths)
+    assert (again.difference, again.segments) == (None, 2)
+    assert "wording was not compared: it differs in 3 of the reasons" in again.summary
+    refusal = outcomes.Refusal
+    monkeypatch.setattr(outcomes, "Refusal", lambda tokens, *rest: refusal(tokens + 1, *rest))
+    assert f"Book “{new}” has different content" in replay_decisions(paths).difference
 
 
 def test_a_segment_that_a_crash_cut_short_is_read_up_to_there(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ def test_each_finding_is_told_once_and_when_it_is_over() -> None:
     more = {**FULL, "says": "the server is 90% full"}
     assert told({0: [], 5: [FULL, QUIET], 30: [more], 60: []}, 200) == [
         (5 + HOLD_S, "run mine: the server is 81% full; raise its maxmemory"),
-        (59 + OVER_S, "run mine: over: the server is 90% full"),
+        (59 + OVER_S, "run mine: resolved: the server is 90% full"),
     ]
 
 
@@ -126,7 +126,7 @@ async def test_they_arrive_though_the_receiver_was_away(
             **FULL, "status": "firing", "run": "mine", "time": 0,
             "text": "run mine: the server is 81% full; raise its maxmemory",
         }  # fmt: skip
-        again = "no alert was sent (status 503): it is tried again; or change --alert-url"
+        again = "an alert could not be sent (status 503) and will be retried; check --alert-url"
         assert caplog.messages == [again], "without the address, which may be a secret"
         shown["findings"] = []
         await wait_until(lambda: len(received) > 1, "it is over")
@@ -166,5 +166,5 @@ async def test_they_go_through_the_proxy_that_the_environment_names(
 
 
 def test_an_address_that_takes_no_post_is_refused() -> None:
-    with pytest.raises(UsageError, match="an address that takes a POST is expected"):
+    with pytest.raises(UsageError, match="expected a URL that accepts a POST"):
         check_receiver("ops@example.org")

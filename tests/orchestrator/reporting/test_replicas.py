@@ -31,7 +31,7 @@ def test_copies_without_end_are_said_until_they_are_long_ago() -> None:
     for copies in range(4):
         replicas.look(info(copies, copies % 2), 10.0 * copies)
     assert replicas.trouble is not None
-    assert "copied anew 3 times in 15 minutes" in replicas.trouble.says
+    assert "needed 3 full resyncs in 15 minutes" in replicas.trouble.says
     replicas.look(info(3), 11.0 + LATELY_S)
     assert replicas.trouble is None
 

@@ -66,7 +66,7 @@ EVENTS: list[dict[str, Any]] = [
         "device": "cuda:0",
         "reason": "worker a joined (A100)",
     },
-    {"kind": "init asked", "incarnation": 1, "reason": "version 0 comes from a"},
+    {"kind": "init asked", "incarnation": 1, "reason": "the initial model is requested from a"},
     {"kind": "born", "reason": "version 0 of 2 fragments, 40 parameters", "timeline": "0-bench"},
     {
         "kind": "turned away",
@@ -103,7 +103,7 @@ EVENTS: list[dict[str, Any]] = [
     },
     {
         "kind": "rejected",
-        "reason": "its base has other bits than the run's (digest)",
+        "reason": "its base weights differ from the run's (digest)",
         "incarnation": 3,
         "name": "c",
         "fragment": 0,
@@ -131,7 +131,7 @@ EVENTS: list[dict[str, Any]] = [
                 "base": 0,
                 "applied": False,
                 "tokens": 300,
-                "reason": "its base has other bits than the run's (digest)",
+                "reason": "its base weights differ from the run's (digest)",
                 "parcel": 0,
             },
         ],
@@ -161,7 +161,7 @@ EVENTS: list[dict[str, Any]] = [
     {"kind": "gone", "reason": "d left: done", "incarnation": 4, "name": "d", "left": True},
     {
         "kind": "closed",
-        "reason": "d's books are closed, 225 tokens lost",
+        "reason": "d's token ledger is closed, 225 tokens lost",
         "incarnation": 4,
         "name": "d",
         "lost": 225,
@@ -170,7 +170,7 @@ EVENTS: list[dict[str, Any]] = [
     },
     {
         "kind": "back",
-        "reason": "c is back: its heartbeat resumed before its books were closed",
+        "reason": "c is back: its heartbeat resumed before its token ledger was closed",
         "incarnation": 3,
         "name": "c",
     },
@@ -178,7 +178,7 @@ EVENTS: list[dict[str, Any]] = [
         "kind": "server full",
         "reason": (
             "the server is 84% full: no round opens until it is below 75%; "
-            "raise its maxmemory, or let payloads run out"
+            "raise its maxmemory, or wait for payloads to expire"
         ),
         "share": 0.84,
     },
@@ -255,8 +255,8 @@ def test_on_an_emptied_server_no_other_model_is_begun_and_it_is_said_once() -> N
     survivor = Puppet("a", 1, 2)
     survivor.adopted = [3, -1]
     reason = (
-        "a holds versions of this run, but the server holds none: it was emptied. "
-        "No new model is begun; continue from a checkpoint"
+        "a holds versions of this run, but the server has lost them all. "
+        "No new model is initialized; continue from a checkpoint"
     )
     said = [{"kind": "orphaned", "reason": reason, "incarnation": 1, "name": "a"}]
     assert events(bench.send(survivor.heartbeat())) == said
@@ -269,14 +269,14 @@ def test_on_an_emptied_server_no_other_model_is_begun_and_it_is_said_once() -> N
 def test_what_seldom_happens_is_on_the_tape_too() -> None:
     bench = Bench()
     late = Puppet("ghost", 7, 2).heartbeat()
-    reason = "ghost speaks for incarnation 7, which is over"
+    reason = "ghost sent a message as incarnation 7, which has ended"
     assert events(bench.send(late)) == [{"kind": "told closed", "incarnations": [7], "reason": reason}]
     assert events(bench.send(ev.Troubled("a disk is slow"))) == [{"kind": "trouble", "reason": "a disk is slow"}]
     assert bench.state.counts["troubles"] == 1
     bench.command("stop")
     assert events(bench.send(ev.Started(fresh=False))) == [], "another leader of a run that is over"
     assert bench.state.stopped
-    goes_on = {"kind": "continued", "reason": "the run had been stopped: it goes on"}
+    goes_on = {"kind": "continued", "reason": "the stopped run is resumed"}
     assert events(bench.send(ev.Started())) == [goes_on]
     assert not bench.state.stopped
 
@@ -286,11 +286,11 @@ def test_who_knows_another_definition_begins_anew() -> None:
     for name in "ab":
         bench.join(name, can_init=True)
     reason = "rounds.fragments = 3 now, 2 before"
-    again = f"{reason}; start it again"
+    again = f"{reason}; restart the worker"
     said = events(bench.send(ev.Redefined(reason)))
     assert said[0] == {"kind": "redefined", "reason": reason}
     away = [event for event in said if event["kind"] == "turned away"]
     assert away == [{"kind": "turned away", "name": name, "reason": again, "retry": False} for name in "ab"]
     gone = [event["reason"] for event in said if event["kind"] == "gone"]
-    assert gone == [f"{name} was turned away: {again}" for name in "ab"]
+    assert gone == [f"{name} was expelled: {again}" for name in "ab"]
     assert "init asked" not in {event["kind"] for event in said}, "nobody who is sent away"

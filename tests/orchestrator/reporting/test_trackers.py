@@ -146,7 +146,7 @@ async def test_the_leader_writes_each_loss_once_at_its_place(
     assert told.closed
     assert told.identity == "mine-17"
     assert [(tokens, figures) for tokens, figures in told.points if NAME in figures] == [(600, {NAME: 3.0})]
-    assert caplog.text.count("no such host; training goes on") == 1
+    assert caplog.text.count("no such host; training continues") == 1
     made.clear()
 
 

@@ -128,7 +128,7 @@ def test_the_last_incarnation_of_a_name_takes_its_streams_along() -> None:
 
 
 def test_the_inbox_of_somebody_who_was_not_let_in_is_dropped_if_it_is_empty() -> None:
-    assert written(do.ForgetInbox("nobody was let in", "a")) == [("drop_if_empty", KEYS.contributions("a"), ())]
+    assert written(do.ForgetInbox("no member was admitted", "a")) == [("drop_if_empty", KEYS.contributions("a"), ())]
 
 
 def test_a_new_timeline_makes_broadcast_numbers_jump() -> None:

@@ -35,7 +35,7 @@ DAMAGES: dict[str, Callable[[bytes], bytes | None]] = {
     "a number": lambda data: msgpack.packb(7),
     "a list": lambda data: msgpack.packb([1, "a", None]),
     "a map": lambda data: msgpack.packb({"now": 0.0, "state": {}, "member": {}, "spec": {}, "schema": 1}),
-    "another type": lambda data: msgpack.packb({"now": "x", "state": [], "member": 3, "schema": "1", "release": 0}),
+    "wrong type": lambda data: msgpack.packb({"now": "x", "state": [], "member": 3, "schema": "1", "release": 0}),
 }
 #: Fields of the hash `state` without which the run cannot go on.
 NEEDED = ("core", "member", "fragment:0", "momentum:0", "broadcast")
@@ -100,7 +100,7 @@ class Stage:
 
     async def stands_still(self, damage: str) -> None:
         before = await self._told()
-        with pytest.raises(CheckpointError, match="there is no checkpoint to go on from: nothing is written"):
+        with pytest.raises(CheckpointError, match="there is no checkpoint to resume from, so nothing is written"):
             await Synchronizer(RunUrl.parse(self.url), self.spec).run()
         assert await self._told() == before, damage
 
@@ -214,8 +214,8 @@ async def test_a_checkpoint_is_put_back_by_hand_over_what_is_damaged(stage: Stag
     await stage.redis.delete(stage.keys.ledger)
     await stage.redis.set(stage.keys.ledger, "junk")
     said = await restore(RunUrl.parse(stage.url), str(stage.directory))
-    assert "restored by hand" in said
-    await stage.goes_on("by hand", from_copy=None)
+    assert "restored manually" in said
+    await stage.goes_on("manually", from_copy=None)
 
 
 async def test_a_standby_outlives_a_state_that_is_none(run_url: str, run_name: str) -> None:

@@ -218,28 +218,28 @@ async def test_what_is_damaged_is_said(run_url: str, run_name: str) -> None:
     assert not await said()
     definition = await redis.get(keys.spec)
     await redis.delete(keys.spec)
-    assert await said() == "what is stored is damaged (its definition is gone)"
+    assert await said() == "the stored run is damaged (its definition is missing)"
     await redis.set(keys.spec, definition)
     await redis.hset(keys.state, "broadcast", "many")
     found = await said()
-    assert found.startswith("what is stored is damaged (ValueError invalid literal for int()")
+    assert found.startswith("the stored run is damaged (ValueError invalid literal for int()")
     await redis.hset(keys.state, "broadcast", "7")
     await redis.hdel(keys.state, "broadcast")
-    assert await said() == "what is stored is damaged (the number of the last broadcast entry is gone)"
+    assert await said() == "the stored run is damaged (the number of the last broadcast entry is missing)"
     await redis.hset(keys.state, "broadcast", "7")
     await redis.rename(keys.ledger, f"{keys.ledger}:away")
-    assert await said() == "what is stored is damaged (the ledger is gone)"
+    assert await said() == "the stored run is damaged (the ledger is missing)"
     await redis.rename(f"{keys.ledger}:away", keys.ledger)
     fields: Any = await redis.hgetall(keys.state)
     await redis.hset(keys.state, "member:99", next(fields[name] for name in fields if name.startswith(b"member:")))
-    assert await said() == "what is stored is damaged (a member's record is another's)"
+    assert await said() == "the stored run is damaged (a member's record is stored under the wrong incarnation)"
     await redis.hdel(keys.state, "member:99")
     assert not await said()
     await redis.hdel(keys.state, CORE_FIELD, NEW_PREFIX + CORE_FIELD)
-    assert await said() == "what is stored is damaged (its core is gone, or of before its birth)"
+    assert await said() == "the stored run is damaged (its core record is missing or predates the initial model)"
     await redis.delete(keys.ledger)
     await redis.set(keys.ledger, "x")
-    assert await said() == "what is stored is damaged (a key is of another type)"
+    assert await said() == "the stored run is damaged (a key has the wrong type)"
     await redis.aclose()
 
 
@@ -249,9 +249,9 @@ async def test_what_is_damaged_is_said(run_url: str, run_name: str) -> None:
         (3, "bf16", ("rest", "momentum"), None),
         (3, "fp32", ("momentum",), None),
         (0, "fp32", (), None),
-        (4, "fp32", ("momentum",), "fragment 0 is not the one that the core knows"),
-        (3, "bf16", ("momentum",), "the rest of fragment 0 is gone"),
-        (3, "bf16", ("rest",), "the momentum of fragment 0 is gone"),
+        (4, "fp32", ("momentum",), "fragment 0 does not match the core's record"),
+        (3, "bf16", ("momentum",), "the rest of fragment 0 is missing"),
+        (3, "bf16", ("rest",), "the momentum of fragment 0 is missing"),
     ],
 )
 async def test_a_model_is_loaded_if_all_of_it_is_named(

@@ -85,3 +85,10 @@ def test_pages_take_no_more_than_a_little_of_the_loops_time(takes_s, again_at, m
     asked = [frames.newest(at) for at in (100.0, 100.0 + 0.9 * again_at, 100.0 + 1.1 * again_at)]
     assert asked == [b'{"phase":"number 1"}', b'{"phase":"number 1"}', b'{"phase":"number 2"}']
     assert made == ["leader"] * 2
+
+
+def test_a_quarantined_member_is_found_by_its_condition_and_by_the_word_on_the_page():
+    common = {"label": "", "role": "worker", "complaint": None}
+    members = [{**common, "name": "a", "condition": "live"}, {**common, "name": "b", "condition": "set aside"}]
+    for words in ("set aside", "Quarantined"):
+        assert answers.select({"members": members}, words)["members"] == members[1:]

@@ -377,7 +377,7 @@ async def test_what_is_asked_of_events_reaches_the_tape_and_why_it_cannot_be_rea
     assert [(code, json.loads(body)) for code, body in found[:4]] == 4 * [(200, {"events": [joined], "older": ""})]
     assert found[4:6] == [(503, "XRANGE is refused"), (503, page.NO_ANSWER)]
     assert found[6][0] == 400
-    assert "before = 'yesterday': what an answer said as `older` is expected" in found[6][1]
+    assert "before = 'yesterday': expected the `older` value of a previous response" in found[6][1]
 
 
 @pytest.mark.slow
@@ -489,7 +489,7 @@ async def test_beyond_those_that_are_held_a_page_gets_a_picture_and_asks_again(
                     assert re.findall(r"^event: (.*)$", await third.text(), re.MULTILINE) == ["status", "again"]
             monkeypatch.setattr(page, "MOST_ANSWERED", 2)
             async with http.get(url) as refused:
-                assert (refused.status, await refused.text()) == (503, "2 pages are watching already\n")
+                assert (refused.status, await refused.text()) == (503, "too many open status pages (limit 2)\n")
 
         async def room_again() -> bool:
             async with http.get(url) as response:
@@ -670,7 +670,7 @@ async def test_behind_a_proxy_the_page_answers_to_the_names_it_was_given(run_url
                 assert response.status == expected
                 if expected == 403:
                     said = await response.text()
-                    assert "where a proxy sends this name, start it with --page-name other.example.org" in said
+                    assert "behind a proxy, start it with --page-name other.example.org" in said
 
 
 async def test_a_taken_port_is_named(run_url: str, run_name: str) -> None:

@@ -270,7 +270,7 @@ async def test_what_is_wrong_stands_out(
             monkeypatch.setattr(goodput, "shares", lambda _: {"merged": 0.1, "rejected": 0.2, "discarded": 0.7})
             monkeypatch.setattr(Averages, "steps_needed", lambda *_: None)  # however slow this machine's rounds were
             await shown.until("#members tr[data-wasted=true]", "10 %")
-            await shown.until("#findings li", "of stays's tokens 10% were merged lately: 70% were discarded")
+            await shown.until("#findings li", "10% of stays's recent tokens were merged: 70% were discarded")
             member.account.add("applied", 0, 64)  # the books are wrong now
             await shown.until("#ledger tr[data-sum=wrong]", "✕ off by")
             await shown.until("#events li[data-level=bad]", "ledger mismatch")
@@ -347,7 +347,7 @@ async def test_who_was_thrown_out_is_listed_with_the_reason(browser: Browser, ru
             await shown.until("#departed li[data-condition=gone]", "an operator dropped it (by page)")
             await shown.page.goto(f"{at}member/bad")
             await shown.until("#why", "an operator dropped it (by page)")
-            await shown.until("#events li", "bad was turned away")
+            await shown.until("#events li", "bad was expelled")
             assert all("401" in line for line in shown.complaints), "the browser's own remark"
 
 
@@ -451,7 +451,7 @@ async def test_machines_that_also_serve_have_a_table(browser: Browser, run_url: 
             run.add("busy", serving=Source(lambda: 0.5))
             await shown.until("#serving tr", "deferred: pressure 0.50")
             await shown.until("#members tr[data-condition=deferred]", "busy")
-            await shown.until("#events li", "busy serves requests, too")
+            await shown.until("#events li", "busy also serves requests")
             assert shown.complaints == []
 
 
@@ -500,7 +500,7 @@ async def test_it_says_when_it_shows_old_data_and_recovers(browser: Browser, run
             await shown.until("#link", "live")
             assert not await shown.page.locator("#banner").is_visible()
         await shown.until("#link", "no connection")
-        assert "What you see is" in await shown.read("#banner")
+        assert "This status is" in await shown.read("#banner")
         assert "no connection" in await shown.page.title()
         frozen = await shown.read("#tokens")
         port = int(address.rsplit(":", 1)[1].rstrip("/"))

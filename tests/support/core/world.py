@@ -17,7 +17,7 @@ from anabranch.orchestrator.core import events as ev
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.rounds.eligibility import quorum_of
 from anabranch.orchestrator.core.state import State
-from anabranch.orchestrator.core.status.view import LEDGER, books
+from anabranch.orchestrator.core.status.view import LEDGER, member_ledger
 from anabranch.orchestrator.core.stored_state import core_record, member_record
 from anabranch.queue.protocol import messages as msg
 from anabranch.simulate.engine import Engine
@@ -173,9 +173,9 @@ class World:
             if isinstance(instruction.message, msg.Merged):
                 self._check_merged(instruction.message)
             elif isinstance(instruction.message, msg.Verdicts):
-                self._check_verdicts([v for v in instruction.message.verdicts if v.reason != "told again"])
+                self._check_verdicts([v for v in instruction.message.verdicts if v.reason != "outcome repeated"])
         for member in state.members.values():
-            self._check_row(books(member, state.sizes))
+            self._check_row(member_ledger(member, state.sizes))
         self.after_each(state)
 
     def _check_row(self, row: dict[str, float]) -> None:

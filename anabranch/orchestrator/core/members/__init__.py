@@ -1,1 +1,1 @@
-"""Members: how they join, what they report, when they synchronize, how they leave."""
+"""Membership: joining, heartbeats, quarantine, push mode, deferral and leaving."""

@@ -1,14 +1,11 @@
-"""Who works against the others: workers whose contributions have nothing in common with them are set aside.
+"""Quarantine of workers whose updates disagree with the others'.
 
-Of every contribution it is known how far it goes the way of what was merged lately (`merge/agreement.py`). One such
-cosine says little, and workers with other data now and then pull another way. So it takes `KNOWN` contributions at
-least. Whose running mean is below zero then, or who had nothing in common with the others so many times in a row,
-neither for nor against, is *set aside*: its work is fetched and compared as before, but weighs nothing, and no
-quorum is made up with it. After a pause it is let in again if its work agrees by then, or if there was too little to
-compare; otherwise the pause doubles. Operators may let it in at once (`anabranch admit`).
-
-Nobody is set aside where the workers do not agree among themselves, and never as many as half of them, or so many
-that no quorum is left.
+Each contribution has a cosine with recent merges (`merge/agreement.py`). One cosine is noisy, so a decision needs
+`KNOWN` of them. A worker is quarantined if its running mean is negative, or if `KNOWN` updates in a row were
+uncorrelated. Its updates are still compared, but have zero weight and do not count toward a quorum. When the
+quarantine expires, the worker is released if it agrees or too few updates were compared; otherwise the duration
+doubles. `anabranch admit` releases it immediately. A quarantine requires that the other workers agree with each
+other, and that a majority and a quorum remain.
 
 Honest workers with different data disagree persistently. Quarantine, its median and its majority therefore cover only
 the workers that `limits.quarantine` selects (`datasets.must_agree`). The others are measured and reported.
@@ -25,16 +22,16 @@ from anabranch.orchestrator.core.members.datasets import must_agree
 from anabranch.orchestrator.core.rounds.credit import CROWD, middle
 from anabranch.orchestrator.core.state import Member, Round, Standing, State
 
-KNOWN = 16  # contributions that have to be compared before anything follows from them
+KNOWN = 16  # contributions to compare before any decision
 NEWEST = 0.05  # share of the newest cosine in a running mean
-CLEAR = 0.02  # cosine of the median worker from which on the others say anything
-LITTLE = 0.2  # of that: a smaller one, above zero or below, is nothing in common
-PAUSE = 8  # cycles of versions that a worker is set aside for, the first time
-LONGEST = 8  # doublings of it
+CLEAR = 0.02  # minimum median cosine at which disagreement is meaningful
+LITTLE = 0.2  # fraction of the median cosine below which an update is uncorrelated
+PAUSE = 8  # duration of a first quarantine, in sync periods
+LONGEST = 8  # maximum doublings of that duration
 
 
 def merged(state: State, round_: Round) -> Iterator[Instruction]:
-    """Learn from the contributions to a merge, and look who does not agree."""
+    """Update the agreement statistics after a merge, and review quarantines."""
     compared = [(offer, offer.agreement) for offer, _ in round_.parts]
     if all(cosine is None for _, cosine in compared):
         return
@@ -62,8 +59,7 @@ def _usual(workers: Sequence[Member]) -> float:
 
 
 def _clearness(state: State, offer: Offer) -> float:
-    """Which part of the usual cosine is to be expected of a contribution: chance hides more of what few tokens say,
-    by the root of their number. A slow machine makes one step where others make many."""
+    """Return the expected fraction of the median cosine. A straggler's update is noisier, by √tokens."""
     if not state.usual_batch or not state.usual_step_s:
         return 1.0
     usual_tokens = state.usual_batch * state.averages.life_s(state.pacing) / state.usual_step_s
@@ -78,21 +74,23 @@ def _learn(standing: Standing, cosine: float, usual: float) -> None:
 
 
 def _complaint(standing: Standing) -> str | None:
-    """What is odd about a worker's contributions; None if nothing is."""
+    """Describe how a worker's updates disagree, if they do."""
     if standing.agreement < 0:
-        return "goes against the others'"
-    return "has nothing in common with the others'" if standing.idle >= KNOWN else None
+        return "oppose the others'"
+    return "are uncorrelated with the others'" if standing.idle >= KNOWN else None
 
 
 def _look(state: State) -> Iterator[Instruction]:
-    """Set aside whom the others' work speaks against, and look again at those whose pause is over."""
+    """Quarantine disagreeing workers, and reconsider expired quarantines."""
     workers = _judged(state)
     usual = _usual(workers)
     for member in workers:
         standing, complaint = member.standing, _complaint(member.standing)
         if standing.aside and state.merges >= standing.until:
             if complaint is None or standing.measured < KNOWN:
-                why = "it agrees with the others' again" if complaint is None else "its pause is over"
+                why = (
+                    "its updates agree with the others' again" if complaint is None else "its quarantine has expired"
+                )
                 yield let_in(state, member, why)
             else:
                 _pause(state, standing)
@@ -102,8 +100,8 @@ def _look(state: State) -> Iterator[Instruction]:
             _pause(state, standing)
             standing.aside, standing.shared = True, member.shares_data
             yield Note(
-                f"{member.name} is set aside: its work {complaint} (cosine {standing.agreement:.3f}, usual is "
-                f"{usual:.3f}); anabranch admit {member.name} lets it in at once",
+                f"{member.name} is quarantined: its updates {complaint} (cosine {standing.agreement:.3f}, median "
+                f"{usual:.3f}); anabranch admit {member.name} releases it immediately",
                 "set aside",
                 _about(member),
             )
@@ -119,19 +117,19 @@ def review(state: State) -> Iterator[Instruction]:
     workers = _judged(state)
     aside = sorted((m for m in workers if m.standing.aside), key=lambda m: (-m.standing.agreement, m.incarnation))
     while aside and not _suffice(state, workers):
-        yield let_in(state, aside.pop(0), "too few others are left to judge it")
+        yield let_in(state, aside.pop(0), "too few other workers remain to outvote it")
 
 
 def let_in(state: State, member: Member, reason: str, times: int | None = None) -> Note:
-    """Merge its work again, with little weight at first. `times`: that it was set aside, if they are forgotten."""
+    """Release a worker and reset its earned weight. `times` overrides its quarantine count."""
     member.standing = Standing(times=member.standing.times if times is None else times)
     member.weight = 1.0
     state.changed.add(member.incarnation)
-    return Note(f"{member.name}'s work is merged again: {reason}", "let in", _about(member))
+    return Note(f"{member.name} is released from quarantine: {reason}", "let in", _about(member))
 
 
 def _pause(state: State, standing: Standing) -> None:
-    """Begin a pause, twice as long as the one before. What was measured until now does not count after it."""
+    """Start a quarantine twice as long as the previous one, and restart the measurement."""
     cycles = PAUSE << min(standing.times, LONGEST)
     standing.until, standing.measured = state.merges + cycles * len(state.fragments), 0
     standing.times += 1

@@ -1,4 +1,4 @@
-"""What the run knows about each worker's data: whether it is the shared dataset, and how large it is."""
+"""Each worker's dataset: whether it is the shared one, and its size."""
 
 from __future__ import annotations
 

@@ -1,22 +1,21 @@
-"""When workers synchronize whose machines also serve requests.
+"""Scheduling of synchronizations for workers whose machines also serve inference requests.
 
-A synchronization of such a worker: it adopts what is newest of every fragment and is called once for each. In between
-it is *deferred*: it trains on, is not called and adopts nothing, and all its work is kept. Each heartbeat is an
-opportunity to begin one, and the policy (`serving.policy`) decides whether to take it:
+In one synchronization, a worker applies the newest version of every fragment and is called once for each. In between
+it is *deferred*: it keeps training and loses no work, but is not called and applies no versions. Each heartbeat is an
+opportunity to synchronize, and the policy (`serving.policy`) decides whether to take it:
 
 | policy | synchronizes |
 | --- | --- |
 | `always` | like any other worker |
-| `fixed` | as soon as one synchronization is saved up |
+| `fixed` | as soon as it has one credit |
 | `gate` | the same, but above a pressure of `serving.gate` only with two |
-| `random` | at random: the more is saved up, the likelier |
-| `workload-aware` | once `patience` × rank are saved up |
+| `random` | at random: more likely with more credit |
+| `workload-aware` | once it has `patience` × rank credits |
 | `schedule` | at given times |
 
-Synchronizations are saved up at a constant rate, one per `serving.every_s`, and each costs one. So over some time all
-policies but `always` and `schedule` spend the same, and differ in *when* they do. *Rank* is the share of the last
-minutes in which a lower pressure was to be expected: 0 in the quietest moment, near 1 in the busiest, whatever
-figures a machine's pressure has. Staleness needs no figure of its own, since it grows as savings do.
+A worker earns one credit per `serving.every_s` and spends one per synchronization, so all policies except `always`
+and `schedule` differ only in timing. *Rank* is the quantile of the expected pressure over the last minutes, which
+makes it independent of the pressure's scale. Staleness needs no separate term, because it grows with the credit.
 """
 
 from __future__ import annotations
@@ -35,22 +34,20 @@ from anabranch.orchestrator.core.state import Member, Serving, State
 from anabranch.queue.protocol.messages import Load, Recall
 from anabranch.spec import ServingSpec
 
-PARTS, DECADES = 32, 5  # of the range of pressures: of equal ratio, since a server may be lightly loaded all day
-USUAL_S = 300.0  # half-life of what is usual
+PARTS, DECADES = 32, 5  # The pressure histogram is logarithmic, because a server may be lightly loaded all day.
+USUAL_S = 300.0  # half-life of the histogram
 IDLE_PERIODS = 10  # budgets without a request, after which a worker is treated like any other
 
 
 @dataclass(frozen=True)
 class Opportunity:
-    """What a policy sees."""
-
-    credit: float  # synchronizations that are saved up
+    credit: float  # in synchronizations
     expected: float  # pressure
-    rank: float  # of that, in [0, 1)
-    share: float  # of a budget that was saved up since the last opportunity
+    rank: float  # quantile of that pressure, in [0, 1)
+    share: float  # credit earned since the last opportunity
     draw: float  # in [0, 1), one for each opportunity
     from_s: float  # since the worker's start, at the last opportunity
-    to_s: float  # and now
+    to_s: float  # the same, now
 
 
 Policy = Callable[[Opportunity, ServingSpec], bool]
@@ -83,13 +80,13 @@ POLICIES: dict[str, Policy] = {
 }
 
 
-# --- what is known of one machine -------------------------------------------------------------------------
+# --- pressure statistics ----------------------------------------------------------------------------------
 
 
 def observe(
     serving: Serving, pressure: float | None, settings: ServingSpec, period_s: float, passed_s: float
 ) -> None:
-    """The member's pressure now, `passed_s` after the last look; None: not known."""
+    """Record a pressure sample (None if unknown), taken `passed_s` after the previous one."""
     serving.age_s += passed_s
     serving.credit = min(serving.credit + passed_s / period_s, 1 + max(1.0, settings.patience))
     serving.known = pressure is not None
@@ -98,21 +95,21 @@ def observe(
     share = 1.0 - 0.5 ** (passed_s / settings.smoothing_s) if serving.usual else 1.0
     serving.expected += share * (pressure - serving.expected)
     serving.quiet_s = 0.0 if pressure > 0 else serving.quiet_s + passed_s
-    if serving.stage != "synchronizing":  # else we see ourselves
+    if serving.stage != "synchronizing":  # Exclude the load that synchronizing itself causes.
         kept = 0.5 ** (passed_s / USUAL_S)
         serving.usual = [seconds * kept for seconds in serving.usual or [0.0] * PARTS]
         serving.usual[_place(serving.expected)[0]] += passed_s
 
 
 def _place(pressure: float) -> tuple[int, float]:
-    """In which of the `PARTS` ranges of pressure this one lies, and how far into it, from 0 to 1."""
+    """Return the histogram bin of a pressure and its position in the bin, from 0 to 1."""
     place = PARTS * min(1.0, max(0.0, 1 + math.log10(pressure) / DECADES)) if pressure > 0 else 0.0
     part = min(PARTS - 1, int(place))
     return part, place - part
 
 
 def rank(serving: Serving) -> float:
-    """Which share of the last minutes had less pressure than is expected now."""
+    """Return the share of the last minutes with less pressure than is expected now."""
     total, (part, within) = sum(serving.usual), _place(serving.expected)
     return (sum(serving.usual[:part]) + within * serving.usual[part]) / total if total > 0 else 0.0
 
@@ -125,7 +122,7 @@ def opportunity(serving: Serving, period_s: float, passed_s: float, draw: float)
 
 
 def period_s(state: State) -> float:
-    """In how many seconds one synchronization is saved up: as the stricter of the two budgets allows."""
+    """Return the seconds needed to earn one credit under the stricter of the time and byte budgets."""
     settings = state.spec.serving
     if settings.max_bytes_per_s is None:
         return settings.every_s
@@ -134,12 +131,11 @@ def period_s(state: State) -> float:
     return max(settings.every_s, total / settings.max_bytes_per_s)
 
 
-# --- what is decided --------------------------------------------------------------------------------------
+# --- decisions --------------------------------------------------------------------------------------------
 
 
 def look(state: State, member: Member, earlier: Load | None, passed_s: float, now: float) -> Iterator[Instruction]:
-    """Decide after a heartbeat whether the member synchronizes now; `earlier` is the load in the heartbeat before,
-    `passed_s` ago."""
+    """Decide after a heartbeat whether the member synchronizes. `earlier` is its load `passed_s` ago."""
     load, settings = member.load, state.spec.serving
     if load is None or not state.born:
         member.serving = None
@@ -155,13 +151,13 @@ def look(state: State, member: Member, earlier: Load | None, passed_s: float, no
     if (why := like_any_other(serving, state)) is not None:
         if serving.stage != "free":
             yield _recall(member, f"{member.name} synchronizes like any other worker: {why}", "free")
-        serving.credit = 0.0  # nothing is saved up meanwhile
+        serving.credit = 0.0  # No credit accrues meanwhile.
         return
     if serving.stage != "deferred":
         yield from _defer(state, member, now)
     made, draw = member.steps - serving.steps, _draw(state, member)
     if made >= settings.max_steps:
-        yield begin(state, member, f"{made} steps without (serving.max_steps)")
+        yield begin(state, member, f"{made} steps without a synchronization (serving.max_steps)")
     elif made >= settings.min_steps and POLICIES[settings.policy](
         opportunity(serving, budget_s, passed_s, draw), settings
     ):
@@ -174,11 +170,11 @@ def like_any_other(serving: Serving, state: State) -> str | None:
     if settings.policy == "always":
         return 'serving.policy is "always"'
     if adoption != "rebase":
-        return f'workers.adoption = "{adoption}" would discard the work of who is deferred'
+        return f'workers.adoption = "{adoption}" would discard a deferred worker\'s work'
     if not serving.known:
-        return "the pressure on its machine is not known"
+        return "the serving pressure on its machine is unknown"
     if serving.quiet_s > IDLE_PERIODS * settings.every_s:
-        return "its machine serves nothing at the moment"
+        return "its machine is serving no requests"
     return None
 
 
@@ -189,13 +185,12 @@ def _defer(state: State, member: Member, now: float) -> Iterator[Instruction]:
     serving.stage, serving.steps = "deferred", member.steps
     state.changed.add(member.incarnation)
     if not any(eligibility.paces(other, state, now) for other in state.members.values()):
-        state.due_at = None  # nobody is waited for: whoever synchronizes next opens rounds
-    what = "has synchronized" if again else "serves requests, too"
+        state.due_at = None  # The next worker to synchronize opens rounds.
+    what = "has synchronized" if again else "also serves requests"
     yield Note(f"{member.name} {what}: deferred at {_situation(serving)}", "deferred", who(member))
 
 
 def begin(state: State, member: Member, why: str) -> Instruction:
-    """Let the member synchronize now."""
     serving = member.serving
     assert serving is not None
     serving.marks = [member.account.settled(fragment.index) for fragment in state.fragments]
@@ -220,14 +215,14 @@ def _count(serving: Serving, load: Load, earlier: Load | None, passed_s: float) 
 
 
 def _draw(state: State, member: Member) -> float:
-    """A number from 0 to 1 that only seed, member and time decide: a replay draws the same."""
+    """Draw from [0, 1) by seed, member and time, so that a replay gets the same number."""
     assert member.serving is not None
     key = f"{state.spec.seed} {member.incarnation} {member.serving.age_s!r}"
     return int.from_bytes(hashlib.sha256(key.encode()).digest()[:6], "big") / 2**48
 
 
 def _situation(serving: Serving) -> str:
-    return f"pressure {serving.expected:.2f}, more than in {rank(serving):.0%} of the last minutes"
+    return f"pressure {serving.expected:.2f}, higher than in {rank(serving):.0%} of the last minutes"
 
 
 def fill_quorum(state: State, now: float) -> Iterator[Instruction]:
@@ -240,7 +235,7 @@ def fill_quorum(state: State, now: float) -> Iterator[Instruction]:
     if not 0 < there < quorum:
         return
     for member in sorted(deferred, key=_pressure)[: quorum - there]:
-        yield begin(state, member, f"{there} others are too few for rounds.quorum = {quorum}")
+        yield begin(state, member, f"{there} active workers are too few for rounds.quorum = {quorum}")
 
 
 def _pressure(member: Member) -> tuple[float, int]:
@@ -249,12 +244,12 @@ def _pressure(member: Member) -> tuple[float, int]:
 
 
 def explain(member: Member, state: State) -> str | None:
-    """What the member does about its requests, in one sentence; None if its machine serves none."""
+    """Describe the member's deferral state, if its machine serves requests."""
     if (serving := member.serving) is None:
         return None
     if serving.stage == "synchronizing":
-        return "synchronizes now"
+        return "synchronizing now"
     if (why := like_any_other(serving, state)) is not None:
-        return f"synchronizes like any other: {why}"
+        return f"synchronizes like any other worker: {why}"
     often = f"a synchronization every {period_s(state):.0f} s on average (serving.every_s)"
     return f"deferred: {_situation(serving)}; {often}"

@@ -1,4 +1,4 @@
-"""Version 0: who is asked for it, and when it becomes the run's."""
+"""Acceptance of the initial model (version 0)."""
 
 from __future__ import annotations
 
@@ -11,17 +11,16 @@ from anabranch.orchestrator.core.state import Fragment, State
 from anabranch.queue.protocol.messages import Born, Init
 
 
-def offered(state: State, event: Heard, said: Init) -> Iterator[Instruction]:
-    """A worker sent version 0."""
-    asked = state.speaker(said.incarnation, event.sender)
-    if state.born or asked is None or said.incarnation != state.asked_init:
-        yield Consume("nobody asked for it", event.sender, (event.entry,))
-        yield Note(f"initial weights of {event.sender} refused: nobody asked for them", "refused")
+def offered(state: State, event: Heard, message: Init) -> Iterator[Instruction]:
+    asked = state.speaker(message.incarnation, event.sender)
+    if state.born or asked is None or message.incarnation != state.asked_init:
+        yield Consume("not requested", event.sender, (event.entry,))
+        yield Note(f"initial weights of {event.sender} refused: they were not requested", "refused")
     elif state.init_reading:
-        yield Consume("a repeat", event.sender, (event.entry,))
+        yield Consume("duplicate offer", event.sender, (event.entry,))
     else:
         state.init_reading = True
-        yield FetchInit("verify version 0", said.incarnation, event.entry, said)
+        yield FetchInit("verify version 0", message.incarnation, event.entry, message)
 
 
 def failed(state: State, event: InitFailed) -> Iterator[Instruction]:
@@ -51,7 +50,7 @@ def ready(state: State, event: InitReady) -> Iterator[Instruction]:
     if (wished := state.spec.rounds.fragments) > len(state.fragments):
         reason += f" (rounds.fragments = {wished}, but the model has only {len(state.fragments)} tensors)"
     yield Birth(reason, state.timeline)
-    yield from joining.born(state)  # first: who cannot stay must not fetch what it cannot read
+    yield from joining.born(state)  # Expel mismatched members before they fetch a model that they cannot read.
     yield Tell(reason, Born(timeline=state.timeline))
 
 

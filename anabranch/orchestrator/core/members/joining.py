@@ -1,4 +1,4 @@
-"""Joining: who is let in, who is turned away, and why."""
+"""Admission, refusal and expulsion of members."""
 
 from __future__ import annotations
 
@@ -12,36 +12,36 @@ from anabranch.orchestrator.core.members import leaving
 from anabranch.orchestrator.core.state import Departed, Joiner, Member, Standing, State
 from anabranch.queue.protocol import messages
 
-BOOTSTRAPS = 8  # members that fetch the whole model at the same time: the others are there to train
-BOOTSTRAP_PARAMETERS = 50_000_000  # or more of them, if that is less together
+BOOTSTRAPS = 8  # concurrent downloads of the whole model, limited to protect training traffic
+BOOTSTRAP_PARAMETERS = 50_000_000  # More are allowed while their total stays below this.
 BOOTSTRAP_S = 10.0
 OTHER_LAYOUT = "the model's tensors differ from the run's (layout hash)"
 
 
-def join(state: State, event: Heard, said: messages.Register, now: float) -> Iterator[Instruction]:
-    yield Consume("registration read", said.name, (event.entry,))
-    namesakes = [m for m in state.members.values() if m.name == said.name]
-    again = next((m for m in namesakes if m.register.nonce == said.nonce), None)
+def join(state: State, event: Heard, message: messages.Register, now: float) -> Iterator[Instruction]:
+    yield Consume("registration read", message.name, (event.entry,))
+    namesakes = [m for m in state.members.values() if m.name == message.name]
+    again = next((m for m in namesakes if m.register.nonce == message.nonce), None)
     if again is not None and not again.expelled:  # a repeat: the same answer
         again.seen_at = now
         yield _welcome("registered again", again)
         return
-    if (refusal := _refusal(state, said, namesakes)) is not None:
+    if (refusal := _refusal(state, message, namesakes)) is not None:
         reason, retry = refusal
-        yield _turn_away(reason, said, retry=retry)
+        yield _turn_away(reason, message, retry=retry)
         if not namesakes:
-            yield ForgetInbox("nobody was let in", said.name)
+            yield ForgetInbox("no member was admitted", message.name)
         return
     if not _has_room(state, now):
-        if said.name in state.joiners or len(state.joiners) < state.spec.limits.max_members:
-            state.joiners[said.name] = Joiner(said, now)
+        if message.name in state.joiners or len(state.joiners) < state.spec.limits.max_members:
+            state.joiners[message.name] = Joiner(message, now)
         return
-    yield from _let_in(state, said, now)
+    yield from _let_in(state, message, now)
 
 
 def let_in_the_next(state: State, now: float) -> Iterator[Instruction]:
-    """Somebody has fetched the whole model: it is the turn of whoever has waited longest."""
-    patience_s = 3 * state.spec.workers.heartbeat_s  # whoever still waits has asked again by then
+    """Admit waiting joiners in order while download slots are free."""
+    patience_s = 3 * state.spec.workers.heartbeat_s  # A joiner that still waits has asked again by then.
     while state.joiners and _has_room(state, now):
         joiner = state.joiners.pop(next(iter(state.joiners)))
         namesakes = [m for m in state.members.values() if m.name == joiner.register.name]
@@ -49,44 +49,46 @@ def let_in_the_next(state: State, now: float) -> Iterator[Instruction]:
             yield from _let_in(state, joiner.register, now)
 
 
-def _let_in(state: State, said: messages.Register, now: float) -> Iterator[Instruction]:
-    state.joiners.pop(said.name, None)
-    member = _admit(state, said, now)
-    yield _welcome(f"{said.role} {said.name} joined" + (f" ({said.label})" if said.label else ""), member)
+def _let_in(state: State, message: messages.Register, now: float) -> Iterator[Instruction]:
+    state.joiners.pop(message.name, None)
+    member = _admit(state, message, now)
+    yield _welcome(f"{message.role} {message.name} joined" + (f" ({message.label})" if message.label else ""), member)
     yield from leaving.ask_for_init(state)
 
 
 def _welcome(reason: str, member: Member) -> Tell:
-    said = member.register
-    message = messages.Welcome(name=said.name, nonce=said.nonce, incarnation=member.incarnation)
-    return Tell(reason, message, "joined", {"role": said.role, "label": said.label, "device": said.device})
+    request = member.register
+    message = messages.Welcome(name=request.name, nonce=request.nonce, incarnation=member.incarnation)
+    return Tell(reason, message, "joined", {"role": request.role, "label": request.label, "device": request.device})
 
 
-def _turn_away(reason: str, said: messages.Register, *, retry: bool) -> Tell:
-    message = messages.Refused(name=said.name, nonce=said.nonce, reason=reason[: messages.REASON_LIMIT], retry=retry)
+def _turn_away(reason: str, request: messages.Register, *, retry: bool) -> Tell:
+    message = messages.Refused(
+        name=request.name, nonce=request.nonce, reason=reason[: messages.REASON_LIMIT], retry=retry
+    )
     return Tell(reason, message, "turned away")
 
 
-def _refusal(state: State, said: messages.Register, namesakes: list[Member]) -> tuple[str, bool] | None:
+def _refusal(state: State, message: messages.Register, namesakes: list[Member]) -> tuple[str, bool] | None:
     if any(m.live for m in namesakes):
         return (
-            f"the name {said.name!r} is in use by a member heard a moment ago; choose another --name",
+            f"the name {message.name!r} is in use by a member with a recent heartbeat; choose another --name",
             True,
         )
     if state.stopped:
         return "the run has stopped", False
-    if said.name in state.dropped:
-        return f"an operator dropped {said.name}; `anabranch admit {said.name}` lets it in again", False
+    if message.name in state.dropped:
+        return f"an operator dropped {message.name}; `anabranch admit {message.name}` readmits it", False
     limit = state.spec.limits.max_members
     if sum(m.live for m in state.members.values()) >= limit:
         return f"{messages.FULL}: limits.max_members = {limit}", True
-    if None not in (state.layout_hash, said.layout_hash) and state.layout_hash != said.layout_hash:
+    if None not in (state.layout_hash, message.layout_hash) and state.layout_hash != message.layout_hash:
         return OTHER_LAYOUT, False
     return None
 
 
 def _has_room(state: State, now: float) -> bool:
-    """Whether one more may fetch the model. Before it is born there is nothing to fetch."""
+    """Whether another member may start downloading the model."""
     if not state.born:
         return True
     most = max(BOOTSTRAPS, BOOTSTRAP_PARAMETERS // sum(state.sizes))
@@ -94,15 +96,14 @@ def _has_room(state: State, now: float) -> bool:
 
 
 def is_fetching(member: Member, now: float) -> bool:
-    """Whether it still fetches the whole model. After `BOOTSTRAP_S` it no longer counts: a link that slow does not
-    strain the server."""
+    """Whether it occupies a download slot. A link slower than `BOOTSTRAP_S` does not strain the server."""
     return member.live and min(member.adopted, default=-1) < 0 and now - member.joined_at < BOOTSTRAP_S
 
 
-def _admit(state: State, said: messages.Register, now: float) -> Member:
-    member = Member(state.next_incarnation, said, Account(), now, now, away_s=_away_s(state, said.name, now))
+def _admit(state: State, message: messages.Register, now: float) -> Member:
+    member = Member(state.next_incarnation, message, Account(), now, now, away_s=_away_s(state, message.name, now))
     member.size_for(len(state.fragments))
-    member.standing = _standing(state, said.name)
+    member.standing = _standing(state, message.name)
     state.next_incarnation += 1
     state.members[member.incarnation] = member
     state.changed.add(member.incarnation)
@@ -110,14 +111,14 @@ def _admit(state: State, said: messages.Register, now: float) -> Member:
 
 
 def _standing(state: State, name: str) -> Standing:
-    """Whoever was set aside stays so when it comes back."""
+    """Carry a quarantine over to the worker's next incarnation."""
     before = [member.standing for member in state.members.values() if member.name == name]
     last = before[-1] if before else state.doubted.get(name, Standing())
     return replace(last) if last.aside else Standing(times=last.times)
 
 
 def _away_s(state: State, name: str, now: float) -> float:
-    """How long the newest incarnation of that name had been silent; 0 if it said farewell, or there was none."""
+    """Return the downtime since this name's last incarnation, or 0 if it left gracefully or is new."""
     everybody: list[Member | Departed] = [*state.members.values(), *state.departed]
     before = [m for m in everybody if m.name == name]
     last = max(before, key=lambda m: m.incarnation, default=None)
@@ -125,7 +126,7 @@ def _away_s(state: State, name: str, now: float) -> float:
 
 
 def born(state: State) -> Iterator[Instruction]:
-    """The layout is known now: expel whoever brought another one."""
+    """Size all members for the initial model, and expel those with a different layout."""
     for member in list(state.members.values()):
         member.size_for(len(state.fragments))
         state.changed.add(member.incarnation)
@@ -134,17 +135,16 @@ def born(state: State) -> Iterator[Instruction]:
 
 
 def expel(state: State, member: Member, reason: str) -> Iterator[Instruction]:
-    """Turn away a member that was let in."""
-    member.expelled = True  # also one that is silent now: its next heartbeat would bring it back
+    member.expelled = True  # Otherwise a silent member's next heartbeat would revive it.
     yield _turn_away(reason, member.register, retry=False)
-    yield from leaving.go(state, member, f"{member.name} was turned away: {reason}")
+    yield from leaving.go(state, member, f"{member.name} was expelled: {reason}")
 
 
 def dismiss_all(state: State, reason: str) -> Iterator[Instruction]:
-    """Expel all members, since the run has another definition now. They begin anew under it."""
+    """Expel all members, which must restart under the run's new definition."""
     yield Note(reason, "redefined")
     live = [member for member in state.members.values() if member.live]
     for member in live:
         member.live = False  # none of them is asked for version 0
     for member in live:
-        yield from expel(state, member, f"{reason}; start it again")
+        yield from expel(state, member, f"{reason}; restart the worker")

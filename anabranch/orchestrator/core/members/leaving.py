@@ -1,7 +1,4 @@
-"""Leaving: by a farewell or by silence, and closing an incarnation's ledger once all it sent has an outcome.
-
-Where the one who leaves was to send version 0, another is asked for it.
-"""
+"""Graceful leaves, heartbeat timeouts, closing of token ledgers, and the choice of the initial model's sender."""
 
 from __future__ import annotations
 
@@ -20,24 +17,23 @@ def who(member: Member) -> dict[str, object]:
     return {"incarnation": member.incarnation, "name": member.name}
 
 
-def leave(state: State, event: Heard, said: messages.Farewell) -> Iterator[Instruction]:
+def leave(state: State, event: Heard, message: messages.Farewell) -> Iterator[Instruction]:
     yield Consume("farewell read", event.sender, (event.entry,))
-    member = state.speaker(said.incarnation, event.sender)
+    member = state.speaker(message.incarnation, event.sender)
     if member is None or member.left:
         return
-    if len(said.figures) == len(state.fragments):
-        for index, figures in enumerate(said.figures):
+    if len(message.figures) == len(state.fragments):
+        for index, figures in enumerate(message.figures):
             member.learn(index, figures.processed, figures.discarded)
-    ranges.parted(member, said)
+    ranges.parted(member, message)
     if member.expelled:
         return
     member.left = True
-    yield from go(state, member, f"{member.name} left" + (f": {said.reason}" if said.reason else ""))
+    yield from go(state, member, f"{member.name} left" + (f": {message.reason}" if message.reason else ""))
 
 
 def expire(state: State, now: float) -> Iterator[Instruction]:
-    """Take members off the live list whose heartbeats stopped. Nothing is booked yet: if a heartbeat comes before
-    their ledger is closed, they are simply live again."""
+    """Mark members whose heartbeats stopped as gone. A heartbeat revives them until their ledger is closed."""
     if state.full:  # the server refuses heartbeats, too
         return
     for member in list(state.members.values()):
@@ -46,9 +42,9 @@ def expire(state: State, now: float) -> Iterator[Instruction]:
 
 
 def go(state: State, member: Member, reason: str) -> Iterator[Instruction]:
-    """Take a member off the live list. Its contributions in hand stay valid."""
+    """Mark a member as gone. Its buffered contributions stay valid."""
     member.live, member.gone = False, reason[: messages.REASON_LIMIT]
-    # Calls no longer name it: if it lives after all, it stops sending parcels, or its ledger would never be closed.
+    # If it is still alive, it must stop pushing updates, or its ledger would never close.
     member.distant = False
     state.changed.add(member.incarnation)
     for round_ in state.rounds.values():
@@ -58,8 +54,8 @@ def go(state: State, member: Member, reason: str) -> Iterator[Instruction]:
 
 
 def ask_for_init(state: State) -> Iterator[Instruction]:
-    """Ask one member for version 0, if there is none yet, none is being read, and nobody who was asked is still
-    here. An offer that comes while another one is read would be lost, since members make it once."""
+    """Request the initial model from one worker, unless a request is outstanding or an offer is being verified.
+    Workers offer only once, so an offer that arrived during a verification would be lost."""
     asked = state.members.get(state.asked_init)
     if state.born or state.stopped or state.orphaned or state.init_given or state.init_reading:
         return
@@ -69,7 +65,7 @@ def ask_for_init(state: State) -> Iterator[Instruction]:
     if candidate is not None:
         state.asked_init = candidate.incarnation
         message = messages.SendInit(incarnation=candidate.incarnation)
-        yield Tell(f"version 0 comes from {candidate.name}", message, "init asked")
+        yield Tell(f"the initial model is requested from {candidate.name}", message, "init asked")
 
 
 def mismatch(state: State, member: Member, fragment: int, difference: int) -> Note:
@@ -93,7 +89,7 @@ def close_finished(state: State) -> Iterator[Instruction]:
 
 
 def _drop_contributions(state: State, member: Member) -> Iterator[Instruction]:
-    """Nothing is merged any more: what came too late for the last round is lost."""
+    """Discard contributions that missed the run's last round."""
     for fragment in state.fragments:
         fragment.refused.pop(member.incarnation, None)
         if (offer := fragment.in_hand.pop(member.incarnation, None)) is not None:
@@ -116,7 +112,7 @@ def _close(state: State, member: Member) -> Iterator[Instruction]:
         if lost > 0:
             member.account.add("lost", index, lost)
             yield Book("its incarnation ended", member.incarnation, index, "lost", lost)
-        elif lost < 0:  # more was booked than it ever trained
+        elif lost < 0:  # More tokens were recorded than it trained.
             yield mismatch(state, member, index, lost)
     yield from ranges.give_back(state, member, lost=anything_lost)
     if member.standing.times:
@@ -124,18 +120,18 @@ def _close(state: State, member: Member) -> Iterator[Instruction]:
         state.doubted[member.name] = member.standing
         for name in list(state.doubted)[:-DROPPED_KEPT]:
             del state.doubted[name]
-    final = _final_books(state, member)
+    final = _final_ledger(state, member)
     state.bury(final)
     account = member.account
     state.departed_books = state.departed_books or [[0, 0, 0] for _ in state.fragments]
-    for index, books in enumerate(state.departed_books):
+    for index, row in enumerate(state.departed_books):
         for column, name in enumerate(COLUMNS):
-            books[column] += account.column(name)[index]
+            row[column] += account.column(name)[index]
     del state.members[member.incarnation]
     state.changed.discard(member.incarnation)
     state.removed.add(member.incarnation)
     shared = any(m.name == member.name for m in state.members.values())
-    reason = f"{member.name}'s books are closed, {final.lost:.0f} tokens lost"
+    reason = f"{member.name}'s token ledger is closed, {final.lost:.0f} tokens lost"
     yield CloseBooks(
         reason,
         member.incarnation,
@@ -148,9 +144,9 @@ def _close(state: State, member: Member) -> Iterator[Instruction]:
 
 
 def _forget_lost_outcomes(member: Member) -> None:
-    """It did not follow this timeline: outcomes that it was told may be lost, and have come out otherwise since. What
-    it then counts as discarded, because fewer tokens were merged than it had sent, is in these books as merged. What
-    it carried over instead, and sent once more on a version that is lost, is in them twice: merged and refused."""
+    """Reconcile the counters of a member that never joined this timeline, and so saw outcomes that were rolled back.
+    Tokens that it counts as discarded may be recorded as merged. Tokens that it carried over and resent on a lost
+    version are recorded twice, as merged and as refused."""
     for index, (processed, discarded) in enumerate(member.known):
         settled = member.account.settled(index)
         beyond = settled + discarded - processed
@@ -158,8 +154,8 @@ def _forget_lost_outcomes(member: Member) -> None:
             member.known[index] = max(processed, settled), max(0, discarded - beyond)
 
 
-def _final_books(state: State, member: Member) -> Departed:
-    sizes, said = state.sizes, member.report
+def _final_ledger(state: State, member: Member) -> Departed:
+    sizes, message = state.sizes, member.report
     final = Departed(
         incarnation=member.incarnation,
         name=member.name,
@@ -174,7 +170,7 @@ def _final_books(state: State, member: Member) -> Departed:
         helped=member.helped,
         **member.account.weighted(sizes),
     )
-    if said is not None:
-        final.train_s, final.rest_s, final.life_s = said.train_s, said.rest_s, said.life_s
-        final.bytes_sent = said.bytes_sent
+    if message is not None:
+        final.train_s, final.rest_s, final.life_s = message.train_s, message.rest_s, message.life_s
+        final.bytes_sent = message.bytes_sent
     return final

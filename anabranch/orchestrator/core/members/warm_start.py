@@ -1,7 +1,6 @@
-"""A joiner's inner optimizer state from a peer (`--warm-start`). Nothing of this is stored.
+"""Relaying of a peer's inner optimizer state to a joiner (`--warm-start`).
 
-The joiner asks, a peer is asked, its answer goes to the joiner: one answer to one request. Whatever is lost on the
-way, with a synchronizer for example, is asked for again by the joiner, who also says who could not help.
+Nothing is stored. If a request or answer is lost, the joiner asks again and lists the peers that could not help.
 """
 
 from __future__ import annotations
@@ -14,16 +13,16 @@ from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.queue.protocol.messages import PeerState, SendState, StateOffer, StateRequest
 
-WARM_STEPS = 20  # a peer's optimizer has averages worth having after this many
+WARM_STEPS = 20  # steps after which a peer's optimizer moments are useful
 
 
-def asked(state: State, event: Heard, said: StateRequest, now: float) -> Iterator[Instruction]:
+def asked(state: State, event: Heard, message: StateRequest, now: float) -> Iterator[Instruction]:
     """Ask the peer that has made the most steps, if there is one."""
-    yield Consume("request for a peer's state read", event.sender, (event.entry,))
-    joiner = yield from outcomes.speaker(state, said.incarnation, event.sender)
+    yield Consume("optimizer state request read", event.sender, (event.entry,))
+    joiner = yield from outcomes.speaker(state, message.incarnation, event.sender)
     if joiner is None or not joiner.is_worker or not joiner.live:
         return
-    peers = [m for m in state.members.values() if m is not joiner and m.incarnation not in said.not_from]
+    peers = [m for m in state.members.values() if m is not joiner and m.incarnation not in message.not_from]
     longest_s = eligibility.longest_step_s(state, now)
     peers = [m for m in peers if _can_give(m, eligibility.condition(m, state, now, longest_s))]
     if state.full or not peers:
@@ -41,22 +40,22 @@ def _can_give(member: Member, condition: str) -> bool:
     return healthy and member.is_worker and member.steps >= WARM_STEPS
 
 
-def given(state: State, event: Heard, said: StateOffer) -> Iterator[Instruction]:
+def given(state: State, event: Heard, request: StateOffer) -> Iterator[Instruction]:
     """Pass a peer's answer on, if it was asked and the joiner is still there."""
-    yield Consume("a peer's state read", event.sender, (event.entry,))
-    peer = yield from outcomes.speaker(state, said.incarnation, event.sender)
-    joiner = state.members.get(said.to)
+    yield Consume("optimizer state offer read", event.sender, (event.entry,))
+    peer = yield from outcomes.speaker(state, request.incarnation, event.sender)
+    joiner = state.members.get(request.to)
     if peer is None or joiner is None or not joiner.live or joiner.state_from != peer.incarnation:
         return
     joiner.state_from = 0
-    if said.claim is not None and said.claim.owner != peer.name:
+    if request.claim is not None and request.claim.owner != peer.name:
         state.count("messages refused")
-        reason = f"optimizer state of {peer.name} refused: the payload is {said.claim.owner}'s"
+        reason = f"optimizer state of {peer.name} refused: the payload is {request.claim.owner}'s"
         yield Note(reason, "refused", {"name": peer.name})
         return
     reason, short = f"optimizer state of {peer.name} for {joiner.name}", ""
-    if said.claim is None:
-        reason = f"{peer.name} has no optimizer state for {joiner.name}: {said.reason}"
+    if request.claim is None:
+        reason = f"{peer.name} has no optimizer state for {joiner.name}: {request.reason}"
         short = outcomes.shortened(reason)
-    message = PeerState(to=joiner.incarnation, incarnation=peer.incarnation, claim=said.claim, reason=short)
+    message = PeerState(to=joiner.incarnation, incarnation=peer.incarnation, claim=request.claim, reason=short)
     yield Tell(reason, message, "state given")

@@ -1,1 +1,1 @@
-"""Rounds: opened, contributions judged, closed."""
+"""The life cycle of a round: opening, validation of contributions, and closing."""

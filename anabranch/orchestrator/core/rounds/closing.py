@@ -1,4 +1,4 @@
-"""What an open round does next: wait, open its grace window, merge, commit, or give up (stages: `stages.py`)."""
+"""Progress of an open round: quorum, grace window, merge, commit or abandonment (see `stages.py`)."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from anabranch.orchestrator.core.rounds.stages import OVER
 from anabranch.orchestrator.core.state import Closed, Round, State
 from anabranch.queue.protocol import messages
 
-TRIES = 3  # rounds on one version in which others may still make up the quorum without whose work was refused
+TRIES = 3  # rounds on one version in which the others may reach a quorum without the refused workers
 
 Passed = Literal["window", "deadline"] | None
 
 
 def review(state: State, round_: Round, now: float, passed: Passed = None) -> Iterator[Instruction]:
-    """Look whether a round can go on or end. `passed`: which of its two timers has just fired."""
+    """Advance a round if possible. `passed` names the timer that has just fired."""
     if round_.stage in OVER:
         return
     arrived = len(eligibility.counting(state.fragments[round_.fragment], state))
@@ -28,7 +28,7 @@ def review(state: State, round_: Round, now: float, passed: Passed = None) -> It
     quorum = eligibility.quorum_of(round_, state)
     if arrived < quorum:
         if not arrived and not missing and not round_.called - eligibility.refused_in(round_, state):
-            yield from _give_up(state, round_, "nobody left who was called", now)
+            yield from _give_up(state, round_, "no called worker remains", now)
         elif passed == "deadline" or round_.stage == "overtime":
             yield from _give_up(state, round_, f"quorum {arrived}/{quorum}", now)
         elif passed == "window":
@@ -51,13 +51,11 @@ def review(state: State, round_: Round, now: float, passed: Passed = None) -> It
 
 
 def review_all(state: State, now: float) -> Iterator[Instruction]:
-    """Review every open round, after somebody left or a setting changed."""
     for round_ in list(state.rounds.values()):
         yield from review(state, round_, now)
 
 
 def _wait_for_more(state: State, round_: Round, now: float) -> Iterator[Instruction]:
-    """Open the grace window, once the quorum is there."""
     assert round_.quorum_at is not None
     window = state.averages.grace_s if state.revision > 1 else state.averages.published_grace_s
     round_.grace_s = window(state.pacing)
@@ -91,7 +89,7 @@ def _close(state: State, round_: Round, how: Closed, now: float) -> Iterator[Ins
     missing = eligibility.missing(round_, state)
     offers = sorted(
         fragment.in_hand.values(), key=lambda o: (o.sender, o.message.incarnation)
-    )  # a fixed order: the result must not depend on who came first
+    )  # The result must not depend on the order of arrival.
     round_.move("merging")
     round_.parts = tuple(zip(offers, credit.weights(state, offers), strict=True))
     round_.closed, round_.closed_at = how, now
@@ -103,9 +101,9 @@ def _close(state: State, round_: Round, how: Closed, now: float) -> Iterator[Ins
 
 
 def _give_up(state: State, round_: Round, reason: str, now: float) -> Iterator[Instruction]:
-    """End a round that cannot be merged. If work on this version was refused for what it is, commit the same weights
-    as a new version: only then do its senders drop that work. That would make other workers' contributions late, so
-    it waits as long as enough of them could still bring about a merge."""
+    """End a round that cannot merge. If updates were refused as invalid, republish the same weights, because only a
+    new version makes their senders drop that work. This makes other updates stale, so it waits while they can
+    merge."""
     fragment = state.fragments[round_.fragment]
     refused = fragment.refused
     names = [member.name for i in sorted(refused) if (member := state.members.get(i)) is not None and member.live]
@@ -118,12 +116,15 @@ def _give_up(state: State, round_: Round, reason: str, now: float) -> Iterator[I
         round_.move("merging")
     state.failure = f"work of {', '.join(names[:8])} is refused"
     round_.parts, round_.closed, round_.closed_at = (), "all arrived", now
-    round_.reason = f"{reason}: the same version again, since work on it was refused ({', '.join(names[:8])})"
+    round_.reason = (
+        f"{reason}: the weights are republished unchanged, because updates to them were refused "
+        f"({', '.join(names[:8])})"
+    )
     yield Merge(round_.reason, round_.number, round_.fragment, round_.base, ())
 
 
 def abandon(state: State, round_: Round, reason: str) -> Iterator[Instruction]:
-    """Give a round up; contributions on the standing base stay in hand."""
+    """Abandon a round. Contributions on the current version stay buffered."""
     state.failure = reason
     round_.move("abandoned")
     del state.rounds[round_.number]
@@ -135,7 +136,7 @@ def abandon(state: State, round_: Round, reason: str) -> Iterator[Instruction]:
 
 
 def merged(state: State, event: Merged, now: float) -> Iterator[Instruction]:
-    """The new version is uploaded: book everything on the superseded base and commit."""
+    """Settle all contributions on the superseded version, and commit the uploaded one."""
     round_ = state.rounds.get(event.round)
     if round_ is None or round_.closed is None:
         return
@@ -171,8 +172,8 @@ def merged(state: State, event: Merged, now: float) -> Iterator[Instruction]:
     quorum_at = round_.quorum_at if round_.quorum_at is not None else round_.closed_at
     lasted = {
         "quorum_s": round(quorum_at - round_.opened_at, 4),
-        "waited_s": round(round_.closed_at - quorum_at, 4),  # for more than the quorum
-        "merge_s": round(now - round_.closed_at, 4),  # and uploaded
+        "waited_s": round(round_.closed_at - quorum_at, 4),  # the grace window
+        "merge_s": round(now - round_.closed_at, 4),  # including the upload
     }
     yield Tell(round_.reason, told, "merged" if round_.parts else "abandoned", {"weights": weights, **lasted})
     credit.merged(state, fragment, round_.parts)
@@ -180,8 +181,7 @@ def merged(state: State, event: Merged, now: float) -> Iterator[Instruction]:
 
 
 def _cannot_merge(state: State, round_: Round, event: Merged, now: float) -> Iterator[Instruction]:
-    """The merge gave no new version. Refuse its contributions, or those that could not be read: otherwise the same
-    would happen again and again."""
+    """Refuse the contributions of a failed merge, or only the unreadable ones, so that the failure cannot repeat."""
     fragment, reason = state.fragments[round_.fragment], event.reason
     unread = {(sender, entry): gone for sender, entry, gone in event.unread}
     for offer, _ in round_.parts:

@@ -1,7 +1,6 @@
-"""Who may pace, who may be called, and why not: pure functions of the state, which they never change.
+"""Pure functions that decide which workers pace rounds and can be called.
 
-A rule of the kind "do not call this worker now" is a line in `condition`: pacing, calling, the page and the command
-line all ask it.
+Add new exclusion rules to `condition`, which pacing, calling, the status page and the command line all use.
 """
 
 from __future__ import annotations
@@ -14,22 +13,22 @@ from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.state import Fragment, Member, Round, State
 
 EXPIRY_HEARTBEATS = 2.5  # a sweep every half heartbeat then finds it within 3
-STUCK_MINIMUM_HEARTBEATS = 3.0  # progress is coalesced, so less silence says nothing about steps
+STUCK_MINIMUM_HEARTBEATS = 3.0  # Progress is coalesced, so a shorter gap proves nothing.
 
-MOST_HELD = 256  # data ranges in one worker's hands: as many as a heartbeat may list (`messages.Holding`)
+MOST_HELD = 256  # leases per worker: as many as a heartbeat may list (`messages.Holding`)
 
-#: How a member is, in the words people read.
+#: Released values of the JSON API and metric labels. "set aside" means quarantined.
 Condition = Literal[
     "live", "deferred", "waits for a merge", "out of data", "joining", "stuck", "step too long for H", "set aside",
     "leaving", "gone", "left",
 ]  # fmt: skip
 
-#: The others are at a boundary all the time.
+#: Idle workers are always at a step boundary, so they can answer.
 CALLABLE = frozenset({"live", "out of data", "waits for a merge", "set aside"})
 
 
 def condition(member: Member, state: State, now: float, longest_s: float) -> Condition:
-    """How the member is now. `longest_s` is `longest_step_s`."""
+    """Classify a member. `longest_s` is the result of `longest_step_s`."""
     if not member.live:
         return "left" if member.left else "gone"
     if member.leave:
@@ -61,19 +60,18 @@ def advances(member: Member, state: State, now: float) -> bool:
 
 
 def candidates(state: State, now: float) -> list[Member]:
-    """Workers of which a quorum can be made up: those that can be called, now or soon, and count."""
+    """Return the workers that can count toward a quorum now or soon."""
     longest_s = longest_step_s(state, now)
     workers = (member for member in state.members.values() if member.is_worker)
     return [member for member in workers if condition(member, state, now, longest_s) in ("live", "deferred")]
 
 
 def holds_all_it_may(member: Member) -> bool:
-    """Whether it gets no more data until a merge has settled some of what it trained on."""
+    """Whether the worker has reached its lease limit."""
     return len(member.leases) >= MOST_HELD
 
 
 def waits_for_merge(member: Member) -> bool:
-    """Whether it stands still because it holds all the data it may, until a merge settles some of it."""
     return member.live and member.idle and holds_all_it_may(member)
 
 
@@ -111,27 +109,24 @@ def able_for(fragment: Fragment, state: State, now: float) -> set[int]:
 
 
 def counted(members: Iterable[Member]) -> set[int]:
-    """Incarnations of those whose contributions are merged."""
     return {member.incarnation for member in members if not member.standing.aside}
 
 
-LIVES = 1.5  # of a version: work that is longer on its way hardly helps the model (docs/defaults.md)
+LIVES = 1.5  # transfer time, in sync periods, above which updates are too stale to help much (docs/defaults.md)
 
 
 def is_in_time(member: Member, state: State) -> bool:
-    """Whether its parcels reach the model while they are still of use."""
+    """Whether the worker's pushed updates arrive fresh enough to be useful."""
     life_s = state.averages.life_s(state.pacing)
     return not life_s or member.transfer_s <= LIVES * life_s
 
 
 def helps(member: Member, state: State) -> bool:
-    """Whether its work does."""
     return not member.distant or is_in_time(member, state)
 
 
 def counting(fragment: Fragment, state: State) -> set[int]:
-    """Incarnations whose contributions in hand make up a quorum: all but the parcels of distant workers, which come
-    whenever they come, and the work of those that are set aside."""
+    """Return the incarnations whose buffered updates count toward a quorum: not pushed or quarantined ones."""
 
     def counts(offer: Offer) -> bool:
         member = state.members[offer.message.incarnation]
@@ -148,12 +143,11 @@ def holds(member: Member, fragment: Fragment) -> bool:
     return member.adopted[index] == fragment.version and member.held[index] > 0
 
 
-PATIENCE = 2.0  # times what a quorum's answers take, all rounds at once on one network
+PATIENCE = 2.0  # multiple of the quorum's transfer time when all rounds in flight share a link
 
 
 def deadline_s(state: State) -> float:
-    """How long a round may stay below its quorum: never shorter than the networks need of those that answer first.
-    A quick network does not help whose steps take longer than others' whole answers."""
+    """Return how long a round may stay below quorum, allowing for the links of the workers that answer first."""
     rounds = state.pacing
     workers = [member for member in state.members.values() if member.is_worker and member.live]
     workers.sort(key=lambda member: member.step_s + member.transfer_s)
@@ -163,8 +157,7 @@ def deadline_s(state: State) -> float:
 
 
 def wanted(state: State, now: float) -> int:
-    """How many workers must be able to contribute before a round opens: K, or with `quorum = "all"` everybody who
-    advances, as far as is known. After as long as a round's deadline nobody is waited for any more."""
+    """Return how many workers a round needs to open: K, or for "all" every training worker until the deadline."""
     rounds = state.spec.rounds
     if rounds.quorum != "all":
         return rounds.quorum
@@ -182,7 +175,7 @@ def is_unheard(member: Member, state: State, now: float) -> bool:
 
 
 def quorum_of(round_: Round, state: State) -> int:
-    """K for an open round: the current setting or, with "all", everybody who has answered or may still answer."""
+    """Return K for an open round. With "all", it counts every worker that has answered or still may."""
     quorum = state.spec.rounds.quorum
     if quorum != "all":
         return quorum

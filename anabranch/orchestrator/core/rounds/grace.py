@@ -1,4 +1,4 @@
-"""How long a round waits after its quorum: moving averages and the grace window."""
+"""Moving averages of round timing, and the grace window derived from them."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 from anabranch.spec import RoundsSpec
 
-FACTOR = 0.25  # of the exponential moving averages
-SPARE = 1.25  # times what a round takes: room for a grace window
-STALL = 10.0  # times what a commit usually takes: one that took longer hung,
-LEAST_S = 0.1  # if it was no shorter than this
+FACTOR = 0.25
+SPARE = 1.25  # multiple of a round's duration that leaves time for a grace window
+STALL = 10.0  # A commit slower than this multiple of the average counts as stalled,
+LEAST_S = 0.1  # unless it took less than this.
 
 
 def average(old: float | None, value: float) -> float:
@@ -20,8 +20,7 @@ def average(old: float | None, value: float) -> float:
 
 @dataclass
 class Averages:
-    """Moving averages in seconds: a step of the pacing worker, opening to quorum, closing to broadcast, and one merge
-    to the next. None: not seen yet."""
+    """Average seconds per pacing step, from opening to quorum, from closing to broadcast, and between merges."""
 
     step_s: float | None = None
     quorum_s: float | None = None
@@ -29,8 +28,7 @@ class Averages:
     merged_s: float | None = None
 
     def committed(self, took_s: float) -> None:
-        """Learn from a commit how long closing to broadcast takes. One that hung, with a merger that vanished for
-        example, says little of the next: else nobody would be waited for until it is forgotten."""
+        """Record a commit's duration. Stalls are clipped, or one lost merger would shrink later grace windows."""
         most_s = math.inf if self.sync_s is None else max(STALL * self.sync_s, LEAST_S)
         self.sync_s = average(self.sync_s, min(took_s, most_s))
 
@@ -60,8 +58,7 @@ class Averages:
         return rounds.inner_steps >= room * SPARE * self.least_steps(rounds)
 
     def steps_needed(self, rounds: RoundsSpec) -> int | None:
-        """The smallest H, a multiple of P, with which there is time to wait for others; None if there is some now, or
-        nothing is known yet."""
+        """Return the smallest multiple of P that as H leaves slack, or None if there is slack or no measurement."""
         if not self.step_s or self.slack_s(rounds) >= 0:
             return None
         return rounds.fragments * math.ceil(SPARE * self.least_steps(rounds) / rounds.fragments)

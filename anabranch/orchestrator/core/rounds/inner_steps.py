@@ -20,20 +20,19 @@ from anabranch.queue.protocol.messages import Setting
 from anabranch.spec import RoundsSpec
 
 CHOICES = tuple(steps for power in range(3, 13) for steps in (2**power, 3 * 2 ** (power - 1)))  # 8, 12, 16, 24, …
-CYCLES = 4  # of versions, before H changes again: averages have to settle
-SURE = 4  # times in a row that fewer steps have to look better: what a round takes is not the same every time
-RESERVE = 1.5  # times the room that rounds need, for fewer steps: else the next slow rounds would take them back
+CYCLES = 4  # sync periods between changes of H, so that the averages can settle
+SURE = 4  # consecutive checks that must favor a smaller H, because round durations vary
+RESERVE = 1.5  # headroom required to lower H, so that the next slow rounds do not raise it again
 CLEAR = 2  # the smallest factor by which a new run raises H: its first measurements are noisy
-LEAST_GAIN = 0.05  # of a doubling of all work: less is not worth a change
+LEAST_GAIN = 0.05  # minimum gain for a change, in doublings of total work
 
-#: Lives of a version that a fragment takes on the network of a worker that sends by itself, and what its work is then
-#: worth.
+#: Transfer time in sync periods, and the relative value of a pushed update with that staleness.
 HELP = ((0.0, 1.0), (0.15, 0.84), (0.5, 0.44), (1.5, 0.14), (4.0, 0.07), (16.0, 0.02))
-COST = 0.3  # of twice the steps between versions, in doublings of all work
+COST = 0.3  # cost of doubling H, in doublings of total work
 
 
 def adapt(state: State, now: float) -> Iterator[Instruction]:
-    """Choose H anew, if another one is clearly better."""
+    """Change H if another value is clearly better."""
     rounds = state.pacing
     settled = CYCLES * rounds.fragments
     # A new run reconsiders after 2, 4, 8, … merges, and takes back an early choice at once.
@@ -45,7 +44,7 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
     if not workers or not state.averages.step_s:
         return
     state.adapted_at = state.merges
-    # Every fragment has its turn, also of as many as the definition names: who reads it refuses any other H.
+    # Use the configured fragment count, because readers of the definition reject an H that is too small for it.
     least = math.ceil(state.spec.rounds.fragments / rounds.in_flight)
     worth = {
         steps: _worth(rounds.model_copy(update={"inner_steps": steps}), workers, state, now)
@@ -65,7 +64,7 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
 
 
 def _worth(rounds: RoundsSpec, workers: list[Member], state: State, now: float) -> float:
-    """What the fleet learns with these rounds, in doublings of its work."""
+    """Estimate training progress under these settings, in doublings of total work."""
     limit_s, life_s = distance.limit_s(state, now, rounds), state.averages.life_s(rounds)
     most = credit.most_speed(state)
     speeds = {m.incarnation: min(credit.speed(m), most) for m in workers}
@@ -75,12 +74,12 @@ def _worth(rounds: RoundsSpec, workers: list[Member], state: State, now: float) 
     room = RESERVE if rounds.inner_steps < state.pacing.inner_steps else 1.0
     answers = len(called) if rounds.quorum == "all" or state.averages.keeps_up(rounds, room) else rounds.quorum
     work = sum(sorted(called, reverse=True)[:answers]) + sum(helping)
-    steps = max(rounds.inner_steps, state.averages.least_steps(rounds))  # rounds take what they take
+    steps = max(rounds.inner_steps, state.averages.least_steps(rounds))  # Round duration bounds the effective H.
     return math.log2(work) - COST * math.log2(steps) if work > 0 else -math.inf
 
 
 def worth(member: Member, state: State) -> float:
-    """What its work helps, as a share of what it would on a fast network."""
+    """Return the value of a worker's updates relative to a fast link."""
     life_s = state.averages.life_s(state.pacing)
     return _help(member.transfer_s / life_s) if member.distant and life_s else 1.0
 
@@ -95,7 +94,7 @@ def _help(lives: float) -> float:
 def _reason(steps: int, state: State) -> str:
     rounds, averages = state.pacing, state.averages
     if steps < rounds.inner_steps:
-        return "networks are fast enough for more frequent versions"
+        return "links are fast enough for a shorter sync interval"
     if not averages.keeps_up(rounds):
         return f"a round takes {brief(averages.takes_s)} s, and was due every {brief(averages.interval_s(rounds))} s"
-    return f"slow networks help more with versions that live longer than {brief(averages.life_s(rounds))} s"
+    return f"workers on slow links contribute more with a sync period above {brief(averages.life_s(rounds))} s"

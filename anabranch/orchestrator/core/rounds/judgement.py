@@ -1,4 +1,4 @@
-"""Contributions on their way in: their envelope, their payload, or why there is none."""
+"""Validation of incoming contributions: first the envelope, then the payload."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from anabranch.orchestrator.core.state import Fragment, Member, State
 from anabranch.queue.protocol.messages import Contribution, Decline
 
 
-def offered(state: State, event: Heard, said: Contribution) -> Iterator[Instruction]:
-    """A contribution's envelope was read: fetch its payload, or say why not."""
-    offer = Offer(event.sender, event.entry, said)
-    member = state.speaker(said.incarnation, event.sender)
+def offered(state: State, event: Heard, message: Contribution) -> Iterator[Instruction]:
+    """Fetch or refuse a contribution whose envelope was read."""
+    offer = Offer(event.sender, event.entry, message)
+    member = state.speaker(message.incarnation, event.sender)
     if member is None:
-        yield Consume("its incarnation is over", event.sender, (event.entry,))
-        yield from outcomes.speaks_for_none(state, said.incarnation, event.sender)
+        yield Consume("its incarnation has ended", event.sender, (event.entry,))
+        yield from outcomes.unknown_sender(state, message.incarnation, event.sender)
         return
-    if not member.is_worker or said.fragment >= len(state.fragments):
-        reason = f"a {member.role} asked for fragment {said.fragment}"
+    if not member.is_worker or message.fragment >= len(state.fragments):
+        reason = f"a member with role {member.role} sent a contribution for fragment {message.fragment}"
         yield from outcomes.useless(state, member, offer, reason)
         return
-    if said.tokens > said.figures.processed:
-        reason = f"{said.tokens} tokens sent, only {said.figures.processed} ever processed"
+    if message.tokens > message.figures.processed:
+        reason = f"{message.tokens} tokens sent, only {message.figures.processed} ever processed"
         yield from outcomes.useless(state, member, offer, reason)
         return
-    member.learn(said.fragment, said.figures.processed, said.figures.discarded)
-    fragment = state.fragments[said.fragment]
-    # On the standing base its bits decide, not the timeline: a roll-back that did not touch it spares work on it.
-    if said.base > fragment.version:
+    member.learn(message.fragment, message.figures.processed, message.figures.discarded)
+    fragment = state.fragments[message.fragment]
+    # The digest decides, not the timeline, so work survives a rollback that did not change its base.
+    if message.base > fragment.version:
         yield from outcomes.unknown_base(state, member, fragment, offer)
     elif offer.is_stale(fragment.version):
         yield from outcomes.superseded(state, member, fragment, offer)
@@ -40,47 +40,47 @@ def offered(state: State, event: Heard, said: Contribution) -> Iterator[Instruct
 
 
 def _accept(state: State, member: Member, fragment: Fragment, offer: Offer) -> Iterator[Instruction]:
-    """Take an answer on the standing base, or any parcel: fetch its payload, unless it is of no use."""
-    who, said = member.incarnation, offer.message
-    if (known := member.outcome(said)) is not None:  # refused when the base was still unknown
-        yield Consume("it has its outcome", member.name, (offer.entry,))
-        yield outcomes.told_again(member, said, known)
+    """Fetch an answer on the current version or a pushed update, unless it is a duplicate or invalid."""
+    who, message = member.incarnation, offer.message
+    if (known := member.outcome(message)) is not None:  # refused when the base was still unknown
+        yield Consume("already settled", member.name, (offer.entry,))
+        yield outcomes.told_again(member, message, known)
         return
-    if said.parcel and member.is_history(said):  # an older copy of the inbox came back
-        yield Consume("it had its outcome long ago", member.name, (offer.entry,))
+    if message.parcel and member.is_history(message):  # an older copy of the inbox came back
+        yield Consume("settled before the oldest remembered outcome", member.name, (offer.entry,))
         return
     round_ = state.round_of(fragment.index)
     if round_ is not None and any(part.message.incarnation == who for part, _ in round_.parts):
-        yield Consume("this round merges an earlier one", member.name, (offer.entry,))
+        yield Consume("this round is merging an earlier contribution", member.name, (offer.entry,))
         return
     held = fragment.in_hand.get(who)
-    earlier = [o for o in member.fetching.values() if _is_newer(said, o)]
-    if held is not None and not _is_newer(said, held):
+    earlier = [o for o in member.fetching.values() if _is_newer(message, o)]
+    if held is not None and not _is_newer(message, held):
         yield from outcomes.redundant(state, member, offer)
         return
     earlier += [fragment.in_hand.pop(who)] if held is not None else []
-    for replaced in earlier:  # a newer one takes its place
+    for replaced in earlier:
         member.fetching.pop(replaced.entry, None)
         yield Drop("replaced", member.name, replaced.entry)
-        yield Consume("replaced by a newer one", member.name, (replaced.entry,))
+        yield Consume("replaced by a newer contribution", member.name, (replaced.entry,))
     fragment.refused.pop(who, None)
     if member.expelled:
         yield from outcomes.refuse(state, member, fragment, offer, member.gone)
         return
-    if said.base == fragment.version and said.base_digest != fragment.digest:
-        yield from outcomes.refuse(state, member, fragment, offer, "its base has other bits than the run's (digest)")
+    if message.base == fragment.version and message.base_digest != fragment.digest:
+        yield from outcomes.refuse(state, member, fragment, offer, "its base weights differ from the run's (digest)")
         return
     member.fetching[offer.entry] = offer
     yield Fetch("verify", offer)
 
 
-def _is_newer(said: Contribution, earlier: Offer) -> bool:
-    """Whether a contribution takes an earlier one's place: an answer on the same base, or the same parcel again."""
-    return said.key == earlier.message.key
+def _is_newer(message: Contribution, earlier: Offer) -> bool:
+    """Whether a contribution replaces an earlier one with the same base or push number."""
+    return message.key == earlier.message.key
 
 
 def fetched(state: State, event: Fetched, now: float) -> Iterator[Instruction]:
-    """A payload was verified: it is merged with the next round, an answer while its base stands."""
+    """Buffer a verified contribution for the next merge, unless it is stale or its norm is an outlier."""
     member, offer = _still_wanted(state, event)
     if member is None or offer is None:
         yield Drop("replaced meanwhile", event.sender, event.entry)
@@ -95,7 +95,7 @@ def fetched(state: State, event: Fetched, now: float) -> Iterator[Instruction]:
     else:
         member.twins[fragment.index] = event.twin
     offer = replace(offer, length=event.length, agreement=event.agreement)
-    if (reason := credit.too_long(state, member, offer, now)) is not None:
+    if (reason := credit.excessive_norm(state, member, offer, now)) is not None:
         yield Drop(reason, offer.sender, offer.entry)
         yield from outcomes.refuse(state, member, fragment, offer, reason)
     else:
@@ -142,18 +142,18 @@ def _still_wanted(state: State, event: Fetched | FetchFailed) -> tuple[Member | 
     return member, member.fetching.pop(event.entry, None) if member is not None else None
 
 
-def declined(state: State, event: Heard, said: Decline, now: float) -> Iterator[Instruction]:
+def declined(state: State, event: Heard, message: Decline, now: float) -> Iterator[Instruction]:
     yield Consume("decline read", event.sender, (event.entry,))
-    member = state.speaker(said.incarnation, event.sender)
-    round_ = state.rounds.get(said.round)
-    if member is None or round_ is None or said.incarnation not in round_.called:
+    member = state.speaker(message.incarnation, event.sender)
+    round_ = state.rounds.get(message.round)
+    if member is None or round_ is None or message.incarnation not in round_.called:
         return
-    round_.called.discard(said.incarnation)
-    round_.declined.add(said.incarnation)
-    details = {"round": said.round, "fragment": said.fragment}
+    round_.called.discard(message.incarnation)
+    round_.declined.add(message.incarnation)
+    details = {"round": message.round, "fragment": message.fragment}
     yield Note(
-        f"{member.name} declined round {said.round}: {said.reason}",
+        f"{member.name} declined round {message.round}: {message.reason}",
         "declined",
-        {**details, "incarnation": said.incarnation, "name": member.name},
+        {**details, "incarnation": message.incarnation, "name": member.name},
     )
     yield from closing.review(state, round_, now)

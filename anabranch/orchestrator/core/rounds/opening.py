@@ -1,4 +1,4 @@
-"""Is a round due, of which fragment, and who is called?"""
+"""Opening of rounds: their timing, their fragment and the workers to call."""
 
 from __future__ import annotations
 
@@ -16,10 +16,7 @@ CROWD = 256  # members
 
 
 def open_due(state: State, now: float) -> Iterator[Instruction]:
-    """Open what is due, at most τ rounds in flight and always on different fragments.
-
-    What is due stays due until it opens: not before enough workers can answer it, then at once.
-    """
+    """Open due rounds, at most τ and on different fragments. A round stays due until enough workers can answer."""
     if not state.born or state.paused or state.stopped or state.full or state.draining:
         return
     while len(state.rounds) < state.spec.rounds.in_flight:
@@ -42,15 +39,14 @@ def open_due(state: State, now: float) -> Iterator[Instruction]:
         yield from _open(state, *choice, f"{pacer.name} {why}", now)
 
 
-def makes_due(state: State, said: messages.Message) -> bool:
-    """Whether this message can make a round due. Looking at all members after each of thousands of heartbeats would
-    cost too much. A contribution counts once it is verified."""
-    if isinstance(said, messages.Progress):
-        member = state.members.get(said.incarnation)
-        if member is None or member.deferred or state.due_at is not None:  # then it asks itself, if it can answer now
+def makes_due(state: State, message: messages.Message) -> bool:
+    """Whether a message can make a round due. This avoids scanning all members after every heartbeat."""
+    if isinstance(message, messages.Progress):
+        member = state.members.get(message.incarnation)
+        if member is None or member.deferred or state.due_at is not None:  # `became_able` handles a due round.
             return False
         return member.synchronizing or member.steps - member.mark >= state.pacing.interval_steps
-    return not isinstance(said, messages.Contribution | messages.Register)  # who joins has made no step
+    return not isinstance(message, messages.Contribution | messages.Register)  # Unverified, or no step yet.
 
 
 def _pacer(state: State, now: float) -> Member | None:
@@ -80,7 +76,7 @@ def _pacer(state: State, now: float) -> Member | None:
 
 
 def _restart_interval(state: State, pacer: Member, now: float) -> None:
-    """Begin to count steps anew when a round opens. Steps beyond the interval count for the next round, at most one
+    """Restart the step count when a round opens. Steps beyond the interval count for the next round, at most one
     interval of them, so that neither coarse reports nor waiting for the K-th worker lower the rate of rounds."""
     interval, made = state.pacing.interval_steps, pacer.steps - pacer.mark
     carried = max(interval, 1.0) if state.revision > 1 else interval  # with H < P, one step opens several rounds
@@ -109,9 +105,8 @@ def _next_fragment(state: State, now: float) -> tuple[Fragment, list[Member]] | 
 
 
 def became_able(state: State, member: Member, now: float) -> Iterator[Instruction]:
-    """A member may be able to contribute now, because it reported another version, or its first tokens on one: call
-    it for an open round, or open one that is due. In a crowd the next sweep does so for many together, because
-    everybody reads every call."""
+    """Call a newly eligible member, or open a due round. In large runs the next sweep batches this, because every
+    member reads every call."""
     if len(state.members) > CROWD:
         return
     yield from call_able(state, [member], now)
@@ -140,7 +135,7 @@ def _call_also(state: State, round_: Round, members: Iterable[Member], now: floa
 
 
 def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
-    """Merge what is left when nobody trains any more: farewell contributions, and work of members without data."""
+    """Merge the remaining work of departed and idle workers once no worker is training."""
     longest_s = eligibility.longest_step_s(state, now)
     for member in state.members.values():
         if member.is_worker and eligibility.condition(member, state, now, longest_s) == "joining":
@@ -151,13 +146,13 @@ def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
         if len(state.rounds) >= state.spec.rounds.in_flight:
             return
         if fragment.index in verifying:
-            continue  # others' last contributions are about to be in hand
+            continue  # More final contributions are about to be buffered.
         heard = fragment.in_hand.keys() | fragment.refused.keys()
         called = [m for m in eligibility.callable_for(fragment, state, now) if m.incarnation not in heard]
         held = eligibility.counted(state.members[incarnation] for incarnation in fragment.in_hand)
         if len(held) + len(eligibility.counted(called)) >= needed and state.round_of(fragment.index) is None:
-            what = "what is left" if called else "what is in hand"
-            yield from _open(state, fragment, called, f"no worker advances: {what} is merged", now)
+            what = "the remaining work" if called else "the buffered work"
+            yield from _open(state, fragment, called, f"no worker is training: {what} is merged", now)
 
 
 def _open(state: State, fragment: Fragment, called: list[Member], reason: str, now: float) -> Iterator[Instruction]:
@@ -179,11 +174,11 @@ def _open(state: State, fragment: Fragment, called: list[Member], reason: str, n
     keep(fragment.recent, (round_.number, round_.base), ROUNDS_KEPT)
     yield Tell(reason, call_of(round_, state), "opened")
     yield SetTimer("round deadline", "round deadline", round_.deadline_s, round_.number)
-    yield from closing.review(state, round_, now)  # contributions of an abandoned round may be in hand
+    yield from closing.review(state, round_, now)  # An abandoned round may have left buffered contributions.
 
 
 def call_of(round_: Round, state: State, only: list[Member] | None = None) -> messages.Call:
-    """The call for an open round, as members read it. `only`: for members that are called later than the others."""
+    """Build a round's call message. `only` restricts it to members that are called late."""
     return messages.Call(
         round=round_.number,
         fragment=round_.fragment,
@@ -200,14 +195,13 @@ ROOM = 0.75  # below it they open again
 
 
 def memory_seen(state: State, share: float, now: float) -> Iterator[Instruction]:
-    """Note how full the server is. Above `FULL` no round opens, until it is below `ROOM` again: payloads that are on
-    their way still have to fit."""
+    """Stop opening rounds above `FULL` memory use until it falls below `ROOM`, so that payloads in flight fit."""
     state.memory = share
     if not state.full and share >= FULL:
         state.full = True
         yield Note(
-            f"the server is {share:.0%} full: no round opens until it is below {ROOM:.0%}; "
-            "raise its maxmemory, or let payloads run out",
+            f"the server is {share:.0%} full: no round opens until it is below {ROOM:.0%}; raise its maxmemory, or "
+            "wait for payloads to expire",
             "server full",
             {"share": share},
         )

@@ -1,7 +1,7 @@
-"""What became of these tokens? Every way in which a contribution gets its outcome, and how it is booked and told.
+"""Outcomes of contributions: their entry in the token ledger and the verdict sent to the worker.
 
-An answer to a call is booked when its base is superseded, since a better one may come until then: with the commit
-that does it, or when it is read after that. A parcel is booked with the merge that takes it, or when it is refused.
+An answer to a call is settled once its base is superseded, because until then a better one may replace it. A pushed
+update is settled when it is merged or refused.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from anabranch.queue.protocol.messages import (
     Verdicts,
 )
 
-SET_ASIDE = "set aside: its work goes against the others'"
+QUARANTINED = "quarantined: its updates disagree with the others'"
 
 
 def shortened(reason: str) -> str:
@@ -38,11 +38,11 @@ def ask_again(member: Member, offer: Offer, reason: str) -> Iterator[Instruction
     yield Tell(f"payload of {member.name} is gone: {reason}", resend, "resend")
 
 
-# --- refused for what it is -------------------------------------------------------------------------------
+# --- invalid contributions --------------------------------------------------------------------------------
 
 
 def refuse(state: State, member: Member, fragment: Fragment, offer: Offer, reason: str) -> Iterator[Instruction]:
-    """Refuse a contribution for what it is. An answer is not booked yet: a better one may still come."""
+    """Refuse an invalid contribution. An answer is not settled yet, because a valid one may follow."""
     member.refused_for = shortened(reason)
     yield from _turn_down(state, member, offer, reason, "contributions refused", "refused")
     if offer.message.parcel:
@@ -54,24 +54,24 @@ def refuse(state: State, member: Member, fragment: Fragment, offer: Offer, reaso
 
 
 def unknown_base(state: State, member: Member, fragment: Fragment, offer: Offer) -> Iterator[Instruction]:
-    said = offer.message
-    reason = f"unknown base: version {said.base} of fragment {fragment.index}, the run is at {fragment.version}"
-    if said.timeline != state.timeline:
-        reason = f"unknown base: timeline {said.timeline or '(none)'}, the run is on {state.timeline}"
+    message = offer.message
+    reason = f"unknown base: version {message.base} of fragment {fragment.index}, the run is at {fragment.version}"
+    if message.timeline != state.timeline:
+        reason = f"unknown base: timeline {message.timeline or '(none)'}, the run is on {state.timeline}"
     yield from _turn_down(state, member, offer, reason, "contributions refused", "refused")
-    if member.outcome(said) is None:
+    if member.outcome(message) is None:
         yield from _book_rejected(state, member, offer, reason)
 
 
 def redundant(state: State, member: Member, offer: Offer) -> Iterator[Instruction]:
     """Refuse a contribution while one of another kind waits to be merged: both may hold the same work."""
-    reason = "another one of this fragment waits to be merged"
+    reason = "another contribution to this fragment is waiting to be merged"
     yield from _turn_down(state, member, offer, reason, "contributions refused", "refused")
     yield from _book_rejected(state, member, offer, reason)
 
 
 def useless(state: State, member: Member, offer: Offer, reason: str) -> Iterator[Instruction]:
-    """Refuse what cannot be a contribution at all. There is nothing to book."""
+    """Refuse a malformed contribution without a ledger entry."""
     yield Consume("refused", member.name, (offer.entry,))
     yield Note(f"contribution of {member.name} refused: {reason}", "refused", {"incarnation": member.incarnation})
 
@@ -81,33 +81,32 @@ def useless(state: State, member: Member, offer: Offer, reason: str) -> Iterator
 
 def superseded(state: State, member: Member, fragment: Fragment, offer: Offer) -> Iterator[Instruction]:
     """Settle a contribution that arrives after its base was superseded. If it comes again it gets the same answer."""
-    said = offer.message
-    known = member.outcome(said)
-    if known is None and member.is_history(said):  # an older copy of the inbox came back
-        known = (said.base, False, _dropped(state, said))
+    message = offer.message
+    known = member.outcome(message)
+    if known is None and member.is_history(message):  # an older copy of the inbox came back
+        known = (message.base, False, _dropped(state, message))
     if known is not None:
         yield Consume("its base is superseded", member.name, (offer.entry,))
-        yield told_again(member, said, known)
+        yield told_again(member, message, known)
         return
-    late = (said.round, said.base) in fragment.recent
-    reason = ("late" if late else "stale") + f": based on version {said.base}, the run is at {fragment.version}"
+    late = (message.round, message.base) in fragment.recent
+    reason = ("late" if late else "stale") + f": based on version {message.base}, the run is at {fragment.version}"
     counted = "contributions late" if late else "contributions stale"
     yield from _turn_down(state, member, offer, reason, counted, "its base is superseded")
     yield from _book_rejected(state, member, offer, reason)
 
 
-def told_again(member: Member, said: Contribution, outcome: Outcome) -> Tell:
+def told_again(member: Member, message: Contribution, outcome: Outcome) -> Tell:
     _, applied, tokens = outcome
-    verdict = _verdict(said, tokens, "told again", applied=applied)
-    return Tell("told again", Verdicts(verdicts=[verdict]), "settled")
+    verdict = _verdict(message, tokens, "outcome repeated", applied=applied)
+    return Tell("outcome repeated", Verdicts(verdicts=[verdict]), "settled")
 
 
 # --- with a commit ----------------------------------------------------------------------------------------
 
 
 def book_all(state: State, fragment: Fragment, round_: Round, verdicts: list[Verdict]) -> Iterator[Instruction]:
-    """Book what a commit contains, and every answer on the base that it supersedes. Parcels that came too late for it
-    stay in hand. The verdicts are appended to the list given."""
+    """Settle a commit's parts and all answers on its base, appending to `verdicts`. Late pushes stay buffered."""
 
     def settle(verdict: Verdict, reason: str, counted: int | None = None) -> Iterator[Book]:
         verdicts.append(verdict)
@@ -115,20 +114,20 @@ def book_all(state: State, fragment: Fragment, round_: Round, verdicts: list[Ver
 
     applied = {offer.message.incarnation for offer, _ in round_.parts}
     for offer, weight in round_.parts:
-        said = offer.message
-        member = state.members[said.incarnation]
+        message = offer.message
+        member = state.members[message.incarnation]
         if weight:
             member.last_round = round_.number
-            member.helped = not said.parcel or eligibility.is_in_time(member, state)
-            member.counted[fragment.index] = member.counted.get(fragment.index, 0) + said.steps
+            member.helped = not message.parcel or eligibility.is_in_time(member, state)
+            member.counted[fragment.index] = member.counted.get(fragment.index, 0) + message.steps
             state.applied_parameter_tokens += offer.tokens * fragment.size
-            yield from settle(_verdict(said, said.tokens, "", applied=True), round_.reason, offer.tokens)
+            yield from settle(_verdict(message, message.tokens, "", applied=True), round_.reason, offer.tokens)
         else:
-            yield from settle(_verdict(said, said.tokens, SET_ASIDE, applied=False), SET_ASIDE)
+            yield from settle(_verdict(message, message.tokens, QUARANTINED, applied=False), QUARANTINED)
         yield Consume("merged", offer.sender, (offer.entry,))
-        if said.parcel:  # an answer's payload goes with its base
+        if message.parcel:  # an answer's payload goes with its base
             yield Drop("merged", offer.sender, offer.entry)
-        fragment.in_hand.pop(said.incarnation, None)
+        fragment.in_hand.pop(message.incarnation, None)
     for _, offer in sorted(fragment.in_hand.items()):
         if not offer.message.parcel:
             reason = "late: the round had closed"
@@ -150,58 +149,59 @@ def book_all(state: State, fragment: Fragment, round_: Round, verdicts: list[Ver
     fragment.refused.clear()
 
 
-# --- whose sender is nobody any more ----------------------------------------------------------------------
+# --- unknown senders --------------------------------------------------------------------------------------
 
 
 def speaker(state: State, incarnation: int, sender: str) -> Generator[Instruction, None, Member | None]:
-    """The member that sent a message, for `yield from`. If it is none (any more) the sender is told why, and this is
-    None."""
+    """Return the sending member (use `yield from`), or handle an unknown sender and return None."""
     member = state.speaker(incarnation, sender)
     if member is None:
-        yield from speaks_for_none(state, incarnation, sender)
+        yield from unknown_sender(state, incarnation, sender)
     return member
 
 
-def speaks_for_none(state: State, incarnation: int, sender: str) -> Iterator[Instruction]:
-    """Answer a sender that is not this incarnation. If the incarnation is over it is told so; if it is another
-    member, that one must not be sent away."""
+def unknown_sender(state: State, incarnation: int, sender: str) -> Iterator[Instruction]:
+    """Tell a sender that its incarnation has ended. If that belongs to another member, only refuse the message."""
     if (owner := state.members.get(incarnation)) is None:
-        reason = f"{sender} speaks for incarnation {incarnation}, which is over"
+        reason = f"{sender} sent a message as incarnation {incarnation}, which has ended"
         yield Tell(reason, Closed(incarnations=[incarnation], reason=reason), "told closed")
         return
     state.count("messages refused")
     yield Note(f"message of {sender} refused: incarnation {incarnation} is {owner.name}", "refused", {"name": sender})
 
 
-# --- the same for all -------------------------------------------------------------------------------------
+# --- shared steps -----------------------------------------------------------------------------------------
 
 
 def _turn_down(
     state: State, member: Member, offer: Offer, reason: str, counted: str, why_consumed: str
 ) -> Iterator[Instruction]:
-    said = offer.message
+    message = offer.message
     state.count(counted)
     yield Consume(why_consumed, member.name, (offer.entry,))
-    details = {"incarnation": member.incarnation, "name": member.name, "fragment": said.fragment, "base": said.base}
-    yield Note(reason, "rejected", {**details, "tokens": said.tokens})
+    details = {
+        "incarnation": member.incarnation,
+        "name": member.name,
+        "fragment": message.fragment,
+        "base": message.base,
+    }
+    yield Note(reason, "rejected", {**details, "tokens": message.tokens})
 
 
 def _book_rejected(state: State, member: Member, offer: Offer, reason: str) -> Iterator[Instruction]:
-    said = offer.message
-    verdict = _verdict(said, _dropped(state, said), reason, applied=False)
+    message = offer.message
+    verdict = _verdict(message, _dropped(state, message), reason, applied=False)
     yield from _settle(state, verdict, reason)
     yield Tell(reason, Verdicts(verdicts=[verdict]), "settled")
 
 
-def _dropped(state: State, said: Contribution) -> int:
-    """How many tokens are lost with a contribution that is not merged: none of a late answer, if the sender carries
-    its work over to the next version. What it sent as a parcel it does not send again."""
-    return said.tokens if said.parcel or state.spec.workers.adoption == "overwrite" else 0
+def _dropped(state: State, message: Contribution) -> int:
+    """Return the tokens lost with an unmerged contribution. Late answers can carry over; pushed updates cannot."""
+    return message.tokens if message.parcel or state.spec.workers.adoption == "overwrite" else 0
 
 
 def _settle(state: State, verdict: Verdict, reason: str, counted: int | None = None) -> Iterator[Book]:
-    """Give a contribution its outcome in the ledger. `counted`: of its tokens; the others are booked as rejected,
-    though its sender hears that its work was merged."""
+    """Record an outcome. Tokens beyond `counted` are recorded as rejected, although the verdict is "applied"."""
     member, fragment = state.members[verdict.incarnation], verdict.fragment
     column: Column = "applied" if verdict.applied else "rejected"
     tokens = verdict.tokens if counted is None else counted
@@ -212,13 +212,13 @@ def _settle(state: State, verdict: Verdict, reason: str, counted: int | None = N
     yield Book(reason, member.incarnation, fragment, column, tokens)
     if (beyond := verdict.tokens - tokens) > 0:
         member.account.add("rejected", fragment, beyond)
-        yield Book("more tokens than count", member.incarnation, fragment, "rejected", beyond)
+        yield Book("tokens above the cap", member.incarnation, fragment, "rejected", beyond)
 
 
-def _verdict(said: Contribution, tokens: int, reason: str, *, applied: bool) -> Verdict:
-    fragment, base, parcel = said.key
+def _verdict(message: Contribution, tokens: int, reason: str, *, applied: bool) -> Verdict:
+    fragment, base, parcel = message.key
     return Verdict(
-        incarnation=said.incarnation,
+        incarnation=message.incarnation,
         fragment=fragment,
         base=base,
         applied=applied,

@@ -1,8 +1,4 @@
-"""A run that merges nothing although its workers train: since when, and why.
-
-Rounds may fail for reasons that no rule foresees: a network that carries nothing in time, work that is refused each
-time, a merge that hangs. All of them look the same from here, so this is the alarm behind the other findings.
-"""
+"""A catch-all alarm for runs that merge nothing although workers train, whatever the cause."""
 
 from __future__ import annotations
 
@@ -10,15 +6,14 @@ from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.state import Member, State
 
-SLACK_S = 3.0  # beyond what a round may take: until its outcome is heard
-FIRST_MERGE_S = 60.0  # how long merging and uploading may take that was never measured,
-SLOW_PARAMETERS = 2.5e6  # and how many of them at least go through in a second: 80 Mbit/s
-LONGER = 3.0  # times what usually passes between two merges: on a slow network that is more than rounds need
+SLACK_S = 3.0  # allowance for reading a round's outcome
+FIRST_MERGE_S = 60.0  # allowance for a merge and upload before any was measured
+SLOW_PARAMETERS = 2.5e6  # assumed minimum parameters per second: 80 Mbit/s
+LONGER = 3.0  # multiple of the average time between merges, which dominates on slow links
 
 
 def watch(state: State, now: float) -> None:
-    """Note since when something could be merged and nothing is. If nothing could be, other findings say why, and the
-    time begins anew."""
+    """Track how long a merge has been possible. While none is, the timer resets and other findings explain why."""
     if not state.born or state.paused or state.stopped or state.full or state.draining or not _enough(state, now):
         state.unmerged_since, state.failure = None, ""
     elif state.unmerged_since is None:
@@ -26,21 +21,21 @@ def watch(state: State, now: float) -> None:
 
 
 def merged(state: State, now: float) -> None:
-    """A version with somebody's work in it is stored."""
+    """Reset the timer after a non-empty merge."""
     if state.unmerged_since is not None:
-        passed_s = min(now - state.unmerged_since, _patience_s(state))  # a standstill is not what is usual
+        passed_s = min(now - state.unmerged_since, _patience_s(state))  # Keep stalls out of the average.
         state.averages.merged_s = average(state.averages.merged_s, passed_s)
     state.unmerged_since, state.failure = now, ""
 
 
 def reason(state: State, now: float) -> str | None:
-    """Why nothing is merged for longer than a round takes; None if something is, or nothing could be."""
+    """Return the cause of a standstill, or None if there is none."""
     if state.unmerged_since is None or now - state.unmerged_since <= _patience_s(state):
         return None
     if state.failure:
-        return f"rounds come to nothing ({state.failure})"
+        return f"rounds keep failing ({state.failure})"
     if _merges(state):
-        return "a merge is not done yet"
+        return "a merge is still running"
     if state.rounds:
         return "a round waits for contributions"
     return "no round opens"
@@ -64,12 +59,11 @@ def _merges(state: State) -> bool:
 
 
 def _patience_s(state: State) -> float:
-    """How long a run may merge nothing before it is said: long enough for one round to fail and the next one to
-    succeed, and never shorter than what was usual."""
+    """Return the alarm's timeout: time for one failed and one successful round, and more than the usual gap."""
     averages, pacing = state.averages, state.pacing
     steps_s = sorted(member.step_s for member in _live(state)) or [0.0]
     quorum = len(steps_s) if pacing.quorum == "all" else min(pacing.quorum, len(steps_s))
-    step_s = max(averages.step_s or steps_s[-1], steps_s[quorum - 1])  # whoever set the pace may have left
+    step_s = max(averages.step_s or steps_s[-1], steps_s[quorum - 1])  # The pacing worker may have left.
     interval_s = pacing.interval_steps * step_s
     grace_s = interval_s if pacing.grace_cap_s is None else pacing.grace_cap_s
     merge_s = averages.sync_s

@@ -1,4 +1,4 @@
-"""What members read of the run: messages made of the state, in the words of `queue/protocol/messages.py`."""
+"""The parts of the state that members read, as protocol messages."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from anabranch.queue.protocol.messages import MOST_TOKENS, Head, Own, Verdict
 
 
 def head(state: State) -> Head:
-    """Where the run stands."""
     return Head(
         timeline=state.timeline,
         tokens=min(state.tokens, MOST_TOKENS),
@@ -21,7 +20,7 @@ def head(state: State) -> Head:
 
 
 def own(member: Member, state: State) -> Own:
-    """What became of one incarnation's contributions, the data ranges it holds, and whether it is to leave."""
+    """Return an incarnation's outcomes, data leases and any request to leave."""
     verdicts = [
         Verdict(incarnation=member.incarnation, fragment=fragment, base=base, applied=applied, tokens=tokens)
         for fragment, outcomes in sorted(member.outcomes.items())

@@ -1,4 +1,4 @@
-"""How a run is, found in the core's state: what keeps it from going on, and what is wrong with it."""
+"""Findings derived from the core's state: conditions that block a run, and problems in a run that continues."""
 
 from __future__ import annotations
 
@@ -15,60 +15,63 @@ from anabranch.orchestrator.core.status.findings import KINDS, Finding, several
 from anabranch.spec import SYNTHETIC
 
 PATIENCE_S = 60.0  # a first step may compile the model
-SAID_AFTER_S = 3.0  # what is waited for is said after this long
-FEW = 0.9  # of the newest work is merged: from here on, too little time between rounds is said
-EVALUATED = 50  # rounds after which somebody should have measured the model
-NEWS_S = 600.0  # after which a worker that vanished is no news any more
-NOTED = 0.1  # of the workers: fewer come and go without a word from us
-RISEN = 0.1  # of the best held-out loss, by which it is higher `MEASURED` times in a row
+SAID_AFTER_S = 3.0  # delay before a wait is reported
+FEW = 0.9  # merged share below which a too short round interval is reported
+EVALUATED = 50  # rounds after which a held-out loss is expected
+NEWS_S = 600.0  # how long a vanished worker is reported
+NOTED = 0.1  # minimum share of vanished workers to report
+RISEN = 0.1  # relative rise over the best held-out loss, reported after `MEASURED` times in a row
 MEASURED = 3
-IDLE_SPANS = 4  # cycles of rounds without an outcome: from here on, work that does not arrive is said
+IDLE_SPANS = 4  # sync periods without an outcome before missing work is reported
 TRAINING = "training"
 
 
 def findings(state: State, now: float) -> list[Finding]:
-    """Everything there is to say, most important first; nothing of a run that is well."""
+    """Return all findings, most important first."""
     found = [] if (stands := standing(state, now)) is None else [stands]
     if state.born and not state.stopped:
-        found += [ail for look in _AILS if (ail := look(state, now)) is not None]
+        found += [finding for check in _CHECKS if (finding := check(state, now)) is not None]
     return sorted(found, key=lambda finding: list(KINDS).index(finding.kind))
 
 
 def phase(state: State, now: float) -> str:
-    """What the run is doing, in a few words; if it does not move, why."""
+    """Return "training", or a short reason why the run is blocked."""
     stands = standing(state, now)
     return stands.says if stands is not None else TRAINING
 
 
-# --- what keeps it from going on ----------------------------------------------------------------------------
+# --- blocking conditions ------------------------------------------------------------------------------------
 
 
 def standing(state: State, now: float) -> Finding | None:
-    """Why no new version is about to come; None if one is."""
+    """Return the finding that blocks the next version, if any."""
     if state.stopped:
-        return Finding("stopped", "stopped", "start the synchronizer again to go on, or export the model")
+        return Finding("stopped", "stopped", "restart the synchronizer to continue, or export the model")
     if state.orphaned:
         return Finding(
             "lost run",
             "the server lost this run: continue from a checkpoint",
-            "end this synchronizer, anabranch restore CHECKPOINT URL, then start it again",
+            "stop this synchronizer, run anabranch restore CHECKPOINT URL, then restart it",
         )
     if not state.born:
         asked = state.members.get(state.asked_init)
         if asked is not None:
-            says, remedy = f"waiting for version 0 from {asked.name}", "its weights become the first global model"
+            says, remedy = (
+                f"waiting for the initial model from {asked.name}",
+                "its weights become the first global model",
+            )
         else:
             says, remedy = "waiting for a first worker", "start one: anabranch worker URL"
         return Finding("no model yet", says, remedy)
     if state.paused and state.paused_for:
-        return Finding("short pause", f"paused: {state.paused_for}", "it goes on by itself")
+        return Finding("short pause", f"paused: {state.paused_for}", "the run resumes automatically")
     if state.paused:
         return Finding("paused", "paused", "no round opens until anabranch resume URL")
     if state.full:
         return Finding(
             "full server",
             f"the server is {state.memory:.0%} full: no round opens",
-            "workers train on; raise its maxmemory, or wait until payloads run out",
+            "workers keep training; raise the server's maxmemory, or wait for payloads to expire",
         )
     waits, silent = _waits_to_open(state, now), _waits_for_answers(state, now)
     return _lacks_workers(state, now) or _merges_nothing(state, now, waits, silent) or waits or silent
@@ -85,17 +88,23 @@ def _lacks_workers(state: State, now: float) -> Finding | None:
     )
     if not advancing and all(member.idle for member in workers):
         return Finding(
-            "no data left", "no data left: data.epochs is reached", "train on: anabranch set URL data.epochs=…"
+            "no data left",
+            "no data left: data.epochs is reached",
+            "to continue training: anabranch set URL data.epochs=…",
         )
     quorum = state.spec.rounds.quorum
     new = [member for member in workers if _may_yet_step(member, state, now)]
     if new and (not advancing or (quorum != "all" and advancing < quorum <= advancing + len(new))):
         names, one = several([member.name for member in new]), len(new) == 1
         return Finding(
-            "joining", f"{names} join{'s' * one}", "a worker adopts the global model, then it makes its first steps"
+            "joining", f"{names} join{'s' * one}", "a new worker downloads the global model before its first step"
         )
     if not advancing:
-        return Finding("no steps", "no worker makes steps", "workers answer, but their step counters stand still")
+        return Finding(
+            "no steps",
+            "no worker is making progress",
+            "workers send heartbeats, but their step counters do not advance",
+        )
     if quorum != "all" and advancing < quorum:  # no round can succeed, whether one is open at this moment or not
         few = quorum - advancing
         return Finding(
@@ -108,7 +117,7 @@ def _lacks_workers(state: State, now: float) -> Finding | None:
 
 
 def _left_at(state: State) -> float:
-    """When the last worker said farewell; long ago if none did."""
+    """Return the time of the last graceful leave."""
     everybody: list[Member | Departed] = [*state.departed, *state.members.values()]
     return max((one.seen_at for one in everybody if one.role == "worker" and one.left), default=-math.inf)
 
@@ -120,11 +129,10 @@ def _may_yet_step(member: Member, state: State, now: float) -> bool:
 
 
 def _merges_nothing(state: State, now: float, waits: Finding | None, silent: Finding | None) -> Finding | None:
-    """The run merges nothing, whatever the reason. `waits`: what it waits for before a round opens; `silent`: whose
-    answers it waits for then."""
+    """Report a standstill, explained by a round that cannot open (`waits`) or missing answers (`silent`)."""
     if (reason := standstill.reason(state, now)) is None:
         return None
-    remedy = "anabranch tape URL says what became of each round"
+    remedy = "anabranch tape URL shows the outcome of each round"
     if waits is not None:
         reason = waits.says
     elif silent is not None:
@@ -133,8 +141,7 @@ def _merges_nothing(state: State, now: float, waits: Finding | None, silent: Fin
 
 
 def _waits_for_answers(state: State, now: float) -> Finding | None:
-    """Others have answered, and a merge needs workers that should have by now: perhaps their heartbeats arrive, and
-    nothing larger does."""
+    """Report overdue workers that a quorum needs. Their links may carry heartbeats but no payloads."""
     quorum, silent, most = state.spec.rounds.quorum, dict[int, Member](), 0
     for fragment in state.fragments:
         round_, answered = state.round_of(fragment.index), eligibility.counting(fragment, state)
@@ -156,24 +163,25 @@ def _waits_for_answers(state: State, now: float) -> Finding | None:
         "below quorum",
         f"quorum {most}/{most + len(silent) if quorum == 'all' else quorum}: {names} {'has' if one else 'have'} not "
         "answered",
-        f"look at {'its log and its' if one else 'their logs and their'} network; to merge without "
+        f"check {'its log and its' if one else 'their logs and their'} network; to merge without "
         f"{'it' if one else 'them'}: anabranch set URL rounds.quorum={most}",
     )
 
 
 def _waits_to_open(state: State, now: float) -> Finding | None:
-    """A round is due and cannot open yet."""
     if state.due_at is None or now - state.due_at <= SAID_AFTER_S:
         return None
     longest_s, wanted = eligibility.longest_step_s(state, now), eligibility.wanted(state, now)
     able = max(len(eligibility.able_for(fragment, state, now)) for fragment in state.fragments)
     why = {member.name: eligibility.condition(member, state, now, longest_s) for member in _live(state)}
     others = [f"{name}: {condition}" for name, condition in sorted(why.items()) if condition != "live"]
-    reason = f" ({several(others)})" if others else ": the others have yet to adopt"
-    return Finding("below quorum", f"quorum {able}/{wanted}{reason}", "a round opens once enough can answer it")
+    reason = f" ({several(others)})" if others else ": the others have not applied the latest version yet"
+    return Finding(
+        "below quorum", f"quorum {able}/{wanted}{reason}", "a round opens once enough workers can contribute"
+    )
 
 
-# --- what is wrong although it goes on ----------------------------------------------------------------------
+# --- non-blocking problems ----------------------------------------------------------------------------------
 
 
 def _diverged(state: State, now: float) -> Finding | None:
@@ -183,15 +191,15 @@ def _diverged(state: State, now: float) -> Finding | None:
     return Finding(
         "diverged",
         f"{_whose(members)} loss is not a number",
-        "what is not finite is never merged; look at its data and its learning rate, and start it again",
+        "non-finite updates are never merged; check the worker's data and learning rate, then restart it",
     )
 
 
 def _vanished_workers(state: State, now: float) -> Finding | None:
-    """Workers that fell silent without a farewell lately, and are not back."""
+    """Report workers whose heartbeats stopped recently and that have not rejoined."""
     here = {member.name for member in _live(state)}
     everybody: list[Member | Departed] = [*state.departed, *state.members.values()]
-    last = {member.name: member for member in everybody if member.role == "worker"}  # life of each name
+    last = {member.name: member for member in everybody if member.role == "worker"}  # newest incarnations
     away = {name: now - member.seen_at for name, member in last.items() if member.vanished and name not in here}
     gone = {name: seconds for name, seconds in away.items() if seconds <= NEWS_S}
     if len(gone) < NOTED * (len(here) + len(gone)) or not gone:
@@ -201,8 +209,8 @@ def _vanished_workers(state: State, now: float) -> Finding | None:
     return Finding(
         "vanished workers",
         f"{len(gone)} of {len(here) + len(gone)} workers vanished in the last {within}: {several(sorted(gone))}",
-        f"look at {'its machine' if one else 'their machines'}, or start {'it' if one else 'them'} again; "
-        f"this is said for {NEWS_S / 60:.0f} minutes",
+        f"check {'its machine' if one else 'their machines'}, or restart {'it' if one else 'them'}; this finding is "
+        f"shown for {NEWS_S / 60:.0f} minutes",
     )
 
 
@@ -213,7 +221,7 @@ def _rising_loss(state: State, now: float) -> Finding | None:
         return None
     return Finding(
         "rising loss",
-        f"the held-out loss rises: {losses[-1]:.3f} now, {best:.3f} at best",
+        f"the held-out loss is rising: {losses[-1]:.3f} now, {best:.3f} at best",
         "lower the learning rate, or go back to a checkpoint: anabranch restore",
     )
 
@@ -231,8 +239,8 @@ def _rounds_too_fast(state: State, now: float) -> Finding | None:
     interval_s = averages.interval_s(state.pacing)
     return Finding(
         "rounds too fast",
-        f"{len(participating(state))} of {live} workers contribute: {1 - merged:.0%} of the newest work is not "
-        f"merged, since a round takes {brief(averages.takes_s)} s and one is due every {brief(interval_s)} s",
+        f"{len(participating(state))} of {live} workers contribute: {1 - merged:.0%} of recent work is not merged, "
+        f"because a round takes {brief(averages.takes_s)} s and one is due every {brief(interval_s)} s",
         f"anabranch set URL rounds.inner_steps={steps}",
     )
 
@@ -244,45 +252,43 @@ def _refused_work(state: State, now: float) -> Finding | None:
     return Finding(
         "refused work",
         f"{_whose(members)} contributions are refused: {members[0].refused_for}",
-        "the others go on; " * (len(members) < len(_live(state)))
-        + "look at its log and its learning rate, and start it again",
+        "the other workers continue; " * (len(members) < len(_live(state)))
+        + "check the worker's log and learning rate, then restart it",
     )
 
 
 def _doubtful_work(state: State, now: float) -> Finding | None:
-    """Of workers that are set aside, or that claim more than counts."""
-    found = [(member, said) for member in _live(state) if (said := doubted(member)) is not None]
+    found = [(member, problem) for member in _live(state) if (problem := doubted(member)) is not None]
     if not found:
         return None
     member, says = found[0]
     others = len(found) - 1
-    more = f" (and {others} other{'s' * (others > 1)} alike)" if others else ""
+    more = f" (and {others} other{'s' * (others > 1)})" if others else ""
     if member.standing.aside:
-        remedy = f"look at its data; anabranch admit URL {member.name} lets it in at once"
+        remedy = f"check its data; anabranch admit URL {member.name} releases it immediately"
     else:
-        remedy = "if it is that fast: anabranch set URL limits.speed_factor=…"
+        remedy = "if that throughput is real: anabranch set URL limits.speed_factor=…"
     return Finding("doubtful work", says + more, remedy)
 
 
 def doubted(member: Member) -> str | None:
-    """What the others' work says against a member's own."""
     if member.standing.aside:
-        return f"{member.name} is set aside: its work has nothing in common with the others'"
+        return f"{member.name} is quarantined: its updates disagree with the others'"
     return member.overclaims or None
 
 
 def _wasted_work(state: State, now: float) -> Finding | None:
-    found = [(member, said) for member in _live(state) if (said := wasted(member, state)) is not None]
+    found = [(member, problem) for member in _live(state) if (problem := wasted(member, state)) is not None]
     if not found or _rounds_too_fast(state, now) is not None:
         return None
     says, remedy = found[0][1]
     others = len(found) - 1
-    more = f" (and {others} other{'s' * (others > 1)} alike)" if others else ""
+    more = f" (and {others} other{'s' * (others > 1)})" if others else ""
     return Finding("wasted work", says + more, remedy)
 
 
 def complaint(member: Member, state: State) -> str | None:
-    """What is wrong with one member's work, in a sentence."""
+    """Describe the main problem with a member's work, if any."""
     if member.live and member.diverged:
         return f"{member.name}'s loss is not a number"
     if member.live and member.refused_for:
@@ -291,37 +297,39 @@ def complaint(member: Member, state: State) -> str | None:
         return doubt
     if member.live and not eligibility.helps(member, state):
         return "; ".join(_too_late(member, state))
-    return "; ".join(said) if (said := wasted(member, state) or unsettled(member, state)) is not None else None
+    return "; ".join(problem) if (problem := wasted(member, state) or unsettled(member, state)) is not None else None
 
 
 def wasted(member: Member, state: State) -> tuple[str, str] | None:
-    """Why most of a member's work is in vain, and which setting changes that."""
+    """Return a message and remedy if most of a member's work is not merged."""
     parts = goodput.shares(member)
     if parts is None or parts["merged"] >= goodput.LOW or not member.live or member.standing.aside:
         return None
-    of = f"of {member.name}'s tokens {parts['merged']:.0%} were merged lately"
+    of = f"{parts['merged']:.0%} of {member.name}'s recent tokens were merged"
     if parts["rejected"] > parts["discarded"]:
-        says = f"{of}: {parts['rejected']:.0%} came after their round had closed or were refused, as the tape says"
+        says = (
+            f"{of}: {parts['rejected']:.0%} arrived after their round had closed or were refused (see the event log)"
+        )
         if (steps := state.averages.steps_needed(state.pacing)) is not None:
-            return says, f"there is time to wait for it with rounds.inner_steps={steps}"
+            return says, f"rounds can wait for this straggler with rounds.inner_steps={steps}"
         return says, "a larger rounds.grace_factor waits longer"
-    says = f"{of}: {parts['discarded']:.0%} were discarded when a newer version took the place of that work"
+    says = f"{of}: {parts['discarded']:.0%} were discarded when a newer version overwrote that work"
     if state.spec.workers.adoption == "overwrite":
         return says, 'workers.adoption = "rebase" with workers.rebase_above = 0.1 keeps it'
     return says, "a smaller workers.rebase_above keeps it"
 
 
 def _unsettled_work(state: State, now: float) -> Finding | None:
-    found = [said for member in _live(state) if (said := unsettled(member, state)) is not None]
+    found = [problem for member in _live(state) if (problem := unsettled(member, state)) is not None]
     if not found or standing(state, now) is not None:
         return None
     says, remedy = found[0]
     others = len(found) - 1
-    return Finding("unsettled work", says + f" (and {others} other{'s' * (others > 1)} alike)" * (others > 0), remedy)
+    return Finding("unsettled work", says + f" (and {others} other{'s' * (others > 1)})" * (others > 0), remedy)
 
 
 def unsettled(member: Member, state: State) -> tuple[str, str] | None:
-    """Why a worker has no share to show although it trains and the run merges: nothing of it arrives."""
+    """Return a message and remedy if a worker trains but none of its updates arrive."""
     life_s = state.averages.life_s(state.pacing) or 0.0
     usual_s = IDLE_SPANS * life_s + eligibility.PATIENCE * member.transfer_s
     if not member.live or not member.is_worker or not 0 < usual_s < member.lately.idle * life_s:
@@ -330,8 +338,8 @@ def unsettled(member: Member, state: State) -> tuple[str, str] | None:
     if steps <= IDLE_SPANS * state.pacing.inner_steps:
         return None
     return (
-        f"nothing of {member.name}'s last {steps:,} steps has arrived, while the run merged others' work",
-        "look at its log and its network; anabranch tape URL says what became of its rounds",
+        f"no update from {member.name}'s last {steps:,} steps has arrived, although the run is merging",
+        "check its log and its network; anabranch tape URL shows the outcome of its rounds",
     )
 
 
@@ -341,33 +349,33 @@ def _slow_network(state: State, now: float) -> Finding | None:
         return None
     says, remedy = _too_late(found[0], state)
     others = len(found) - 1
-    more = f" (and {others} other{'s' * (others > 1)} alike)" if others else ""
+    more = f" (and {others} other{'s' * (others > 1)})" if others else ""
     return Finding("slow network", says + more, remedy)
 
 
 def _too_late(member: Member, state: State) -> tuple[str, str]:
-    """Why the work of a distant worker hardly helps, and what changes that."""
+    """Return a message and remedy for a worker whose pushed updates are too stale."""
     averages, pacing, codec = state.averages, state.pacing, state.spec.workers.codec
     says = (
-        f"{member.name}'s network takes {brief(member.transfer_s)} s for a fragment, and the model changes every "
-        f"{brief(averages.life_s(pacing))} s: its work hardly helps"
+        f"{member.name}'s link takes {brief(member.transfer_s)} s per fragment, and the model changes every "
+        f"{brief(averages.life_s(pacing))} s: its updates are too stale to help much"
     )
-    smaller = "" if codec in COARSE else ', or begin a run with workers.codec = "int4"'
+    smaller = "" if codec in COARSE else ', or start a new run with workers.codec = "int4"'
     if pacing.adaptive:
-        return says, f"H = {pacing.inner_steps} is best for all together; a faster network would help{smaller}"
+        return says, f"H = {pacing.inner_steps} is best for the fleet as a whole; a faster link would help{smaller}"
     steps = pacing.fragments * math.ceil(member.transfer_s / (averages.step_s or 1.0) / pacing.fragments)
     return says, f"anabranch set URL rounds.inner_steps={steps}{smaller}"
 
 
-def _wrong_books(state: State, now: float) -> Finding | None:
+def _unbalanced_ledger(state: State, now: float) -> Finding | None:
     members = [member for member in state.members.values() if any(member.imbalances.values())]
     if not members:
         return None
     tokens = weighted([abs(members[0].imbalances.get(f.index, 0)) for f in state.fragments], state.sizes)
     return Finding(
         "wrong books",
-        f"{_whose(members)} ledger does not add up: {max(1, round(tokens)):,} tokens are unexplained",
-        "nothing is merged twice; please report it with the run's tape",
+        f"{_whose(members)} token ledger does not balance: {max(1, round(tokens)):,} tokens are unexplained",
+        "nothing is merged twice; please report this with the run's event log (tape.jsonl)",
     )
 
 
@@ -377,16 +385,16 @@ def _stuck_worker(state: State, now: float) -> Finding | None:
         now,
         "stuck",
         "stuck worker",
-        "makes no steps",
-        "make no steps",
-        "the others go on; look at its machine",
+        "is making no progress",
+        "are making no progress",
+        "the other workers continue; check its machine",
     )
 
 
 def _slow_steps(state: State, now: float) -> Finding | None:
     return _in_condition(
         state, now, "step too long for H", "slow steps",
-        "is too slow to take part: its step outlasts a whole cycle", "are too slow to take part",
+        "is too slow to contribute: its step takes longer than a sync period", "are too slow to contribute",
         'workers.adoption = "rebase" keeps its work, or raise rounds.inner_steps',
     )  # fmt: skip
 
@@ -396,7 +404,7 @@ def _in_condition(
 ) -> Finding | None:
     longest_s = eligibility.longest_step_s(state, now)
     members = [m for m in _live(state) if eligibility.condition(m, state, now, longest_s) == condition]
-    if not members or len(members) == len(_live(state)):  # then it is what the run waits for
+    if not members or len(members) == len(_live(state)):  # That is a blocking condition, reported above.
         return None
     names = several([member.name for member in members])
     return Finding(kind, f"{names} {one if len(members) == 1 else many}", remedy)
@@ -408,7 +416,7 @@ def _no_checkpoint(state: State, now: float) -> Finding | None:
     return Finding(
         "no checkpoint",
         f"the last checkpoint was not written: {state.unsaved}",
-        "training goes on; make room, or name another place with --checkpoints",
+        "training continues; free disk space, or choose another location with --checkpoints",
     )
 
 
@@ -419,12 +427,12 @@ def _no_evaluator(state: State, now: float) -> Finding | None:
     by = (
         "start one: anabranch evaluator URL"
         if known
-        else "in a script of its own: anabranch.evaluator(url, model, loss)"
+        else "start one in a separate script: anabranch.evaluator(url, model, loss)"
     )
-    return Finding("no evaluator", "nobody measures the held-out loss", by)
+    return Finding("no evaluator", "no evaluator measures the held-out loss", by)
 
 
-_AILS: tuple[Callable[[State, float], Finding | None], ...] = (
+_CHECKS: tuple[Callable[[State, float], Finding | None], ...] = (
     _diverged,
     _vanished_workers,
     _unsettled_work,
@@ -437,7 +445,7 @@ _AILS: tuple[Callable[[State, float], Finding | None], ...] = (
     data_findings.disagreeing_workers,
     _wasted_work,
     _slow_network,
-    _wrong_books,
+    _unbalanced_ledger,
     _stuck_worker,
     _slow_steps,
     _no_checkpoint,

@@ -1,7 +1,6 @@
-"""What can be wrong with a run, in sentences: every kind, and those that the core cannot see.
+"""The kinds of findings, and constructors for those detected outside the core (`diagnosis.py` has the rest).
 
-Page, `anabranch status`, log, health check and alerts all show them. `docs/runbook.md` has an entry for every kind;
-`diagnosis.py` finds most of them.
+The page, `anabranch status`, logs, health check and alerts show them. `docs/runbook.md` has an entry for every kind.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from typing import Any, Literal, NamedTuple
 
 Tone = Literal["bad", "warn", "quiet"]
 
-#: Every kind of finding, most important first. What is quiet needs nobody.
+#: The severity of every kind of finding, most important first. Quiet ones need no action.
 KINDS: dict[str, Tone] = {
     "server": "bad",
     "unfit server": "bad",
@@ -57,11 +56,9 @@ KINDS: dict[str, Tone] = {
 
 
 class Finding(NamedTuple):
-    """One sentence in two halves."""
-
     kind: str
-    says: str  # what is so, and why
-    remedy: str  # what changes it, or that nobody has to do anything
+    says: str  # the problem and its cause
+    remedy: str
 
     @property
     def sentence(self) -> str:
@@ -71,24 +68,28 @@ class Finding(NamedTuple):
         return {**self._asdict(), "tone": KINDS[self.kind]}
 
     def at(self, address: str) -> Finding:
-        """With the commands in it as they are typed for this run."""
+        """Return a copy whose commands contain the run's address."""
         return self._replace(remedy=at(self.remedy, address))
 
 
-# --- what the core cannot see --------------------------------------------------------------------------------
+# --- findings detected outside the core ----------------------------------------------------------------------
 
 
 def server(trouble: str) -> Finding:
     """Redis does not answer, or refuses for now."""
-    return Finding("server", trouble, "figures are the last known ones; it goes on by itself once the server is well")
+    return Finding(
+        "server", trouble, "the last known status is shown; the run resumes automatically when the server recovers"
+    )
 
 
 def unfit_server(reason: str) -> Finding:
-    return Finding("unfit server", reason, "nothing is written until then; it goes on by itself")
+    return Finding(
+        "unfit server", reason, "nothing is written until this is fixed; the run then resumes automatically"
+    )
 
 
 def forgetful_server(reason: str) -> Finding:
-    return Finding("forgetful server", reason, "look at the server's log, and whether a proxy hides fail-overs")
+    return Finding("forgetful server", reason, "check the server's log, and whether a proxy hides failovers")
 
 
 def no_run(reason: str) -> Finding:
@@ -97,16 +98,20 @@ def no_run(reason: str) -> Finding:
 
 def no_synchronizer() -> Finding:
     return Finding(
-        "no synchronizer", "no synchronizer leads this run", "workers train on; start one: anabranch orchestrator URL"
+        "no synchronizer",
+        "no synchronizer leads this run",
+        "workers keep training; start one: anabranch orchestrator URL",
     )
 
 
 def no_picture() -> Finding:
-    return Finding("starting", "starting", "its synchronizer has shown nothing yet; that takes a second or two")
+    return Finding(
+        "starting", "starting", "the synchronizer has not published a status yet; this takes a second or two"
+    )
 
 
 def standby(holder: str | None) -> Finding:
-    """The finding of a synchronizer that does not lead. `holder`: who does, if that is known."""
+    """Report that this synchronizer does not lead. `holder` is the leader, if known."""
     if holder is None:
         return no_picture()
     return Finding("standby", f"standby: {holder} leads", "this synchronizer takes over if the leader stops")
@@ -116,45 +121,47 @@ def no_tape() -> Finding:
     return Finding(
         "no tape",
         "tape.jsonl cannot be written",
-        "make room in the run directory; events are kept in Redis until then",
+        "free disk space in the run directory; events are kept in Redis until then",
     )
 
 
 def lagging_replica(copies: int, within_s: float) -> Finding:
     return Finding(
         "lagging replica",
-        f"a replica of the server does not keep up: it was copied anew {copies} times in {within_s / 60:.0f} minutes",
-        "it cannot take over; raise the server's client-output-buffer-limit: anabranch doctor URL says to what",
+        f"a replica of the server is lagging: it needed {copies} full resyncs in {within_s / 60:.0f} minutes",
+        "it cannot take over; raise the server's client-output-buffer-limit to the value that anabranch doctor URL "
+        "suggests",
     )
 
 
 def lost_merger(names: Sequence[str], left: int) -> Finding:
-    heirs = "others merge" if left else "the synchronizer merges"
+    heirs = "other mergers take" if left else "the synchronizer takes"
     who = several(names)
     return Finding(
         "lost merger",
-        f"{who} {'is' if len(names) == 1 else 'are'} gone: {heirs} what {'it' if len(names) == 1 else 'they'} had",
+        f"{who} {'is' if len(names) == 1 else 'are'} gone: {heirs} over {'its' if len(names) == 1 else 'their'} "
+        "fragments",
         "nothing is lost; start another one: anabranch merger URL",
     )
 
 
-# --- as they are shown ---------------------------------------------------------------------------------------
+# --- presentation --------------------------------------------------------------------------------------------
 
 
 def first(shown: dict[str, Any], finding: Finding) -> None:
-    """Put what is more important than all else into a picture of the run (`view.py`)."""
+    """Put a finding at the top of a status snapshot (`view.py`)."""
     shown["phase"] = finding.says
     shown["findings"] = [finding.plain(), *shown.get("findings", ())]
 
 
 def addressed(shown: dict[str, Any], address: str) -> dict[str, Any]:
-    """The picture with findings that can be pasted (`at`)."""
+    """Return the status snapshot with the run's address in its remedies."""
     findings = [{**finding, "remedy": at(finding["remedy"], address)} for finding in shown["findings"]]
     return {**shown, "findings": findings}
 
 
 def at(text: str, address: str) -> str:
-    """`text` with the run's address in the place of `URL` in commands; "": they find it without one."""
+    """Replace `URL` in commands with the address, or remove it if the address is empty."""
     return re.sub(r"( ?)\bURL\b", lambda found: address and found[1] + address, text)
 
 

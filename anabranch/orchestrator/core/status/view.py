@@ -1,7 +1,4 @@
-"""What the status page, `/api/status` and `anabranch status` show: one pure function of the core's state.
-
-Page, command line and log cannot disagree, because all of them show what the core itself decides from.
-"""
+"""The status snapshot. The page, `/api/status` and `anabranch status` share it, so they cannot disagree."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.state import Departed, Earlier, Member, Round, State
 from anabranch.orchestrator.core.status import diagnosis, goodput
 
-_PHASES = {"overtime": "grace", "short": "collecting"}  # of a round, in fewer words
+_PHASES = {"overtime": "grace", "short": "collecting"}  # simplified round stages
 
 LEDGER = ("processed", "applied", "rejected", "discarded", "lost", "pending")
 CLOSED = ("all arrived", "grace expired", "abandoned")
@@ -22,7 +19,7 @@ _FINE = ("live", "deferred", "waits for a merge", "out of data", "joining", "lea
 
 
 def view(state: State, now: float) -> dict[str, Any]:
-    """A JSON-able picture of the run. Durations in seconds, tokens parameter-weighted."""
+    """Return a JSON-serializable snapshot. Durations are in seconds, and tokens are parameter-weighted."""
     longest_s = eligibility.longest_step_s(state, now)
     members = sorted(state.members.values(), key=lambda m: (m.role, m.name, m.incarnation))
     return {
@@ -62,7 +59,7 @@ def quorum_line(state: State, round_: Round) -> str | None:
 def _trains(state: State) -> str:
     """Which model on which data, as far as the definition names them."""
     task = state.spec.task
-    if not any(member.register.task for member in state.members.values()):  # in a loop of its own
+    if not any(member.register.task for member in state.members.values()):  # custom training loops
         return ""
     named = [str(value) for key in ("model", "data") if (value := task.options.get(key)) is not None]
     return ", ".join([task.name, *named])
@@ -107,7 +104,7 @@ def _round(state: State, round_: Round, now: float) -> dict[str, Any]:
 
 def _member(state: State, member: Member, now: float, longest_s: float) -> dict[str, Any]:
     sizes = state.sizes
-    said = member.report
+    report = member.report
     behind = [f.version - v for f, v in zip(state.fragments, member.adopted, strict=False)]
     return {
         "incarnation": member.incarnation,
@@ -123,22 +120,21 @@ def _member(state: State, member: Member, now: float, longest_s: float) -> dict[
         "loss": member.loss,
         "lately": goodput.shares(member),
         "complaint": diagnosis.complaint(member, state),
-        "heldout_loss": said.heldout_loss if said is not None and not member.is_worker else None,
+        "heldout_loss": report.heldout_loss if report is not None and not member.is_worker else None,
         "last_round": member.last_round,
         "behind": max(behind, default=0),
-        **books(member, sizes),
-        "bytes_sent": said.bytes_sent if said is not None else 0,
-        "memory_bytes": said.memory_bytes if said is not None else 0,
-        "logged": said.logged if said is not None else {},
+        **member_ledger(member, sizes),
+        "bytes_sent": report.bytes_sent if report is not None else 0,
+        "memory_bytes": report.memory_bytes if report is not None else 0,
+        "logged": report.logged if report is not None else {},
         "leases": len(member.leases),
         "network": distance.explain(member),
         "serving": _serving(state, member),
     }
 
 
-def books(member: Member, sizes: Sequence[int]) -> dict[str, float]:
-    """A member's part of the ledger. It adds up at any time: pending is what has no outcome yet, whether the member
-    has heard of the last ones or not, or is gone."""
+def member_ledger(member: Member, sizes: Sequence[int]) -> dict[str, float]:
+    """Return a member's token ledger. Pending tokens are derived, so it balances even if the member lags behind."""
     account, wrong = member.account, [member.imbalances.get(index, 0) for index in range(len(sizes))]
     discarded = [known[1] for known in member.known]
     decided = [account.settled(index) + gone + wrong[index] for index, gone in enumerate(discarded)]
@@ -153,7 +149,6 @@ def books(member: Member, sizes: Sequence[int]) -> dict[str, float]:
 
 
 def _serving(state: State, member: Member) -> dict[str, Any] | None:
-    """Of a worker whose machine also serves requests; None of any other."""
     if (serving := member.serving) is None or (load := member.load) is None:
         return None
     return {
@@ -175,7 +170,7 @@ def _serving(state: State, member: Member) -> dict[str, Any] | None:
 
 
 def _data(state: State) -> dict[str, Any] | None:
-    """The data queue, in items; None as long as nobody asked for a range."""
+    """Summarize the data queue, or return None before the first range request."""
     if (data := state.data) is None:
         return None
     leased = [lease for member in state.members.values() for lease in member.leases.values()]
@@ -199,7 +194,6 @@ def _departed(departed: Departed) -> dict[str, Any]:
 
 
 def _earlier(earlier: Earlier) -> dict[str, float]:
-    """Their part of the ledger."""
     figures = {column: getattr(earlier, column, 0.0) for column in LEDGER}
     return {**figures, "unexplained": _unexplained(earlier)}
 
@@ -209,16 +203,18 @@ def _unexplained(gone: Departed | Earlier) -> float:
 
 
 def needs_attention(member: Mapping[str, Any]) -> bool:
-    """Of a member as the picture has it: whether somebody should look at it."""
     return member["condition"] not in _FINE or member["complaint"] is not None
 
 
-def ledger_rows(picture: dict[str, Any]) -> list[dict[str, Any]]:
-    """Per worker name, all its incarnations added up: the table people read. Every row adds up, except for what is
-    `unexplained`."""
+def ledger_rows(snapshot: dict[str, Any]) -> list[dict[str, Any]]:
+    """Sum the token ledger by worker name. Each row balances, up to `unexplained`."""
     rows: dict[str, dict[str, Any]] = {}
     columns = (*LEDGER, "unexplained")
-    for item in [*picture["members"], *picture["departed"], *picture.get("earlier", ())]:  # an older leader has none
+    for item in [
+        *snapshot["members"],
+        *snapshot["departed"],
+        *snapshot.get("earlier", ()),
+    ]:  # an older leader has none
         if item["role"] == "worker":
             row = rows.setdefault(item["name"], {"name": item["name"], **dict.fromkeys(columns, 0.0)})
             for column in columns:

@@ -1,6 +1,6 @@
-"""A process that merges for whoever leads a run: it has Θ and momentum of some fragments, and what members sent.
+"""A merger process, which holds and merges some fragments for the current leader.
 
-It decides nothing. What it needs and does not have it fetches from the server, so it may come and go at any time.
+It makes no decisions and fetches missing data from the server, so it can join or leave at any time.
 """
 
 from __future__ import annotations
@@ -36,37 +36,35 @@ T = TypeVar("T")
 log = logging.getLogger("anabranch.merger")
 
 BLOCK_MS = 1000
-DRAIN_S = 10.0  # for what is being merged when it is to leave
+DRAIN_S = 10.0  # time to finish merges at shutdown
 
 
 class MergerProcess:
-    """Takes part until `ending` is set."""
-
     def __init__(self, url: RunUrl, name: str | None = None) -> None:
-        self.name = f"{name or 'merger'}-{secrets.token_hex(3)}"  # each life is another one
+        self.name = f"{name or 'merger'}-{secrets.token_hex(3)}"  # unique per process
         self._url, self._keys = url, Keys(url.run)
         self._outages = Outages(log)
         self._redis = connect(url, name=f"anabranch-{self.name}"[:64], connections=8)
         self._reading = connect(url, name="anabranch-calls", retries=0)
         self._second: tuple[str, Payloads] | None = None  # by address
-        self._term = ""  # of the leader that we follow
+        self._term = ""  # the current leader's fencing token
         self._handler: RequestHandler | None = None
         self._busy: set[int] = set()  # numbers of calls that are not answered yet
         self._working: set[asyncio.Task[None]] = set()
         self._stack = AsyncExitStack()
 
     async def run(self, ending: asyncio.Event) -> None:
-        """`ServerError` if there is no server that can be used."""
+        """Serve until `ending` is set. Raise `ServerError` if the server is unusable."""
         async with self._stack as stack:
             for redis in (self._redis, self._reading):
                 stack.push_async_callback(redis.aclose)
             await check_server(self._redis, self._url, patient=True)
             if not await self._find_run(ending):
                 return
-            log.info("merger %s takes part in %s", self.name, self._url.run)
+            log.info("merger %s joined run %s", self.name, self._url.run)
             try:
-                async with asyncio.TaskGroup() as group:  # whoever cannot do what it is asked must not be there
-                    beating = group.create_task(self._beat(), name="say that we are there")
+                async with asyncio.TaskGroup() as group:  # A failed request must also stop the heartbeats.
+                    beating = group.create_task(self._beat(), name="send heartbeats")
                     listening = group.create_task(self._listen(group), name="listen to the leader")
                     await ending.wait()
                     await end_tasks(listening)
@@ -81,12 +79,15 @@ class MergerProcess:
                     self._handler.backend.close()
 
     async def _find_run(self, ending: asyncio.Event) -> bool:
-        """Wait until there is one; False if we are to end before."""
+        """Wait for the run to exist. Return False if `ending` is set first."""
         logged = False
         while not await self._reach(partial(self._redis.exists, self._keys.spec)):
             if not logged:
                 there = await self._reach(partial(no_such_run, self._redis, self._url.run))
-                log.info("waiting: %s. It begins with `anabranch up` or `orchestrator`; or ?run= is misspelt", there)
+                log.info(
+                    "waiting: %s. Start it with `anabranch up` or `orchestrator`, or check the spelling of ?run=",
+                    there,
+                )
                 logged = True
             with suppress(TimeoutError):
                 async with asyncio.timeout(BEAT_S):
@@ -95,7 +96,6 @@ class MergerProcess:
         return True
 
     async def _leave(self) -> None:
-        """Say that somebody else is to be asked."""
         with suppress(*STALL):
             async with asyncio.timeout(SILENT_S):
                 await self._send(protocol.Leaving())
@@ -136,17 +136,17 @@ class MergerProcess:
                     task.add_done_callback(self._working.discard)
 
     async def _is_led(self, term: str) -> bool:
-        """Whether that is the term of now. Its number does not tell: after a loss of everything they begin again."""
+        """Whether the term is current. Epochs cannot be compared, because they restart after total data loss."""
         return await self._reach(partial(self._redis.get, self._keys.epoch)) == term.encode()
 
     async def _follow(self, term: str) -> None:
-        """Another leader: what the last one asked for is nothing any more, but versions may still be the run's."""
+        """Switch to a new leader: cancel the old requests, but keep versions that may still be current."""
         record = None
         with suppress(MalformedMessage):
             record = await persist(
                 lambda: read_run(self._redis, self._keys), "read the run", log, outages=self._outages
             )
-        if record is None or record.layout is None:  # lost or damaged there: it may come back from us
+        if record is None or record.layout is None:  # The leader may need our copy to restore the run.
             self._term = term if self._handler is not None else self._term
             return
         await end_tasks(*self._working)  # they use the model that is closed below
@@ -162,7 +162,7 @@ class MergerProcess:
         self._handler = RequestHandler(backend, ModelVersions(record.layout, versions, record.description))
 
     def _payloads(self, record: RunRecord) -> Payloads | None:
-        """Where contributions come by, if that is not the run's server."""
+        """Return the store for contributions, if they use a separate server."""
         if not (address := record.payloads):
             return None
         if self._second is None or self._second[0] != address:

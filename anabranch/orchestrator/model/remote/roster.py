@@ -1,8 +1,7 @@
-"""Who merges for a leader, and which fragments each process has.
+"""The leader's registry of mergers and their fragments.
 
-A process that says nothing while the server answers is gone: what was asked of it is asked of another one, or done
-by the leader itself. Nothing is lost by that, as whoever merges a fragment next finds its version, and what members
-sent, on the server.
+A merger that is silent while the server answers is considered gone, and its requests go to another merger or to the
+leader. Nothing is lost, because the version and the contributions are on the server.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from typing import Any, NamedTuple
 from anabranch import errors
 from anabranch._version import VERSION
 from anabranch.orchestrator.context import Context
-from anabranch.orchestrator.core.status import findings as troubles
+from anabranch.orchestrator.core.status import findings
 from anabranch.orchestrator.core.status.findings import Finding
 from anabranch.orchestrator.model.remote import protocol
 from anabranch.orchestrator.model.remote.protocol import BEAT_S, FIELD, KEPT, SILENT_S, STREAM_TTL_S, Request
@@ -29,16 +28,14 @@ from anabranch.queue.client.streams import START, StreamReader
 log = logging.getLogger("anabranch.synchronizer")
 
 BLOCK_MS = 500
-NEWS_S = 60.0  # for so long it is said that somebody is gone
+NEWS_S = 60.0  # how long a lost merger is reported
 
 
 class _Unanswered(Exception):
-    """Whoever was asked is not there any more, or never heard of it."""
+    """The merger is gone or never received the request."""
 
 
 class _Waiting(NamedTuple):
-    """For an answer."""
-
     name: str
     fragment: int
     since: float
@@ -50,36 +47,33 @@ class _Waiting(NamedTuple):
 
 
 class Roster:
-    """For one term of leading."""
-
     def __init__(self, context: Context) -> None:
         self._context = context
-        self.sizes: Sequence[int] = ()  # of the fragments
-        self._heard: dict[str, float] = {}  # when, by name
-        self._places: dict[int, str] = {}  # who has a fragment
+        self.sizes: Sequence[int] = ()  # parameters per fragment
+        self._heard: dict[str, float] = {}  # last report time by name
+        self._places: dict[int, str] = {}  # merger by fragment
         self._waiting: dict[int, _Waiting] = {}  # by number of the call
-        # An answer to another term is none to us. Its epoch may be ours: a server that lost all of them begins again.
+        # A random start keeps other terms' replies from matching. Epochs can repeat after total data loss.
         self._numbers = itertools.count(1 + secrets.randbits(62))
-        self._refused: set[str] = set()  # of another release
-        self._missed: dict[str, float] = {}  # until when it is said that they are gone
-        self._joined = asyncio.Event()  # somebody new is there
+        self._refused: set[str] = set()  # mergers of another release
+        self._missed: dict[str, float] = {}  # lost mergers, and until when each is reported
+        self._joined = asyncio.Event()  # set when a merger joins
 
     @property
     def names(self) -> list[str]:
-        """Of those that are there."""
         return sorted(self._heard)
 
     @property
     def trouble(self) -> Finding | None:
-        """Who vanished lately."""
+        """The finding about recently lost mergers, if any."""
         now = time.monotonic()
         self._missed = {name: until for name, until in self._missed.items() if now < until}
-        return troubles.lost_merger(sorted(self._missed), len(self._heard)) if self._missed else None
+        return findings.lost_merger(sorted(self._missed), len(self._heard)) if self._missed else None
 
     async def begin(self) -> None:
-        """Find out who is there, and listen from now on."""
+        """Discover the live mergers and start listening."""
         context = self._context
-        cursor, reports = await context.persist(self._recent_reports, "look who merges")
+        cursor, reports = await context.persist(self._recent_reports, "discover mergers")
         reader = StreamReader()
         reader.follow(context.keys.mergers, cursor)
         for _, fields in reports:
@@ -87,8 +81,7 @@ class Roster:
         context.spawn(self._listen(reader), "listen to mergers")
 
     async def _recent_reports(self) -> tuple[bytes, list[Any]]:
-        """What was said in the last seconds, by the server's clock, and who has left since; after the id of the last
-        entry. What is older is of those who are gone."""
+        """Return the last entry's id and the reports of the last `SILENT_S`, by the server's clock."""
         redis, stream = self._context.redis, self._context.keys.mergers
         last: Any = await redis.xrevrange(stream, count=1)
         if not last:
@@ -101,20 +94,19 @@ class Roster:
     # --- asking ---------------------------------------------------------------------------------------------
 
     async def ask(self, fragment: int, request: Request) -> Any:
-        """The answer of whoever has this fragment; None if nobody merges for us. `PayloadError` as theirs."""
+        """Return the result from the fragment's merger, or None without mergers. Its `PayloadError` is re-raised."""
         while (name := self._place(fragment)) is not None:
             with suppress(_Unanswered):
                 return await self._ask(name, fragment, request)
         return None
 
     def tell(self, fragment: int, request: Request) -> None:
-        """Something that needs no answer."""
+        """Send a request that needs no reply."""
         if (name := self._places.get(fragment)) is not None:
             self._context.spawn(self._send(name, 0, request), "tell a merger")
 
     async def ask_any(self, request: Request) -> bool:
-        """Whether one of them says that it has done this. A server that lost everything does not know at once who is
-        there."""
+        """Ask each merger until one succeeds. After total data loss, this waits briefly for them to report again."""
         asked = set[str]()
         with suppress(TimeoutError):
             async with asyncio.timeout(SILENT_S) as patience:
@@ -149,7 +141,7 @@ class Roster:
         ]
         await context.persist(lambda: at_once(context.redis, commands), "ask a merger")
 
-    # --- who is there ---------------------------------------------------------------------------------------
+    # --- membership -----------------------------------------------------------------------------------------
 
     async def _listen(self, reader: StreamReader) -> None:
         context, redis = self._context, self._context.open("mergers")
@@ -157,7 +149,7 @@ class Roster:
         while True:
             entries = await context.persist(lambda: reader.read(redis, BLOCK_MS), "listen to mergers")
             now = time.monotonic()
-            if now - heard_at > 2 * BEAT_S:  # the server was away, or we were: nobody could be heard
+            if now - heard_at > 2 * BEAT_S:  # The gap was ours or the server's, so restart all timeouts.
                 self._heard = dict.fromkeys(self._heard, now)
             heard_at = now
             for entry in entries:
@@ -172,18 +164,20 @@ class Roster:
         try:
             name, release, report = protocol.decode_report(fields)
         except (errors.MalformedMessage, LookupError, TypeError, ValueError):
-            log.warning("something that is no merger writes to %s", self._context.keys.mergers)
+            log.warning("ignoring a malformed merger message on %s", self._context.keys.mergers)
             return
         if release != VERSION:
             if name not in self._refused:
-                log.warning("merger %s is of release %s, this is %s: it gets nothing", name, release, VERSION)
+                log.warning(
+                    "ignoring merger %s: it runs release %s, and this synchronizer runs %s", name, release, VERSION
+                )
             self._refused.add(name)
             return
         if isinstance(report, protocol.Leaving):
             self._lose(name)
             return
         if name not in self._heard:
-            log.info("merger %s takes part", name)
+            log.info("merger %s joined", name)
             self._joined.set()
         self._heard[name] = now
         if isinstance(report, protocol.Reply):
@@ -210,28 +204,26 @@ class Roster:
                 waiting.give_up()
 
     def _loads(self) -> dict[str, int]:
-        """How many parameters each has."""
         loads = dict.fromkeys(self._heard, 0)
         for fragment, name in self._places.items():
             loads[name] += self.sizes[fragment]
         return loads
 
     def _place(self, fragment: int) -> str | None:
-        """Who has it; from now on the one with the least, if nobody did."""
+        """Return a fragment's merger, assigning the least loaded one if it has none."""
         if fragment not in self._places and self._heard:
             loads = self._loads()
             self._places[fragment] = min(loads, key=lambda name: (loads[name], name))
         return self._places.get(fragment)
 
     def _share_out(self) -> None:
-        """Take a fragment from who has the most, if another one then has less than that. It is given to somebody as
-        soon as there is something to do with it."""
+        """Unassign a fragment from the busiest merger if that improves the balance. Its next request reassigns it."""
         busy = {waiting.fragment for waiting in self._waiting.values()}
         loads = self._loads()
         if len(loads) < 2:
             return
         most, least = max(loads, key=lambda name: loads[name]), min(loads.values())
-        least += sum(size for fragment, size in enumerate(self.sizes) if fragment not in self._places)  # its soon
+        least += sum(size for fragment, size in enumerate(self.sizes) if fragment not in self._places)  # pending
         own = [f for f, name in self._places.items() if name == most and f not in busy]
         if (smallest := min(own, key=lambda f: self.sizes[f], default=None)) is None:
             return

@@ -1,4 +1,4 @@
-// Where an axis has its marks, and from where to where it goes.
+// Tick marks and ranges of chart axes.
 
 import { count, duration } from "./format.js";
 
@@ -27,7 +27,7 @@ function distance(least, read) {
   return read === count ? Math.max(1, step) : step;
 }
 
-/** A little air, and never a line without any height. */
+/** Pad the range, so that it never has zero height. */
 export function around(low, high) {
   const air = high > low ? 0.08 * (high - low) : Math.max(Math.abs(high) * 0.1, 1e-9);
   return [low >= 0 ? Math.max(0, low - air) : low - air, high + air];

@@ -95,7 +95,7 @@ export class Lines {
     return `${tenth(this.x(place))} ${tenth(this.y(value))}`;
   }
 
-  /** Say the values at the place that is pointed at, else the newest. Lines go on over gaps, and so does what is said. */
+  /** Show the values under the pointer, or else the newest. Like the lines, they continue across gaps. */
   tell() {
     if (!this.x) return;
     const { at, from } = this.view;
@@ -142,7 +142,7 @@ function svg(tag, options = {}, ...children) {
 
 const SHORT = 5; // points without growth: between two merges, not a pause
 
-/** How fast a counter grew up to each of these instants, per second. What comes at once after a standstill was made
+/** How fast a counter grew up to each of these instants, per second. A jump after a stall was produced
  * during it, so it counts for that whole time. */
 export function rates(times, counter) {
   const found = times.map(() => null);

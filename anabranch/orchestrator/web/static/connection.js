@@ -11,10 +11,10 @@ const RETRY_MS = 1500;
 let handlers = {};
 let stream = null;
 let openedAt = 0;
-let heardAt = 0; // performance.now() of the last picture
+let heardAt = 0; // performance.now() of the last status snapshot
 let lastHeard = null; // wall clock, for people
 
-/** Hand what the stream says to `status`, `tape` and `names`, with the life of the synchronizer that it comes from. */
+/** Pass stream events to `status`, `tape` and `names`, with the id of the synchronizer instance. */
 export function follow(takers) {
   handlers = takers;
   setInterval(() => {
@@ -53,7 +53,7 @@ function connect() {
   });
 }
 
-/** Whether what is shown is new, in words and for the style sheet. */
+/** Show whether the data is current, as text and for the style sheet. */
 function drawLink() {
   const now = performance.now();
   const link = !known.status ? "connecting" : now - heardAt > STALE_MS ? "lost" : "live";
@@ -64,7 +64,7 @@ function drawLink() {
   if (link !== "lost") return;
   const seconds = Math.max(1, Math.round((Date.now() - lastHeard) / 1000));
   const age = seconds < 100 ? `${seconds} s` : duration(seconds);
-  text($("banner-text"), `The synchronizer does not answer. What you see is ${age} old, from ${clock(lastHeard / 1000)}; trying again.`);
+  text($("banner-text"), `The synchronizer does not answer. This status is ${age} old, from ${clock(lastHeard / 1000)}; trying again.`);
   document.title = `no connection · ${known.status.run} · anabranch`;
   announce(`No connection: showing old data from ${clock(lastHeard / 1000)}`);
 }

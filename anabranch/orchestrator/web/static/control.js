@@ -1,4 +1,4 @@
-// What an operator may do from the page, with the run's token. Each button asks once more before it acts.
+// Operator controls. They need the run's token, and each button asks for confirmation.
 
 import { $, make, text } from "./dom.js";
 
@@ -51,8 +51,8 @@ async function act(action) {
   const body = JSON.stringify(action === "set" ? { key: $("setting").value, value: read($("value").value) } : { key: $("whom").value });
   const headers = { Authorization: `Bearer ${encodeURIComponent($("token").value)}` };
   const answer = await fetch(`api/control/${action}`, { method: "POST", headers, body }).catch(() => null);
-  text($("control-said"), !answer ? "no connection: nothing was asked for"
-    : answer.ok ? `${action}: sent; the tape says what came of it` : await answer.text());
+  text($("control-said"), !answer ? "no connection: the command was not sent"
+    : answer.ok ? `${action}: sent; the event log shows the result` : await answer.text());
 }
 
 /** A number, null or a list as JSON has them; anything else is text. */

@@ -1,7 +1,7 @@
-// How rounds closed, what was turned down, the pace, the settings.
+// How rounds closed, refusals, timing and settings.
 
 import { $, attr, keyed, make, text } from "./dom.js";
-import { duration, percent, whole } from "./format.js";
+import { duration, percent, term, whole } from "./format.js";
 
 const CLOSED = { "all arrived": "applied", "grace expired": "pending", abandoned: "rejected" };
 
@@ -13,14 +13,14 @@ export function drawClosed(s) {
   drawCounts($("closed"), rounds.map(([how, n]) => [how, all ? `${whole(n)} (${percent(n / all)})` : "0", CLOSED[how]]));
   const refused = Object.entries(s.refused ?? {});
   drawCounts($("refused"), refused.length ? refused.map(([what, n]) =>
-    [what, whole(n), what === "ledger mismatches" && n ? "lost" : null]) : [["nothing", "", null]]);
+    [term(what), whole(n), what === "ledger mismatches" && n ? "lost" : null]) : [["nothing", "", null]]);
   const pace = s.averages;
   drawCounts($("pace"), pace ? [["step", pace.step_s], ["opening to quorum", pace.quorum_s], ["close to broadcast", pace.sync_s],
     ["slack", pace.slack_s]].map(([what, value]) =>
     [what, value === null ? "–" : value < 0 ? `−${duration(-value)}` : duration(value), null]) : []);
 }
 
-/** The shared dataset: what is handed out, done, and had to be done again. */
+/** The shared dataset: leased, completed and redone ranges. */
 export function drawData(s) {
   const d = s.data;
   $("data-card").hidden = !d;
@@ -29,7 +29,7 @@ export function drawData(s) {
   drawCounts($("data"), [
     ["items", whole(d.items), null],
     ["ranges handed out", `${whole(d.handed_out)} of ${whole(d.ranges)}`, null],
-    ["in workers' hands", whole(d.leased), "pending"],
+    ["leased to workers", whole(d.leased), "pending"],
     ["waiting to be redone", whole(d.waiting), d.waiting ? "rejected" : null],
     ["done, all epochs", whole(d.done), "applied"],
     ["items redone", whole(d.redone_items), null],

@@ -1,4 +1,4 @@
-// What the run was like from its beginning.
+// Charts of the run's history.
 
 import { fromZero, share } from "./axes.js";
 import { Lines, rates } from "./charts.js";
@@ -12,16 +12,16 @@ const tokens = { label: "tokens merged" };
 const losses = new Lines($("losses"), [["held out", "accent"], ["workers' own", "muted", "thin"]], loss, count, tokens);
 const view = new View();
 const speed = new Lines($("speed"), [["merged", "accent"], ["trained", "muted", "thin"]], count, duration, { view, range: fromZero });
-const workers = new Lines($("workers"), [["taking part", "accent"], ["live", "muted", "thin"]], count, duration, { view, range: fromZero });
+const workers = new Lines($("workers"), [["participating", "accent"], ["live", "muted", "thin"]], count, duration, { view, range: fromZero });
 const useful = new Lines($("useful"), [["goodput", "good"]], percent, duration, { view, range: share });
 
-/** Again and again, from now on. */
+/** Poll the history. */
 export function followHistory() {
   const look = async () => {
     try {
       const answer = await fetch("api/history");
       if (answer.ok) draw(await answer.json());
-    } catch { /* the page says itself that there is no connection */ }
+    } catch { /* the banner already reports the lost connection */ }
     setTimeout(look, EVERY_MS);
   };
   look();

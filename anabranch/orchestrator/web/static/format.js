@@ -29,3 +29,12 @@ export function duration(seconds) {
 
 export const clock = (seconds) => new Date(seconds * 1000).toLocaleTimeString("en-GB");
 export const plural = (n, one, more = `${one}s`) => `${whole(n)} ${n === 1 ? one : more}`;
+
+const TERMS = new Map(Object.entries({
+  "set aside": "quarantined", "let in": "released", born: "initialized", distant: "push mode", near: "called again",
+  "turned away": "join refused", "told closed": "close notice", "claim cut": "tokens capped", "claims cut": "token counts capped",
+  trouble: "problem", troubles: "problems", "server has room": "memory freed",
+}));
+
+/** The display name of a member condition, event kind or counter. The API's own values never change. */
+export const term = (value) => TERMS.get(value) ?? value;

@@ -8,7 +8,7 @@ const GLYPHS = { good: "●", warn: "▲", bad: "✕", quiet: "○" };
 export function drawHead(s) {
   text($("run"), s.run);
   const findings = s.findings ?? [];
-  const stands = findings.find((finding) => finding.says === s.phase); // why it does not go on
+  const stands = findings.find((finding) => finding.says === s.phase); // the finding that blocks the run
   const tone = ["bad", "warn"].find((one) => findings.some((finding) => finding.tone === one)) ?? stands?.tone ?? "good";
   text($("phase"), s.phase);
   text($("hint"), stands?.remedy ?? "");
@@ -27,7 +27,7 @@ export function drawHead(s) {
   drawFigures(s);
 }
 
-/** Is it learning, how fast, who takes part, and what does it cost? */
+/** Headline metrics: loss, throughput, participation and cost. */
 function drawFigures(s) {
   const { pace, heldout } = s;
   const known = (value, words) => (value === null || value === undefined ? "" : words(value));
@@ -54,7 +54,7 @@ function drawFigures(s) {
 
 const hours = (value) => value.toFixed(value < 10 ? 2 : 0);
 
-/** What is wrong although the run goes on. */
+/** Findings that do not block the run. */
 function drawFindings(findings) {
   keyed($("findings"), findings, (finding) => finding.kind,
     () => make("li", {}, make("span", { class: "glyph", "aria-hidden": "true" }), make("strong", { class: "isolate" }), " ",

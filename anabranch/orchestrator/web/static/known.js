@@ -1,21 +1,21 @@
-// What the page knows: the last picture, the newest events, and what they said about rounds and members.
+// Client state: the last status snapshot, recent events, and the rounds and members they mention.
 
 const FLIGHT_KEPT = 3000; // closed rounds remembered, for the slots and the timeline of a minute
 const EVENTS_KEPT = 300; // of those that are rare, and as many of the others
 const ROUTINE = new Set(["opened", "called", "merged", "settled", "told closed", "leased", "redone"]);
 
 export const known = {
-  status: null, // the last picture
+  status: null, // the last status snapshot
   events: [], // newest first
 };
 export const closings = new Map(); // round: its `merged` or `abandoned` event
 export const names = new Map(); // incarnation: name
 
-let source = ""; // which life of the synchronizer it came from
+let source = ""; // which instance of the synchronizer it came from
 
 export const isRoutine = (event) => ROUTINE.has(event.kind);
 
-/** Whether this is another life of the synchronizer: incarnations go on, what is in flight does not. */
+/** Whether this is another instance of the synchronizer: incarnations go on, what is in flight does not. */
 export function enter(from) {
   if (from === source) return false;
   source = from;

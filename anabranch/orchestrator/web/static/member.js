@@ -1,9 +1,9 @@
-// The page of one member: its curves, its lives, and what happened to it.
+// The page of one member: its curves, its incarnations, and what happened to it.
 
 import { fromZero, share } from "./axes.js";
 import { Lines, rates } from "./charts.js";
 import { $, attr, keyed, make, text } from "./dom.js";
-import { count, duration, loss, percent, whole } from "./format.js";
+import { count, duration, loss, percent, term, whole } from "./format.js";
 import { makeEvent } from "./tape.js";
 import { View } from "./views.js";
 
@@ -27,7 +27,7 @@ async function look() {
       fetch(`../api/events?rare=1&limit=50&name=${encodeURIComponent(name)}`),
     ]);
     if (one.ok) draw(await one.json());
-    else text($("condition"), one.status === 404 ? "nobody of this name was ever here, or it is long ago" : "no answer");
+    else text($("condition"), one.status === 404 ? "no current or recent member has this name" : "no answer");
     if (events.ok) drawEvents((await events.json()).events);
   } catch {
     text($("condition"), "no connection, trying again");
@@ -40,7 +40,7 @@ function draw({ run, here, departed, history }) {
   text($("run"), run);
   const now = here.at(-1) ?? departed[0];
   if (now) {
-    text($("condition"), now.condition);
+    text($("condition"), term(now.condition));
     const labels = here.length ? [now.label, now.device, `${whole(now.steps)} steps`, now.network] : [];
     text($("why"), now.gone || now.complaint || labels.filter(Boolean).join(" · "));
     const fine = now.condition === "live" && !now.complaint;
@@ -63,7 +63,7 @@ function drawCurves({ time, trained, merged, loss: losses, step_s: steps, pressu
 
 const own = {};
 
-/** What the member's own training loop logs, a chart for each name. */
+/** One chart for each metric that the member's training loop logs. */
 function drawLogged(after, logged) {
   for (const name of new Set(logged.flatMap((figures) => Object.keys(figures)))) {
     if (!own[name]) {
@@ -87,7 +87,7 @@ function makeLife() {
 
 function updateLife(row, life) {
   text(row.children[0], `#${life.incarnation}`);
-  text(row.children[1], life.condition);
+  text(row.children[1], term(life.condition));
   PARTS.forEach((part, at) => text(row.children[at + 2], whole(life[part] ?? 0)));
 }
 

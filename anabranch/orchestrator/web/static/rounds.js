@@ -78,7 +78,7 @@ function chipsOf(open) {
     arrived.has(name) ? [name, "arrived"] : missing.has(name) ? [name, "missing"] : [name, "refused"]);
 }
 
-/** What a closed round's slot shows: who was merged, who was turned down. */
+/** The merged and rejected workers of a closed round. */
 function settled(closing, last) {
   if (closing.kind !== "merged") return {};
   const chips = closing.verdicts.map((v) => [names.get(v.incarnation) ?? `#${v.incarnation}`, v.applied ? "arrived" : "refused"]);

@@ -1,7 +1,7 @@
 // Fragments, members and the ledger.
 
 import { $, attr, keyed, make, text } from "./dom.js";
-import { bytes, count, duration, loss, plural, whole } from "./format.js";
+import { bytes, count, duration, loss, plural, term, whole } from "./format.js";
 import { drawDots } from "./rounds.js";
 
 const DEPARTED_SHOWN = 20;
@@ -37,7 +37,7 @@ export function drawFragments(s) {
       attr(cell, "data-phase", open.get(index) ?? "idle");
       attr(cell, "data-behind", newest - fragment.version > 1);
       attr(cell, "title", `fragment ${index}: version ${fragment.version}, ${count(fragment.size)} parameters, `
-        + `${plural(fragment.in_hand, "contribution")} in hand, ${open.has(index) ? `round ${open.get(index)}` : "no round open"}`);
+        + `${plural(fragment.in_hand, "contribution")} buffered, ${open.has(index) ? `round ${open.get(index)}` : "no round open"}`);
     });
 }
 
@@ -50,7 +50,7 @@ function flash(node) {
 
 let asked = { offset: 0, at: 0, answer: null }; // what the server was asked for, beyond the first ones
 
-/** The stream has those that need attention; what else a reader wants to see is asked for. */
+/** The stream carries the members that need attention. Others are fetched on demand. */
 async function ask() {
   const words = $("members-filter").value.trim();
   if (!words && !asked.offset) {
@@ -69,7 +69,7 @@ export function drawMembers(s) {
   const all = Object.values(s.conditions ?? {}).reduce((sum, n) => sum + n, 0);
   const total = asked.answer?.total ?? all;
   $("members-tools").hidden = all <= PAGE;
-  text($("members-range"), total ? `${whole(asked.offset + 1)} to ${whole(asked.offset + here.length)} of ${whole(total)}` : "nobody");
+  text($("members-range"), total ? `${whole(asked.offset + 1)} to ${whole(asked.offset + here.length)} of ${whole(total)}` : "no matches");
   $("members-back").disabled = asked.offset === 0;
   $("members-on").disabled = asked.offset + here.length >= total;
   const heartbeat = s.settings?.heartbeat_s ?? 1;
@@ -80,9 +80,9 @@ export function drawMembers(s) {
   drawDeparted(s);
 }
 
-const tally = (conditions) => Object.keys(CONDITIONS).filter((one) => conditions[one]).map((one) => `${conditions[one]} ${one}`).join(", ");
+const tally = (conditions) => Object.keys(CONDITIONS).filter((one) => conditions[one]).map((one) => `${conditions[one]} ${term(one)}`).join(", ");
 
-/** The last life of every name that is not here any more, folded away. */
+/** A collapsed list of each departed member's last incarnation. */
 function drawDeparted(s) {
   const past = new Map();
   for (const one of s.departed ?? []) if (!one.back) past.set(one.name, one);
@@ -90,7 +90,7 @@ function drawDeparted(s) {
   $("gone").hidden = departed.length === 0;
   const conditions = {};
   for (const { condition } of departed) conditions[condition] = (conditions[condition] ?? 0) + 1;
-  text($("gone-note"), `Not here any more: ${tally(conditions)}`);
+  text($("gone-note"), `Departed: ${tally(conditions)}`);
   keyed($("departed"), departed, (one) => one.incarnation, makeDeparted, updateDeparted);
 }
 
@@ -112,7 +112,7 @@ function makeMember() {
   return make("tr", { role: "row" },
     make("th", { role: "rowheader", scope: "row" }, make("a", { class: "name isolate" }), make("span", { class: "label isolate muted" })),
     cell("Condition", { class: "condition" }), number("Steps"), number("Step time"), number("Loss"), number("Tokens"),
-    number("Merged lately"), number("Behind"), number("Last round"), number("Heard"));
+    number("Merge rate"), number("Staleness"), number("Last round"), number("Last seen"));
 }
 
 function updateMember(row, m, heartbeat) {
@@ -126,7 +126,7 @@ function updateMember(row, m, heartbeat) {
   attr(row, "data-condition", m.condition);
   if (!condition.firstChild) condition.append(make("span", { "aria-hidden": "true", class: "glyph" }), " ", make("span"));
   text(condition.children[0], CONDITIONS[m.condition] ?? "?");
-  text(condition.children[1], m.condition);
+  text(condition.children[1], term(m.condition));
   attr(condition, "title", m.network ?? "");
   text(steps, worker ? whole(m.steps) : "–");
   text(step, worker && m.step_s > 0 ? duration(m.step_s) : "–");
@@ -146,8 +146,8 @@ function drawLately(cell, m) {
   text(cell, m.lately ? share("merged") : "–");
   attr(cell, "data-zero", !m.lately);
   attr(cell, "title", m.complaint ?? (m.lately
-    ? `of the tokens of its last cycles ${share("merged")} were merged, ${share("rejected")} rejected, ${share("discarded")} discarded`
-    : m.role === "worker" ? "not known before its first cycle is over" : ""));
+    ? `of its recent tokens, ${share("merged")} were merged, ${share("rejected")} rejected, ${share("discarded")} discarded`
+    : m.role === "worker" ? "unknown until its first sync period ends" : ""));
 }
 
 // --- machines that also serve -----------------------------------------------------------------------------
@@ -162,7 +162,7 @@ function makeServing() {
   return make("tr", { role: "row" },
     make("th", { role: "rowheader", scope: "row" }, make("span", { class: "name isolate" })),
     cell("Now", { class: "sentence" }),
-    ...["Pressure", "Expected", "Synchronized", "Left out of", "Requests", "Late", "Late meanwhile"]
+    ...["Pressure", "Expected", "Synchronized", "Skipped", "Requests", "Late", "Late in sync"]
       .map((label) => cell(label, { class: "number" })));
 }
 
@@ -172,12 +172,12 @@ function updateServing(row, m) {
   const share = (part, whole_) => (whole_ ? `${(100 * part / whole_).toFixed(1)} %` : "–");
   text(who.children[0], m.name);
   text(says, load.says);
-  text(pressure, load.pressure == null ? "not known" : load.pressure.toFixed(2));
+  text(pressure, load.pressure == null ? "unknown" : load.pressure.toFixed(2));
   text(expected, load.expected.toFixed(2));
   text(synchronized, load.synchronizations ? `${whole(load.synchronizations)} ×` : "–");
   attr(synchronized, "title", `${duration(load.synchronizing_s / Math.max(1, load.synchronizations))} each, `
     + `${Math.round(100 * load.synchronizations * load.period_s / Math.max(load.watched_s, load.period_s))} % of its budget`);
-  attr(meanwhile, "title", "of the requests that were answered while it synchronized");
+  attr(meanwhile, "title", "share of the requests that were answered while it synchronized");
   text(without, plural(load.deferrals, "round"));
   text(requests, whole(load.requests));
   text(late, share(load.late, load.requests));
@@ -199,7 +199,7 @@ function makeAccount(row) {
   return make("tr", { role: "row", ...(row.total ? { class: "total" } : {}) },
     make("th", { role: "rowheader", scope: "row" }, make("span", { class: "name isolate" }), bar),
     ...["Processed", "Applied", "Rejected", "Discarded", "Lost", "Pending"].map((label) => cell(label, { class: "number" })),
-    cell("Adds up", { class: "sum" }));
+    cell("Balanced", { class: "sum" }));
 }
 
 function updateAccount(node, row) {

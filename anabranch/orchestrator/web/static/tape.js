@@ -1,7 +1,7 @@
-// The tape: the decisions' events, chosen by kind, filtered and held.
+// The event log, which can be filtered and frozen.
 
 import { $, attr, keyed, make, text } from "./dom.js";
-import { clock } from "./format.js";
+import { clock, term } from "./format.js";
 import { isRoutine, known, record } from "./known.js";
 
 const SEVERITY = {
@@ -12,7 +12,7 @@ const SEVERITY = {
 };
 const GLYPHS = { good: "✓", warn: "!", bad: "✕", quiet: "·" };
 
-const chosen = new Map(); // kind: whether it is shown; else what happens in every round is not
+const chosen = new Map(); // kind: whether it is shown; routine kinds are hidden by default
 let held = false; // the list stands still for a reader
 let shownEvents = [];
 let older = ""; // where events begin that were not asked for yet
@@ -46,7 +46,7 @@ function drawKinds(events) {
     });
     return make("li", {}, button);
   }, (item, [kind, many]) => {
-    text(item.firstChild, `${kind} ${many}`);
+    text(item.firstChild, `${term(kind)} ${many}`);
     attr(item.firstChild, "aria-pressed", isShown({ kind }));
   });
 }
@@ -55,7 +55,7 @@ function drawKinds(events) {
 export async function readOlder() {
   const button = $("older");
   button.disabled = true;
-  let more = true; // who got no answer may ask again
+  let more = true; // a failed request can be retried
   try {
     const answer = await fetch(`api/events?rare=1&limit=100${older && `&before=${older}`}`);
     if (answer.ok) {
@@ -65,7 +65,7 @@ export async function readOlder() {
       drawEvents();
       more = Boolean(older);
     }
-  } catch { /* the page says itself that there is no connection */ }
+  } catch { /* the banner already reports the lost connection */ }
   button.hidden = !more;
   button.disabled = false;
 }
@@ -77,7 +77,7 @@ function wanted(typed) {
 }
 
 function searchable(event) {
-  return (event.words ??= `${event.kind} ${about(event)} ${event.name ?? ""} ${event.reason} `.toLowerCase());
+  return (event.words ??= `${event.kind} ${term(event.kind)} ${about(event)} ${event.name ?? ""} ${event.reason} `.toLowerCase());
 }
 
 function about(event) {
@@ -97,7 +97,7 @@ export function makeEvent(event) {
   const level = severity(event);
   const kind = make("span", { class: "kind" }, make("span", { class: "glyph", "aria-hidden": "true" }), " ", make("span"));
   text(kind.children[0], GLYPHS[level]);
-  text(kind.children[1], event.kind);
+  text(kind.children[1], term(event.kind));
   const node = make("li", { "data-level": level }, make("time"), kind, make("span", { class: "about muted isolate" }),
     make("span", { class: "reason isolate" }));
   text(node.children[0], event.time ? clock(event.time) : "");
@@ -111,6 +111,6 @@ $("older")?.addEventListener("click", readOlder);
 $("hold")?.addEventListener("click", () => {
   held = !held;
   attr($("hold"), "aria-pressed", held);
-  text($("hold"), held ? "Go on" : "Hold");
+  text($("hold"), held ? "Follow" : "Hold");
   drawEvents();
 });

@@ -171,9 +171,9 @@ def test_only_served_machines_and_a_quorum_of_two() -> None:
     ("changes", "says"),
     [
         pytest.param({"settings": {"policy": "always"}}, 'serving.policy is "always"', marks=pytest.mark.slow),
-        ({"adoption": "overwrite"}, "would discard the work"),
+        ({"adoption": "overwrite"}, "would discard a deferred worker's work"),
         pytest.param({"pressure": lambda now: None}, "is not known", marks=pytest.mark.slow),
-        pytest.param({"pressure": lambda now: 0.0}, "serves nothing at the moment", marks=pytest.mark.slow),
+        pytest.param({"pressure": lambda now: 0.0}, "is serving no requests", marks=pytest.mark.slow),
     ],
 )
 def test_who_is_treated_like_any_other_and_why(changes: dict[str, Any], says: str) -> None:
@@ -189,9 +189,9 @@ def test_who_is_treated_like_any_other_and_why(changes: dict[str, Any], says: st
     [
         ({}, True, IDLE_PERIODS * EVERY_S, None),
         ({"serving": {"policy": "always"}}, True, 0.0, 'serving.policy is "always"'),
-        ({"workers": {"adoption": "blend"}}, True, 0.0, 'workers.adoption = "blend" would discard the work of who'),
-        ({}, False, 0.0, "the pressure on its machine is not known"),
-        ({}, True, IDLE_PERIODS * EVERY_S + 1, "its machine serves nothing at the moment"),
+        ({"workers": {"adoption": "blend"}}, True, 0.0, 'workers.adoption = "blend" would discard a deferred'),
+        ({}, False, 0.0, "the serving pressure on its machine is unknown"),
+        ({}, True, IDLE_PERIODS * EVERY_S + 1, "its machine is serving no requests"),
     ],
 )
 def test_why_nobody_is_deferred(given: dict[str, Any], known: bool, quiet_s: float, says: str | None) -> None:
@@ -250,31 +250,34 @@ class Beside(Bench):
 
 def test_people_are_told_when_a_machine_that_serves_synchronizes_and_why() -> None:
     bench = Beside(policy="fixed", every_s=2.0)
-    situation = "pressure 0.50, more than in 7% of the last minutes"  # all of them alike
+    situation = "pressure 0.50, higher than in 7% of the last minutes"  # all of them alike
     deferred = f"deferred: {situation}; a synchronization every 2 s on average (serving.every_s)"
-    assert [bench.beat(0.5) for _ in range(5)] == [*4 * [deferred], "synchronizes now"]
+    assert [bench.beat(0.5) for _ in range(5)] == [*4 * [deferred], "synchronizing now"]
     while bench.beat(0.5) != deferred:
         bench.merge_all()
         assert bench.now < 10.0
-    assert bench.beat(None) == "synchronizes like any other: the pressure on its machine is not known"
+    assert bench.beat(None) == "synchronizes like any other worker: the serving pressure on its machine is unknown"
     serving = bench.state.members[1].serving
     assert serving is not None
     assert (serving.stage, serving.synchronizations, serving.credit) == ("free", 1, 0.0), "nothing is saved up now"
     assert bench.told() == [
-        ("deferred", f"a serves requests, too: deferred at {situation}"),
+        ("deferred", f"a also serves requests: deferred at {situation}"),
         ("recalled", f"a synchronizes: {situation}"),
         ("deferred", f"a has synchronized: deferred at {situation}"),
-        ("recalled", "a synchronizes like any other worker: the pressure on its machine is not known"),
+        ("recalled", "a synchronizes like any other worker: the serving pressure on its machine is unknown"),
     ]
 
 
 @pytest.mark.parametrize(
     ("quorum", "most", "why"),
-    [(1, 12, "12 steps without (serving.max_steps)"), (2, 10**6, "1 others are too few for rounds.quorum = 2")],
+    [
+        (1, 12, "12 steps without a synchronization (serving.max_steps)"),
+        (2, 10**6, "1 active workers are too few for rounds.quorum = 2"),
+    ],
 )
 def test_it_may_have_to_synchronize_before_it_is_time(quorum: int, most: int, why: str) -> None:
     bench = Beside(quorum, policy="fixed", every_s=1e6, max_steps=most)
-    while bench.beat(0.5) != "synchronizes now":
+    while bench.beat(0.5) != "synchronizing now":
         bench.steps(b=1)
         assert bench.now < 10.0
     assert bench.told()[1:] == [("recalled", f"a synchronizes: {why}")]

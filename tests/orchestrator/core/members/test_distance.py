@@ -45,7 +45,7 @@ def settled(bench):
 def test_who_cannot_answer_in_time_is_not_called_nor_waited_for():
     bench = fleet()
     assert settled(bench) == {"far0"}
-    reason = "far0 sends by itself: its network takes 2 s for a fragment, and a round is due every 0.25 s"
+    reason = "far0 switches to push mode: its link takes 2 s per fragment, and a round is due every 0.25 s"
     far = bench.puppets["far0"].incarnation
     assert note("distant", bench.log) == do.Note(reason, "distant", {"incarnation": far, "name": "far0"})
     said = turn(bench)
@@ -59,7 +59,7 @@ def test_status_and_page_say_why_it_is_not_called():
     bench = fleet()
     settled(bench)
     shown = view(bench.state, bench.now)["members"]
-    assert network_lines(shown) == ["far0 sends by itself: its network takes 2 s for a fragment"]
+    assert network_lines(shown) == ["far0 in push mode: its link takes 2 s per fragment"]
 
 
 def test_its_steps_make_no_round_due():
@@ -117,7 +117,7 @@ def test_a_parcel_gets_one_outcome_however_often_it_comes():
     account = bench.state.members[first.message.incarnation].account
     rejected = account.rejected[0]
     [once_more] = told_one(Verdicts, bench.contribute("far0", 0, parcel=1)).verdicts
-    assert (once_more.reason, account.rejected[0]) == ("told again", rejected)
+    assert (once_more.reason, account.rejected[0]) == ("outcome repeated", rejected)
 
 
 def test_who_reads_the_run_anew_finds_the_outcomes_of_its_parcels():
@@ -135,7 +135,7 @@ def test_an_answer_does_not_push_a_parcel_out():
     settled(bench)
     bench.contribute("far0", 0, parcel=1)
     said = bench.contribute("far0", 0)
-    assert "waits to be merged" in note("rejected", said).reason
+    assert "is waiting to be merged" in note("rejected", said).reason
     assert [offer.message.parcel for offer in bench.state.fragments[0].in_hand.values()] == [1]
 
 
@@ -154,7 +154,7 @@ def test_it_is_called_again_once_the_others_are_gone():
     assert settled(bench) == {"far0"}
     bench.puppets["near0"].silent = True
     bench.steps(far0=30)
-    reason = "far0 is called again: its network keeps up with the rounds"
+    reason = "far0 leaves push mode: its link keeps up with the rounds"
     far = bench.puppets["far0"].incarnation
     assert note("near", bench.log) == do.Note(reason, "near", {"incarnation": far, "name": "far0"})
     assert told(Call, bench.steps(far0=3))
@@ -225,20 +225,21 @@ def test_what_hardly_helps_is_said_with_its_remedy_and_no_goodput():
         found = {finding.kind: finding.sentence for finding in findings(bench.state, bench.now)}
         assert eligibility.helps(member, bench.state) == helps
         assert ("slow network" in found) != helps
-        assert ("hardly helps" in (complaint(member, bench.state) or "")) != helps
+        assert ("too stale to help" in (complaint(member, bench.state) or "")) != helps
     says = (
-        "far0's network takes 1 s for a fragment, and the model changes every 0.5 s: its work hardly helps; "
+        "far0's link takes 1 s per fragment, and the model changes every 0.5 s: "
+        "its updates are too stale to help much; "
         "anabranch set URL rounds.inner_steps=8"
     )
     assert found["slow network"] == says
     spec = bench.state.spec
     bench.state.spec = spec.model_copy(update={"workers": spec.workers.model_copy(update={"codec": "bf16"})})
     [said] = [finding.sentence for finding in findings(bench.state, bench.now) if finding.kind == "slow network"]
-    assert said == f'{says}, or begin a run with workers.codec = "int4"'
+    assert said == f'{says}, or start a new run with workers.codec = "int4"'
     rounds = spec.rounds.model_copy(update={"adaptive": True})
     bench.state.spec = spec.model_copy(update={"rounds": rounds})
     [said] = [finding.sentence for finding in findings(bench.state, bench.now) if finding.kind == "slow network"]
-    assert said.endswith("hardly helps; H = 4 is best for all together; a faster network would help")
+    assert said.endswith("too stale to help much; H = 4 is best for the fleet as a whole; a faster link would help")
     bench.state.spec = spec
     bench.contribute("far0", 0, parcel=1)
     turn(bench, near0=2)

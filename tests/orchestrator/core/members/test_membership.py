@@ -83,7 +83,7 @@ def test_birth() -> None:
     bench.join("a", can_init=True)
     fetch = one(do.FetchInit, bench.say("a", init(1), b"7-0"))
     assert (fetch.incarnation, fetch.entry, fetch.message) == (1, b"7-0", init(1))
-    assert bench.say("a", init(1), b"8-0") == [do.Consume("a repeat", "a", (b"8-0",))]
+    assert bench.say("a", init(1), b"8-0") == [do.Consume("duplicate offer", "a", (b"8-0",))]
     result = bench.send(ready(1, b"7-0"))
     birth = one(do.Birth, result)
     assert told_one(msg.Born, result).timeline == TIMELINE
@@ -163,7 +163,7 @@ def test_a_second_process_of_the_same_name_is_refused_while_the_first_is_live() 
     result = bench.join("a", life=2)
     refused = told_one(msg.Refused, result)
     assert refused.retry, "the first may be dead and not yet known to be"
-    assert "in use by a member heard a moment ago" in refused.reason
+    assert "in use by a member with a recent heartbeat" in refused.reason
     assert not told(msg.Welcome, result)
 
 
@@ -357,7 +357,10 @@ def test_an_entry_of_a_progress_stream_needs_no_deletion() -> None:
 def test_who_registers_in_anothers_inbox_is_refused() -> None:
     bench = Bench()
     result = bench.say("mallory", msg.Register(nonce=nonce("victim"), name="victim"), b"5-0")
-    assert note("refused", result).reason == "message of mallory refused: registers as 'victim' in another's inbox"
+    assert (
+        note("refused", result).reason
+        == "message of mallory refused: registers as 'victim' in another member's inbox"
+    )
     assert one(do.Consume, result) == do.Consume("unreadable", "mallory", (b"5-0",))
     assert not bench.state.members
 
@@ -365,7 +368,10 @@ def test_who_registers_in_anothers_inbox_is_refused() -> None:
 def test_a_member_cannot_command() -> None:
     bench = Bench()
     result = bench.say("mallory", msg.Command(id="1d" * 4, action="stop"))
-    assert note("refused", result).reason == "message of mallory refused: a command message does not belong there"
+    assert (
+        note("refused", result).reason
+        == "message of mallory refused: a command message is not allowed on this stream"
+    )
     assert not bench.state.stopped
 
 
@@ -497,14 +503,14 @@ def test_who_is_drained_is_asked_to_leave_and_not_called_any_more() -> None:
     assert own(bench.state.members[1], bench.state).leave == leave.reason, "for who missed the message"
     assert told_one(msg.Call, bench.steps(a=2, b=2)).called == [2]
     unknown = command(bench, "drain", "c")
-    assert note("refused", unknown).reason == "drain: no such member as 'c'; choose one of a, b"
+    assert note("refused", unknown).reason == "drain: no member named 'c'; choose one of a, b"
     assert note("refused", unknown).details == {"name": "c", "command": "00000004"}
 
 
 def test_of_many_members_some_are_named_to_who_mistypes_one() -> None:
     bench = Bench()
-    nobody = "drain: no such member as 'x'; "
-    assert note("refused", command(bench, "drain", "x")).reason == f"{nobody}there is none"
+    nobody = "drain: no member named 'x'; "
+    assert note("refused", command(bench, "drain", "x")).reason == f"{nobody}there are no candidates"
     names = [f"w{number:02}" for number in range(14)]
     for name in names:
         bench.worker(name)
@@ -524,12 +530,12 @@ def test_who_is_dropped_is_out_with_what_it_sent_until_it_is_admitted() -> None:
     assert note("announced", result).reason == "a is dropped (by ann)"
     assert not bench.state.fragments[0].in_hand
     refused = told_one(msg.Refused, bench.join("a"))
-    assert refused.reason == "an operator dropped a; `anabranch admit a` lets it in again"
+    assert refused.reason == "an operator dropped a; `anabranch admit a` readmits it"
     assert not refused.retry
     assert "choose one of a" in note("refused", command(bench, "admit", "b")).reason
     assert note("announced", command(bench, "admit", "a")).reason == "a may join again (by ann)"
     assert told_one(msg.Welcome, bench.join("a"))
-    assert "no such member" in note("refused", command(bench, "drop", "nobody")).reason
+    assert "no member named" in note("refused", command(bench, "drop", "nobody")).reason
 
 
 def test_who_was_set_aside_counts_again_if_an_operator_says_so() -> None:
@@ -540,8 +546,8 @@ def test_who_was_set_aside_counts_again_if_an_operator_says_so() -> None:
     member.standing.aside, member.standing.times = True, 2
     bench.state.doubted["a"] = member.standing  # as an earlier life left it
     result = command(bench, "admit", "a")
-    assert note("let in", result).reason == "a's work is merged again: an operator says so (by ann)"
-    assert note("announced", result).reason == "a counts again (by ann)"
+    assert note("let in", result).reason == "a is released from quarantine: an operator admitted it (by ann)"
+    assert note("announced", result).reason == "a is no longer quarantined (by ann)"
     assert (member.standing.aside, member.standing.times, bench.state.doubted) == (False, 0, {})
 
 
@@ -556,7 +562,7 @@ def test_what_a_dropped_member_still_sends_is_refused_and_it_does_not_leave_in_o
     assert "a left" not in "".join(each.reason for each in only(do.Note, bench.elapse(1.0)))
     member = next(member for member in bench.state.members.values() if member.name == "a")
     assert (member.live, member.left) == (False, False)
-    assert member.gone == "a was turned away: an operator dropped it (by ann)"
+    assert member.gone == "a was expelled: an operator dropped it (by ann)"
 
 
 def test_who_is_dropped_while_it_is_silent_does_not_come_back_with_its_next_heartbeat() -> None:

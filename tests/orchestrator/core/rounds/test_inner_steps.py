@@ -80,7 +80,7 @@ def test_once_the_slow_ones_have_left_it_goes_back():
         bench.puppets[name].silent = True
     assert chosen(bench) == 8
     changes = [tell for tell in only(do.Tell, bench.log) if isinstance(tell.message, Setting)]
-    assert "networks are fast enough" in changes[-1].reason
+    assert "links are fast enough" in changes[-1].reason
 
 
 def test_a_number_stays_a_number():

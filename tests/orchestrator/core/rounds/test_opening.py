@@ -275,7 +275,7 @@ def test_when_nobody_has_data_who_has_not_answered_is_asked_for_what_is_left() -
     asked = {call.fragment: call.called for call in told(msg.Call, bench.log[before:])}
     assert asked == {0: [2, 3], 1: [1, 2, 3]}
     reasons = {tell.reason for tell in only(do.Tell, bench.log[before:]) if isinstance(tell.message, msg.Call)}
-    assert reasons == {"no worker advances: what is left is merged"}
+    assert reasons == {"no worker is training: the remaining work is merged"}
 
 
 def test_steps_that_span_several_heartbeats_open_one_round_per_interval() -> None:

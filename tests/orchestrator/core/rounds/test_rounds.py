@@ -235,7 +235,7 @@ def test_a_merge_that_gives_nothing_renews_the_version() -> None:
     assert not only(do.Book, result)
     again = one(do.Merge, result)
     assert again.parts == ()
-    assert again.reason.startswith("nothing to merge: all weights are zero: the same version again")
+    assert again.reason.startswith("nothing to merge: all weights are zero: the weights are republished unchanged")
     assert not told_one(msg.Merged, bench.merge(again)).verdicts[0].applied
 
 
@@ -291,7 +291,7 @@ def test_a_newer_one_during_the_merge_does_not_change_what_is_merged() -> None:
     opened(bench, "a")
     order = one(do.Merge, bench.contribute("a"))
     result = bench.contribute("a", tokens=999)
-    assert one(do.Consume, result).reason == "this round merges an earlier one"
+    assert one(do.Consume, result).reason == "this round is merging an earlier contribution"
     assert not only(do.Fetch, result)
     assert one(do.Book, bench.merge(order)).tokens == order.parts[0][0].message.tokens
 
@@ -407,9 +407,9 @@ def test_what_was_refused_for_an_unknown_base_stays_so_once_that_is_known() -> N
     bench.merge(one(do.Merge, bench.contribute("a")))
     assert bench.state.fragments[0].version == 1
     again = bench.send_offer(early)
-    assert one(do.Consume, again) == do.Consume("it has its outcome", "a", (early.entry,))
+    assert one(do.Consume, again) == do.Consume("already settled", "a", (early.entry,))
     [verdict] = told_one(msg.Verdicts, again).verdicts
-    assert verdict == refused.model_copy(update={"reason": "told again"})
+    assert verdict == refused.model_copy(update={"reason": "outcome repeated"})
     assert (verdict.incarnation, verdict.fragment, verdict.base, verdict.applied) == (1, 0, 1, False)
     assert len(again) == 2
 
@@ -421,7 +421,7 @@ def test_another_timeline_with_the_same_bits_is_the_same_base() -> None:
     bench = Bench()
     opened(bench, "a")
     result = bench.contribute("a", timeline="1-other", base_digest=digest(1, 99))
-    assert "other bits" in note("rejected", result).reason
+    assert "base weights differ" in note("rejected", result).reason
     assert not only(do.Fetch, result)
 
 
@@ -436,7 +436,7 @@ def test_a_base_with_other_bits_is_refused() -> None:
     bench = Bench(make_spec(quorum=2))
     opened(bench, "a", "b")
     result = bench.contribute("a", base_digest=digest(1, 99))
-    assert "other bits" in note("rejected", result).reason
+    assert "base weights differ" in note("rejected", result).reason
     assert not only(do.Fetch, result)
 
 
@@ -489,7 +489,7 @@ def test_when_every_answer_was_refused_the_version_is_renewed() -> None:
     tokens = bench.offer("nan").message.tokens
     order = one(do.Merge, refuse(bench, "nan"))
     assert order.parts == ()
-    assert order.reason.endswith("the same version again, since work on it was refused (nan)")
+    assert order.reason.endswith("the weights are republished unchanged, because updates to them were refused (nan)")
     merged = told_one(msg.Merged, bench.merge(order))
     assert merged.version == 1
     assert [(v.incarnation, v.base, v.applied, v.tokens) for v in merged.verdicts] == [(1, 0, False, tokens)]
@@ -505,7 +505,7 @@ def test_refused_work_of_one_does_not_keep_the_others_below_their_quorum() -> No
     assert not only(do.Merge, refuse(bench, "nan")), "somebody else may come until the deadline"
     order = one(do.Merge, bench.elapse(10.0))
     assert order.parts == ()
-    assert order.reason.startswith("quorum 1/2: the same version again")
+    assert order.reason.startswith("quorum 1/2: the weights are republished unchanged")
     verdicts = {v.incarnation: v for v in told_one(msg.Merged, bench.merge(order)).verdicts}
     assert not verdicts[1].applied
     assert verdicts[1].tokens == 0, "a keeps its work"
@@ -656,7 +656,7 @@ def test_a_round_nobody_is_left_for_is_abandoned() -> None:
     bench = Bench()
     opened(bench, "a")
     result = bench.leave("a")
-    assert told_one(msg.Abandoned, result).reason == "nobody left who was called"
+    assert told_one(msg.Abandoned, result).reason == "no called worker remains"
 
 
 # --- merge and commit -------------------------------------------------------------------------------------

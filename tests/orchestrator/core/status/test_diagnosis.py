@@ -17,7 +17,7 @@ from anabranch.orchestrator.core.status import diagnosis, goodput
 from anabranch.orchestrator.core.status import findings as troubles
 from anabranch.orchestrator.core.status.findings import KINDS, Finding
 from anabranch.orchestrator.reporting.history import History
-from anabranch.orchestrator.reporting.overview import picture
+from anabranch.orchestrator.reporting.overview import status_snapshot
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Tape
 from tests.support.core.bench import Bench, make_spec, one, only
@@ -177,20 +177,20 @@ def below_quorum() -> Bench:
     ("situation", "kind", "says"),
     [
         (unborn, "no model yet", "waiting for a first worker; start one: anabranch worker URL"),
-        (asked, "no model yet", "waiting for version 0 from ada; its weights become the first global model"),
-        (lost, "lost run", "the server lost this run: continue from a checkpoint; end this synchronizer, "),
-        (stopped, "stopped", "stopped; start the synchronizer again"),
+        (asked, "no model yet", "waiting for the initial model from ada; its weights become the first global model"),
+        (lost, "lost run", "the server lost this run: continue from a checkpoint; stop this synchronizer, "),
+        (stopped, "stopped", "stopped; restart the synchronizer"),
         (paused, "paused", "paused; no round opens until anabranch resume URL"),
-        (measured, "short pause", "paused: measuring version 0; it goes on by itself"),
-        (full, "full server", "the server is 84% full: no round opens; workers train on; raise its maxmemory"),
+        (measured, "short pause", "paused: measuring version 0; the run resumes automatically"),
+        (full, "full server", "the server is 84% full: no round opens; workers keep training; raise the server"),
         (left_alone, "no worker", "no live worker; start one"),
-        (without_data, "no data left", "no data left: data.epochs is reached; train on"),
-        (all_stuck, "no steps", "no worker makes steps; "),
-        (nothing_arrives, "standstill", "nothing is merged although workers train: rounds come to nothing (quorum 0"),
-        (refused_each_time, "standstill", "nothing is merged although workers train: rounds come to nothing (work "),
+        (without_data, "no data left", "no data left: data.epochs is reached; to continue training"),
+        (all_stuck, "no steps", "no worker is making progress; "),
+        (nothing_arrives, "standstill", "nothing is merged although workers train: rounds keep failing (quorum 0"),
+        (refused_each_time, "standstill", "nothing is merged although workers train: rounds keep failing (work "),
         (merging_for_ever, "standstill", "nothing is merged although workers train: "),
-        (lambda: joining("ada"), "joining", "ada joins; a worker adopts the global model, then"),
-        (lambda: joining("ada", "bob"), "joining", "ada and bob join; a worker adopts"),
+        (lambda: joining("ada"), "joining", "ada joins; a new worker downloads the global model"),
+        (lambda: joining("ada", "bob"), "joining", "ada and bob join; a new worker downloads"),
         (below_quorum, "below quorum", "quorum 2/4; needs 2 more workers to merge: start some, or anabranch set "),
     ],
 )  # fmt: skip
@@ -228,7 +228,7 @@ def test_who_is_joining_is_not_asked_for_once_more() -> None:
 @pytest.mark.parametrize("quorum", ["all", 2])
 def test_whose_answers_a_merge_waits_for_is_said_before_the_round_fails(quorum: int | Literal["all"]) -> None:
     """Its heartbeats arrive, and its uploads do not: every round fails at its deadline."""
-    bench, wanted = pair(quorum=quorum, deadline_min_s=30.0), "b has not answered; look at its log and its network; "
+    bench, wanted = pair(quorum=quorum, deadline_min_s=30.0), "b has not answered; check its log and its network; "
     cycle(bench)
     bench.steps(a=8, b=8)
     opened_at = bench.now
@@ -368,7 +368,8 @@ def test_who_holds_all_the_data_it_may_lacks_no_data() -> None:
 
 
 @pytest.mark.parametrize(
-    ("others", "says"), [("", "quorum 1/2: the others have yet to adopt"), ("c", "quorum 1/2 (c: stuck)")]
+    ("others", "says"),
+    [("", "quorum 1/2: the others have not applied the latest version yet"), ("c", "quorum 1/2 (c: stuck)")],
 )
 def test_a_round_that_is_due_and_cannot_open_names_whom_it_waits_for(others: str, says: str) -> None:
     bench = pair(quorum=2)
@@ -378,7 +379,7 @@ def test_a_round_that_is_due_and_cannot_open_names_whom_it_waits_for(others: str
         bench.puppets[name].adopted = [-1, -1]
     for _ in range(16):
         bench.steps(a=2, b=2)
-    assert said(bench)["below quorum"] == f"{says}; a round opens once enough can answer it"
+    assert said(bench)["below quorum"] == f"{says}; a round opens once enough workers can contribute"
     bench.puppets["b"].adopted = [0, 0]
     bench.steps(a=2, b=2)
     assert "below quorum" not in said(bench)
@@ -396,7 +397,7 @@ def test_a_standstill_that_nothing_has_failed_in_says_what_is_waited_for() -> No
     assert reason() == "a round waits for contributions"
     bench.contribute("a")
     bench.contribute("b")
-    assert reason() == "a merge is not done yet"
+    assert reason() == "a merge is still running"
 
 
 # --- what is wrong although it goes on ----------------------------------------------------------------------
@@ -411,7 +412,7 @@ def test_too_little_time_between_rounds_names_the_setting_that_gives_more() -> N
     found = said(bench)
     assert set(found) == {"rounds too fast"}, "not said twice"
     assert found["rounds too fast"] == (
-        "1 of 2 workers contribute: 50% of the newest work is not merged, since a round takes 1.2 s and one is due "
+        "1 of 2 workers contribute: 50% of recent work is not merged, because a round takes 1.2 s and one is due "
         "every 0.1 s; anabranch set URL rounds.inner_steps=30"
     )
     changed = bench.state.pacing.model_copy(update={"inner_steps": 30})
@@ -427,7 +428,7 @@ def test_too_little_time_is_said_though_it_is_one_of_many_whose_work_is_not_merg
     bench.state.averages.quorum_s, bench.state.averages.sync_s = 0.9, 0.3
     bench.state.averages.step_s = 0.05
     found = said(bench)["rounds too fast"]
-    assert found.startswith("10 of 11 workers contribute: 9% of the newest work is not merged")
+    assert found.startswith("10 of 11 workers contribute: 9% of recent work is not merged")
 
 
 def test_too_little_time_is_nobodys_matter_while_everybodys_work_is_merged() -> None:
@@ -458,7 +459,7 @@ def test_one_who_is_stuck_is_named_while_others_go_on() -> None:
     bench = pair()
     for _ in range(40):
         bench.steps(a=4)
-    assert said(bench)["stuck worker"] == "b makes no steps; the others go on; look at its machine"
+    assert said(bench)["stuck worker"] == "b is making no progress; the other workers continue; check its machine"
 
 
 def test_several_who_are_stuck_are_named_together() -> None:
@@ -466,7 +467,7 @@ def test_several_who_are_stuck_are_named_together() -> None:
     bench.worker("c")
     for _ in range(40):
         bench.steps(a=4)
-    assert said(bench)["stuck worker"].startswith("b and c make no steps; the others go on")
+    assert said(bench)["stuck worker"].startswith("b and c are making no progress; the other workers continue")
 
 
 def test_of_several_whose_work_is_doubtful_one_is_named_with_what_lets_it_count() -> None:
@@ -474,14 +475,14 @@ def test_of_several_whose_work_is_doubtful_one_is_named_with_what_lets_it_count(
     bench.worker("c")
     a, b, c = bench.state.members.values()
     b.overclaims = "of 9 tokens that b claims for 1 steps 5 count"
-    remedy = "if it is that fast: anabranch set URL limits.speed_factor=…"
+    remedy = "if that throughput is real: anabranch set URL limits.speed_factor=…"
     assert said(bench)["doubtful work"] == f"{b.overclaims}; {remedy}"
     c.overclaims = "c, too"
-    assert said(bench)["doubtful work"] == f"{b.overclaims} (and 1 other alike); {remedy}"
+    assert said(bench)["doubtful work"] == f"{b.overclaims} (and 1 other); {remedy}"
     a.standing.aside = True
     assert said(bench)["doubtful work"] == (
-        "a is set aside: its work has nothing in common with the others' (and 2 others alike); "
-        "look at its data; anabranch admit URL a lets it in at once"
+        "a is quarantined: its updates disagree with the others' (and 2 others); "
+        "check its data; anabranch admit URL a releases it immediately"
     )
 
 
@@ -493,13 +494,13 @@ def test_workers_that_fall_silent_are_news_for_a_while() -> None:
     bench.puppets["b"].silent = True
     bench.elapse(3.0)
     assert said(bench)["vanished workers"] == (
-        "1 of 3 workers vanished in the last minute: b; look at its machine, or start it again; "
-        "this is said for 10 minutes"
+        "1 of 3 workers vanished in the last minute: b; check its machine, or restart it; "
+        "this finding is shown for 10 minutes"
     )
     bench.puppets["c"].silent = True
     bench.elapse(90.0)
     assert said(bench)["vanished workers"].startswith(
-        "2 of 3 workers vanished in the last 2 minutes: b and c; look at their machines, or start them again; "
+        "2 of 3 workers vanished in the last 2 minutes: b and c; check their machines, or restart them; "
     )
     bench.worker("b")
     assert said(bench)["vanished workers"].startswith("1 of 3 workers vanished in the last 2 minutes: c; ")
@@ -529,7 +530,7 @@ def test_a_loss_that_is_not_a_number_is_said_while_it_is_none() -> None:
     cycle(bench)
     bench.puppets["b"].extra = {"diverged": True}
     bench.steps(b=1)
-    assert said(bench)["diverged"].startswith("b's loss is not a number; what is not finite is never merged; ")
+    assert said(bench)["diverged"].startswith("b's loss is not a number; non-finite updates are never merged; ")
     b = next(member for member in bench.state.members.values() if member.name == "b")
     assert diagnosis.complaint(b, bench.state) == "b's loss is not a number"
     bench.puppets["b"].extra = {}
@@ -552,21 +553,27 @@ def test_work_of_which_nothing_arrives_is_said() -> None:
     b = next(member for member in bench.state.members.values() if member.name == "b")
     assert goodput.shares(b) is None
     assert said(bench)["unsettled work"].startswith(
-        f"nothing of b's last {b.steps} steps has arrived, while the run "
+        f"no update from b's last {b.steps} steps has arrived, although the run "
     )
-    assert diagnosis.complaint(b, bench.state).startswith("nothing of b's last")
+    assert diagnosis.complaint(b, bench.state).startswith("no update from b's last")
 
 
 @pytest.mark.parametrize(
     ("adoption", "became", "late_s", "why", "remedy"),
     [
-        ("rebase", (20, 70, 10), 0.0, "70% came after their round had closed", "a larger rounds.grace_factor waits"),
+        (
+            "rebase",
+            (20, 70, 10),
+            0.0,
+            "70% arrived after their round had closed",
+            "a larger rounds.grace_factor waits",
+        ),
         (
             "rebase",
             (20, 70, 10),
             0.9,
-            "70% came after their round had closed",
-            "wait for it with rounds.inner_steps=30",
+            "70% arrived after their round had closed",
+            "wait for this straggler with rounds.inner_steps=30",
         ),
         ("rebase", (20, 10, 70), 0.0, "70% were discarded when a newer", "a smaller workers.rebase_above keeps it"),
         ("overwrite", (20, 10, 70), 0.0, "70% were discarded when a newer", 'workers.adoption = "rebase" with'),
@@ -589,18 +596,18 @@ def test_why_most_of_a_workers_work_is_in_vain(
         assert said(bench) == {}
         return
     complaint = diagnosis.complaint(a, bench.state) or ""
-    assert complaint.startswith(f"of a's tokens 20% were merged lately: {why}")
+    assert complaint.startswith(f"20% of a's recent tokens were merged: {why}")
     assert remedy in complaint
     if not late_s:  # else it is everybody's matter
         found, _, advice = complaint.partition("; ")
-        assert said(bench) == {"wasted work": f"{found} (and 1 other alike); {advice}"}
+        assert said(bench) == {"wasted work": f"{found} (and 1 other); {advice}"}
     a.standing.aside = True
-    assert "set aside" in (diagnosis.complaint(a, bench.state) or "")
+    assert "quarantined" in (diagnosis.complaint(a, bench.state) or "")
 
 
 def test_whoever_merged_and_is_gone_is_named_with_who_does_it_now() -> None:
     assert [troubles.lost_merger(names, left).says for names, left in ((["a"], 0), (["a", "b"], 1))] == [
-        "a is gone: the synchronizer merges what it had", "a and b are gone: others merge what they had"
+        "a is gone: the synchronizer takes over its fragments", "a and b are gone: other mergers take over their fragments"
     ]  # fmt: skip
     assert troubles.standby(None) == troubles.no_picture()
 
@@ -610,7 +617,9 @@ def test_one_who_is_too_slow_is_named() -> None:
     bench.puppets["b"].step_s = 4.0
     for _ in range(12):
         bench.steps(a=32, b=1)
-    assert said(bench)["slow steps"].startswith("b is too slow to take part: its step outlasts a whole cycle; ")
+    assert said(bench)["slow steps"].startswith(
+        "b is too slow to contribute: its step takes longer than a sync period; "
+    )
 
 
 def test_books_that_do_not_add_up() -> None:
@@ -618,14 +627,14 @@ def test_books_that_do_not_add_up() -> None:
     cycle(bench, 1)
     next(iter(bench.state.members.values())).account.add("applied", 0, 64)
     bench.steps(a=1, b=1)
-    assert said(bench)["wrong books"].startswith("a's ledger does not add up: 32 tokens are unexplained; ")
+    assert said(bench)["wrong books"].startswith("a's token ledger does not balance: 32 tokens are unexplained; ")
 
 
 def test_a_loss_that_rises_again_and_again() -> None:
     bench = pair()
     bench.state.heldout = [(0, 5.0), (1, 3.0), (2, 3.5), (3, 3.6), (4, 4.0)]
     assert said(bench) == {"rising loss": (
-        "the held-out loss rises: 4.000 now, 3.000 at best; lower the learning rate, or go back to a checkpoint: "
+        "the held-out loss is rising: 4.000 now, 3.000 at best; lower the learning rate, or go back to a checkpoint: "
         "anabranch restore"
     )}  # fmt: skip
     bench.state.heldout += [(5, 3.1)]
@@ -657,7 +666,7 @@ def test_nobody_who_measures_is_said_once_there_is_something_to_measure() -> Non
     bench = pair()
     bench.state.counts["all arrived"] = diagnosis.EVALUATED
     assert said(bench) == {"no evaluator": (
-        "nobody measures the held-out loss; start one: anabranch evaluator URL"
+        "no evaluator measures the held-out loss; start one: anabranch evaluator URL"
     )}  # fmt: skip
     assert KINDS["no evaluator"] == "quiet"
 
@@ -667,7 +676,9 @@ def test_who_trains_in_a_loop_of_his_own_is_told_how_to_measure_there() -> None:
     bench.join("a", task="")
     bench.steps(a=1)
     bench.state.counts["all arrived"] = diagnosis.EVALUATED
-    assert said(bench)["no evaluator"].endswith("; in a script of its own: anabranch.evaluator(url, model, loss)")
+    assert said(bench)["no evaluator"].endswith(
+        "; start one in a separate script: anabranch.evaluator(url, model, loss)"
+    )
 
 
 @pytest.mark.parametrize(("address", "says"), [("runs/a", "anabranch set runs/a k=1"), ("", "anabranch set k=1")])
@@ -718,5 +729,7 @@ def test_a_finding_is_plain_for_json() -> None:
 def test_what_the_core_cannot_see_stands_before_what_is_only_worth_knowing() -> None:
     bench = pair()
     bench.state.counts["all arrived"] = diagnosis.EVALUATED
-    shown = picture(bench.state, bench.now, Tape(None), History(), Replicas(), troubles.lost_merger(["box"], 1))
+    shown = status_snapshot(
+        bench.state, bench.now, Tape(None), History(), Replicas(), troubles.lost_merger(["box"], 1)
+    )
     assert [finding["kind"] for finding in shown["findings"]] == ["lost merger", "no evaluator"]

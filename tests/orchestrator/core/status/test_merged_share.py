@@ -95,7 +95,7 @@ def test_the_complaint_names_the_part_and_the_setting() -> None:
     cycles = Cycles()
     cycles.run(4, answers=False)
     said = complaint(cycles)
-    assert said.startswith("of b's tokens 0% were merged lately: 100% were discarded")
+    assert said.startswith("0% of b's recent tokens were merged: 100% were discarded")
     assert 'workers.adoption = "rebase" with workers.rebase_above = 0.1' in said
     assert "a smaller workers.rebase_above keeps it" in complaint(cycles, "rebase")
     cycles = Cycles()
@@ -113,7 +113,7 @@ def test_who_comes_late_is_told_of_the_window() -> None:
     averages.quorum_s = averages.sync_s = 0.0
     assert "rounds.grace_factor waits longer" in complaint(cycles)
     averages.quorum_s = 1e3
-    assert "there is time to wait for it with rounds.inner_steps=" in complaint(cycles)
+    assert "rounds can wait for this straggler with rounds.inner_steps=" in complaint(cycles)
 
 
 def test_a_successor_begins_to_measure_anew() -> None:

@@ -156,7 +156,7 @@ def test_of_a_machine_that_also_serves_everything_is_shown(bench: Bench) -> None
     [shown] = [member["serving"] for member in view(bench.state, bench.now)["members"] if member["serving"]]
     assert shown == {
         "pressure": 0.25, "expected": 0.5, "saved_up": 1.5, "period_s": bench.state.spec.serving.every_s,
-        "says": "synchronizes now", "watched_s": 60.0, "synchronizations": 3, "synchronizing_s": 7.0, "deferrals": 4,
+        "says": "synchronizing now", "watched_s": 60.0, "synchronizations": 3, "synchronizing_s": 7.0, "deferrals": 4,
         "requests": 200, "late": 10, "latency_s": 0.25, "requests_meanwhile": 40, "late_meanwhile": 8,
     }  # fmt: skip
 
