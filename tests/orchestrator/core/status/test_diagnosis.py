@@ -13,8 +13,7 @@ from anabranch.orchestrator.core import events as ev
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.rounds import eligibility, standstill
 from anabranch.orchestrator.core.state import LeasedRange
-from anabranch.orchestrator.core.status import diagnosis, goodput
-from anabranch.orchestrator.core.status import findings as troubles
+from anabranch.orchestrator.core.status import diagnosis, findings, goodput
 from anabranch.orchestrator.core.status.findings import KINDS, Finding
 from anabranch.orchestrator.reporting.history import History
 from anabranch.orchestrator.reporting.overview import status_snapshot
@@ -606,10 +605,11 @@ def test_why_most_of_a_workers_work_is_in_vain(
 
 
 def test_whoever_merged_and_is_gone_is_named_with_who_does_it_now() -> None:
-    assert [troubles.lost_merger(names, left).says for names, left in ((["a"], 0), (["a", "b"], 1))] == [
-        "a is gone: the synchronizer takes over its fragments", "a and b are gone: other mergers take over their fragments"
+    assert [findings.lost_merger(names, left).says for names, left in ((["a"], 0), (["a", "b"], 1))] == [
+        "a is gone: the synchronizer takes over its fragments",
+        "a and b are gone: other mergers take over their fragments",
     ]  # fmt: skip
-    assert troubles.standby(None) == troubles.no_picture()
+    assert findings.standby(None) == findings.no_picture()
 
 
 def test_one_who_is_too_slow_is_named() -> None:
@@ -685,14 +685,14 @@ def test_who_trains_in_a_loop_of_his_own_is_told_how_to_measure_there() -> None:
 def test_advice_names_the_run(address: str, says: str) -> None:
     finding = Finding("paused", "the URL", "anabranch set URL k=1")
     assert finding.at(address).sentence == f"the URL; {says}"
-    assert troubles.addressed({"findings": [finding.plain()]}, address)["findings"][0]["remedy"] == says
+    assert findings.addressed({"findings": [finding.plain()]}, address)["findings"][0]["remedy"] == says
 
 
 # --- words --------------------------------------------------------------------------------------------------
 
 
 def test_many_names_are_some_names() -> None:
-    assert [troubles.several(list("abcdef")[:n]) for n in (1, 2, 3, 4, 6)] == [
+    assert [findings.several(list("abcdef")[:n]) for n in (1, 2, 3, 4, 6)] == [
         "a", "a and b", "a, b and c", "a, b, c and 1 other", "a, b, c and 3 others",
     ]  # fmt: skip
 
@@ -703,7 +703,7 @@ def test_the_most_important_comes_first_and_the_run_itself_before_its_members() 
     found = [finding.kind for finding in diagnosis.findings(bench.state, bench.now)]
     assert found == sorted(found, key=list(KINDS).index) == ["below quorum", "rising loss"]
     shown: dict[str, object] = {"phase": "training", "findings": []}
-    troubles.first(shown, troubles.server("Redis does not answer"))
+    findings.first(shown, findings.server("Redis does not answer"))
     assert shown["phase"] == "Redis does not answer"
 
 
@@ -730,6 +730,6 @@ def test_what_the_core_cannot_see_stands_before_what_is_only_worth_knowing() -> 
     bench = pair()
     bench.state.counts["all arrived"] = diagnosis.EVALUATED
     shown = status_snapshot(
-        bench.state, bench.now, Tape(None), History(), Replicas(), troubles.lost_merger(["box"], 1)
+        bench.state, bench.now, Tape(None), History(), Replicas(), findings.lost_merger(["box"], 1)
     )
     assert [finding["kind"] for finding in shown["findings"]] == ["lost merger", "no evaluator"]
