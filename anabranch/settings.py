@@ -1,4 +1,4 @@
-"""Where a run's settings come from.
+"""Loads a run's settings.
 
 Order of precedence, highest first: explicit argument (`--set rounds.quorum=2`), environment
 (`ANABRANCH_ROUNDS__QUORUM=2`), file (`run.toml`), default.
@@ -44,7 +44,7 @@ def load_spec(
     if file is not None:
         data = _read_nones(file.data)
         if not data:
-            log.warning("%s says nothing: all settings have their defaults", file.name)
+            log.warning("%s is empty: using the default settings", file.name)
     typed = [(name, key, text) for name, key, text in from_environment(environment)]
     typed += [("", key, text) for key, text in map(_override, overrides)]
     return _with(data, typed, file)
@@ -64,7 +64,7 @@ def from_environment(environment: Mapping[str, str] | None = None) -> list[tuple
             found.append((name, key, unquoted(text)))
         elif name.startswith(ENVIRONMENT_PREFIX) and (meant := _meant(name)):
             raise SpecError(
-                f"{name}: unknown variable; did you mean {meant}? Two underscores stand between the parts"
+                f"{name}: unknown variable; did you mean {meant}? Separate the parts with two underscores"
             )
     return found
 

@@ -393,7 +393,7 @@ _SHOWN = 100  # characters of a value in a message
 
 
 def _shown(value: object) -> str:
-    text = repr(value) if not isinstance(value, int) or abs(value) < 10**_SHOWN else "a number of many digits"
+    text = repr(value) if not isinstance(value, int) or abs(value) < 10**_SHOWN else "a very large number"
     return text if len(text) <= _SHOWN else f"{text[:_SHOWN]}…"
 
 
@@ -417,7 +417,7 @@ def _unstorable(key: str, value: object, depth: int = 0) -> Iterator[str]:
     elif not _is_plain(value):
         allowed = "text, numbers, dates, lists or tables"
     if depth > _DEEPEST:
-        allowed, within = f"at most {_DEEPEST} values within each other", ()
+        allowed, within = f"at most {_DEEPEST} levels of nesting", ()
     if allowed:
         yield f"{key} = {_shown(value)}: expected {allowed}"
     for name, item in within:
@@ -486,17 +486,17 @@ def explain(error: ValidationError, model: type[BaseModel], place: Place = lambd
             continue  # a consequence of invalid items, which were already reported
         parts = [part for part in item["loc"] if not _is_union_tag(part)]
         key = ".".join(map(str, parts)) or "spec"
-        said, where = f"{key} = {_shown(item['input'])}", place(parts)
+        assignment, where = f"{key} = {_shown(item['input'])}", place(parts)
         if item["type"] == "extra_forbidden":
-            line = f"{said}: unknown key; allowed here: {_allowed_keys(item['loc'], model)}"
+            line = f"{assignment}: unknown key; allowed here: {_allowed_keys(item['loc'], model)}"
         elif item["type"] == "missing":
             line = f"{key} is missing"
         elif item["type"] == "value_error":
             within = isinstance(item["input"], Mapping | BaseModel)  # the message names the offending key
-            line = f"{key if within else said}: {item['msg'].removeprefix('Value error, ')}"
+            line = f"{key if within else assignment}: {item['msg'].removeprefix('Value error, ')}"
             line = line if item["loc"] else line.removeprefix("spec: ")
         else:
-            line = f"{said}: {item['msg'][0].lower()}{item['msg'][1:]}"
+            line = f"{assignment}: {item['msg'][0].lower()}{item['msg'][1:]}"
         lines.append(f"{where}: {line}" if where else line)
     return "; ".join(dict.fromkeys(lines))
 

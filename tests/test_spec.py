@@ -33,7 +33,7 @@ from anabranch.spec import MUTABLE, RunSpec, parse_spec
         ),
         (
             {"workers": {"codec": "int4", "adoption": "overwrite"}},
-            'codec = .int4. rounds work away .* set adoption to "rebase"',
+            'codec = .int4. needs error feedback, .* set adoption to "rebase"',
         ),
         ({"name": "a/b"}, r"name = 'a/b'"),
         ({"name": "a\n"}, r"name = "),
@@ -47,13 +47,13 @@ def test_what_cannot_be_is_named_with_its_value(data: dict[str, Any], words: str
 
 STRANGE: dict[str, tuple[str, str]] = {  # what is typed, and what is said of it
     "task.options.x=18446744073709551616": ("task.options.x = 18446744073709551616", "an integer of 64 bits"),
-    "limits.tape_length=1" + "0" * 200: ("limits.tape_length = a number of many digits", "an integer of 64 bits"),
+    "limits.tape_length=1" + "0" * 200: ("limits.tape_length = a very large number", "an integer of 64 bits"),
     "task.options.x=inf": ("task.options.x = inf", "a finite number"),
     "task.options.x=[1, {y=nan}]": ("task.options.x[1].y = nan", "a finite number"),
     "task.options.x=caf\udce9": (r"task.options.x = 'caf\udce9'", "text in UTF-8"),
     "task.options.caf\udce9=1": (r"task.options = {'caf\udce9': 1}", "names in UTF-8"),
     'merge.buffers=["\udce9"]': (r"merge.buffers[0] = '\udce9'", "text in UTF-8"),
-    f"task.options.x={'[' * 40}{']' * 40}": ("task.options.x[0][0]", "at most 32 values within each other"),
+    f"task.options.x={'[' * 40}{']' * 40}": ("task.options.x[0][0]", "at most 32 levels of nesting"),
 }
 
 
@@ -214,9 +214,7 @@ def test_a_file_that_says_nothing_is_said_to(tmp_path: Path, caplog: pytest.LogC
     file = tmp_path / "run.toml"
     file.write_text("# quorum = 3\n")
     assert load_spec(file, environment={}) == RunSpec()
-    assert [
-        message.endswith("run.toml says nothing: all settings have their defaults") for message in caplog.messages
-    ]
+    assert [message.endswith("run.toml is empty: using the default settings") for message in caplog.messages]
 
 
 def test_a_missing_file_and_a_folder_are_named(tmp_path: Path) -> None:

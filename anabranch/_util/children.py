@@ -1,4 +1,4 @@
-"""Processes that end with the one that started them, however that dies."""
+"""Child processes that exit with their parent, even if it is killed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from anabranch.queue.server.embedded import watchdog_command
 
 @dataclass
 class Child:
-    """A process under its watchdog; the end of its stdin pipe, when we die, ends it."""
+    """A process under a watchdog, which stops it when the parent's end of the stdin pipe closes."""
 
     name: str
     process: subprocess.Popen[bytes]
@@ -50,7 +50,7 @@ def start(name: str, arguments: Sequence[str], log: Path, environment: Mapping[s
 
 
 def end(children: Sequence[Child]) -> None:
-    """End all of them: by SIGTERM, then by force."""
+    """Stop all children with SIGTERM, then SIGKILL."""
     for child in children:
         child.process.terminate()  # nothing happens where it has ended
     for child in children:

@@ -52,7 +52,7 @@ def armed(point: str, action: Callable[[], None] | None = None, *, passage: int 
 
 
 def arm_from_environment(environment: Mapping[str, str] = os.environ) -> None:
-    """Arm what `ANABRANCH_FAIL_AT` names; called once by the command line."""
+    """Arm the point in `ANABRANCH_FAIL_AT`. The CLI calls this once."""
     if text := environment.get(VARIABLE):
         point, _, rest = text.partition(":")
         passage, _, action = rest.partition(":")

@@ -1,4 +1,4 @@
-"""Locks on open files and folders, which the kernel gives back however their holder dies."""
+"""Advisory file locks, which the kernel releases when their holder dies."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 log = logging.getLogger("anabranch.run")
 
-_said = False  # that there are no locks
+_warned = False  # about missing lock support
 
 
 def take(descriptor: int) -> bool | None:
@@ -23,14 +23,14 @@ def take(descriptor: int) -> bool | None:
 
 
 def take_if_there(descriptor: int, folder: Path) -> bool:
-    """Take the lock; False if another process holds it. Without locks we go on, and say so once."""
-    global _said
+    """Take the lock, or return False if it is held. Without lock support, warn once and continue."""
+    global _warned
     taken = take(descriptor)
-    if taken is None and not _said:
-        _said = True
+    if taken is None and not _warned:
+        _warned = True
         log.warning(
-            "%s: this file system has no locks, so nothing keeps a second process from using the folder, which would "
-            "destroy its data: take care that there is only one, or use a local disk",
+            "%s: this file system has no locks, and a second process using the folder would destroy its data: make "
+            "sure that only one runs, or use a local disk",
             folder,
         )
     return taken is not False

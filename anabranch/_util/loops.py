@@ -1,4 +1,4 @@
-"""Running coroutines: uvloop where it exists (it writes large buffers several times faster), plain exceptions."""
+"""Asyncio helpers. uvloop is used where available, because it writes large buffers several times faster."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ _LAST_STANDARD = 2  # standard error's descriptor
 
 
 def fill_standard_descriptors() -> None:
-    """Open what is closed of descriptors 0 to 2 (as by `<&-`, or a supervisor) on nothing: a loop's own descriptors
-    would come there, and uvloop aborts the process over them."""
+    """Point closed descriptors 0 to 2 at /dev/null. uvloop aborts if its own descriptors get these numbers."""
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= _LAST_STANDARD:
         os.set_inheritable(descriptor, True)  # as standard streams are: children need them, too
     os.close(descriptor)
@@ -40,28 +39,22 @@ def run_async(work: Coroutine[Any, Any, T]) -> T:
 
 
 def _handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """uvloop reports that it could not say goodbye on an encrypted connection that the other side has closed. Whoever
-    uses the connection hears of its end."""
+    """Ignore uvloop's failed TLS shutdown after the peer has closed. The connection's user sees the disconnect."""
     if "SSL protocol" not in context["message"] or not isinstance(context.get("exception"), RuntimeError):
         loop.default_exception_handler(context)
 
 
 async def off_loop(size: int, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call `function`, which works on so many bytes, in a thread; directly if the thread would cost more than the
-    work."""
+    """Call `function` in a thread, or inline if its input `size` is too small to be worth it."""
     if size <= INLINE_BYTES:
         return function(*args, **kwargs)
     return await asyncio.to_thread(function, *args, **kwargs)
 
 
 async def in_daemon_thread(function: Callable[[], T]) -> T:
-    """The result of `function`, run in a thread that does not hold up the end of the process.
-
-    `asyncio.to_thread` would: its threads are waited for. Use this for work that may take long and whose half-done
-    remains are harmless.
-    """
+    """Run work that is safe to abandon. Unlike `asyncio.to_thread`, this does not delay the process's exit."""
     done: Future[T] = Future()
-    done.set_running_or_notify_cancel()  # whoever waits may be cancelled, the work is not
+    done.set_running_or_notify_cancel()  # cancelling the waiter must not cancel the future
 
     def work() -> None:
         try:
@@ -74,14 +67,14 @@ async def in_daemon_thread(function: Callable[[], T]) -> T:
 
 
 def leaf(error: BaseException) -> BaseException:
-    """The first exception in a group that is no group itself: what callers expect to catch."""
+    """Unwrap the first exception of a nested group, which is the type that callers catch."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
 
 
 async def end_tasks(*tasks: asyncio.Task[Any]) -> None:
-    """Cancel tasks and wait for their end, even if we are cancelled meanwhile: what they use is closed next."""
+    """Cancel tasks and await them even if the caller is cancelled, because their resources are closed next."""
     for task in tasks:
         task.cancel()
     cancelled: asyncio.CancelledError | None = None
@@ -90,6 +83,6 @@ async def end_tasks(*tasks: asyncio.Task[Any]) -> None:
             await asyncio.wait(pending)
         except asyncio.CancelledError as error:
             cancelled = error
-    await asyncio.gather(*tasks, return_exceptions=True)  # their errors are seen
+    await asyncio.gather(*tasks, return_exceptions=True)  # mark their exceptions as retrieved
     if cancelled is not None:
         raise cancelled

@@ -1,7 +1,6 @@
-"""What a run keeps to be done again: numbered files of msgpack frames in one folder, of which the oldest go.
+"""Recordings for replay: rotating, self-contained segment files of msgpack frames.
 
-Each can be read by itself. What was flushed outlives the process; a frame that a crash cut short is left out when
-reading. `Comparison` is what came of doing it again: decisions, merges, training.
+Flushed frames survive a process crash, and readers skip a truncated last frame.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ import msgpack
 
 log = logging.getLogger("anabranch.synchronizer")
 
-SEGMENTS = 16  # kept; the one that is written among them
+SEGMENTS = 16  # segments kept, including the current one
 _SUFFIX = ".frames.z"
 _UNFLUSHED_BYTES = 256 * 1024
 _CHUNK = 1 << 20
@@ -32,8 +31,8 @@ def segments(folder: Path) -> list[Path]:
 
 
 def read_frames(path: Path) -> Iterator[list[Any]]:
-    """A segment's frames; none if a run that goes on removed it since it was listed. Where a machine lost its power,
-    the end of a file may be anything: that is left out, and the log says so."""
+    """Yield a segment's frames, or none if it was rotated away. A tail damaged by power loss is logged and
+    skipped."""
     decompressor = zlib.decompressobj()
     unpacker = msgpack.Unpacker(strict_map_key=False, max_buffer_size=0)
     with suppress(FileNotFoundError), path.open("rb") as file:
@@ -42,7 +41,7 @@ def read_frames(path: Path) -> Iterator[list[Any]]:
             try:
                 unpacker.feed(decompressor.decompress(chunk))
             except zlib.error:
-                log.warning("%s is damaged: what follows that place is left out", path)
+                log.warning("%s is damaged: skipping the rest of the file", path)
                 unpacker.feed(_readable(chunk, before))
                 yield from unpacker
                 return
@@ -50,7 +49,7 @@ def read_frames(path: Path) -> Iterator[list[Any]]:
 
 
 def _readable(chunk: bytes, decompressor: Any) -> bytes:
-    """What comes before the first byte that is wrong."""
+    """Decompress up to the first invalid byte."""
     found = bytearray()
     with suppress(zlib.error):
         for at in range(len(chunk)):
@@ -59,17 +58,17 @@ def _readable(chunk: bytes, decompressor: Any) -> bytes:
 
 
 class Segments:
-    """One folder, as one process writes it."""
+    """Writes the segments of one folder."""
 
-    _GOES_ON = "a minute after there is room"  # after it could not be written
+    _GOES_ON = "a minute after space is available"  # when recording resumes after a write error
 
     def __init__(self, folder: Path, limit_bytes: int, level: int) -> None:
-        """`limit_bytes`: of all files together; `level`: how hard zlib tries, 0 to 9."""
+        """`limit_bytes` covers all files together, and `level` is the zlib level."""
         self._folder = folder
         self._segment_bytes = limit_bytes // SEGMENTS
         self._level = level
         self._file: BinaryIO | None = None  # None: nothing is written (not begun, or the disk is full)
-        self._path: Path | None = None  # of the segment that was begun last
+        self._path: Path | None = None  # the latest segment
         self._compressor = zlib.compressobj(level)
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
@@ -81,11 +80,11 @@ class Segments:
 
     @property
     def full(self) -> bool:
-        """Time for another segment."""
+        """Whether the segment should be rotated."""
         return self._file is not None and self._written >= self._segment_bytes
 
     def start(self, frame: bytes) -> None:
-        """A new segment, which begins with this."""
+        """Start a new segment with this frame."""
         self.close()
         self._path = None
         with self._guarded():
@@ -140,11 +139,11 @@ class Segments:
 
     @contextmanager
     def _guarded(self) -> Iterator[None]:
-        """A full disk must not end the run. The next segment is whole by itself."""
+        """Suspend recording on a write error: a full disk must not end the run, and segments are independent."""
         try:
             yield
         except OSError as error:
-            log.error("%s cannot be written: %s; it goes on %s", self._folder, error, self._GOES_ON)
+            log.error("%s cannot be written: %s; recording resumes %s", self._folder, error, self._GOES_ON)
             if self._file is not None:
                 with suppress(OSError):
                     self._file.close()
@@ -153,18 +152,17 @@ class Segments:
 
 @dataclass
 class Comparison:
-    """`difference`: the first one, in a sentence; None if there is none."""
+    """The result of a replay. `difference` describes the first mismatch, if any."""
 
     difference: str | None = None
 
     @property
     def done(self) -> str:
-        """What was compared so far."""
+        """A summary of the items compared so far."""
         raise NotImplementedError
 
     @property
     def summary(self) -> str:
-        """For people."""
         if self.difference is None:
-            return f"the same again: {self.done}"
+            return f"identical: {self.done}"
         return f"first difference, after {self.done}: {self.difference}"

@@ -1,4 +1,4 @@
-"""Orders that every member computes alike: a shuffle of 0 … n−1 that depends on nothing but its key.
+"""Deterministic permutations of 0 … n−1 that depend only on a key, so that all members agree.
 
 Sorting by a hash of (key, index) instead of numpy's generators: their streams may change between releases, and
 members of one run need not have the same one. The hash is the finalizer of SplitMix64 (Steele, Lea and Flood 2014).

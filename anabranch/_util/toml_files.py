@@ -1,4 +1,4 @@
-"""TOML files that people write: what is in them, and in which line a key stands."""
+"""Reads user-written TOML files, and finds a key's line for error messages."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _MARKS = {codecs.BOM_UTF16_LE: "UTF-16", codecs.BOM_UTF16_BE: "UTF-16"}
 
 @dataclass(frozen=True)
 class TomlFile:
-    """`name`: the file as messages call it, with the option that named it."""
+    """A parsed file. `name` is the option and path to show in messages."""
 
     name: str
     text: str
@@ -25,7 +25,7 @@ class TomlFile:
 
     @classmethod
     def read(cls, path: Path, option: str) -> TomlFile:
-        """`SpecError` says why it cannot be read. A byte-order mark and Windows' ends of lines are taken."""
+        """Parse a file, accepting a byte order mark and CRLF. Raises `SpecError`."""
         name = f"{option} {path}"
         try:
             raw = path.read_bytes()
@@ -41,19 +41,19 @@ class TomlFile:
         except UnicodeDecodeError as error:
             line = raw.count(b"\n", 0, error.start) + 1
             raise SpecError(
-                f"{name}, line {line}: not valid TOML: byte 0x{raw[error.start]:02x} is no UTF-8; save it as UTF-8"
+                f"{name}, line {line}: not valid TOML: byte 0x{raw[error.start]:02x} is not UTF-8; save it as UTF-8"
             ) from None
-        except (ValueError, RecursionError) as error:  # of TOML, or of numbers with thousands of digits
+        except (ValueError, RecursionError) as error:  # invalid TOML, or a number with thousands of digits
             raise SpecError(f"{name}: not valid TOML: {error}{_quoted(text, str(error))}") from None
 
     def place(self, key: Sequence[str | int]) -> str:
-        """The file, and the line that gives the key its value, or else begins what the key would be in."""
+        """Return the file and line that define the key, or else its nearest parent."""
         lines = (self._line(key[:length]) for length in range(len(key), 0, -1))
         found = next((line for line in lines if line is not None), None)
         return self.name if found is None else f"{self.name}, line {found}"
 
     def _line(self, key: Sequence[str | int]) -> int | None:
-        """The first line that, with a value of our own, makes the key appear in what comes before it."""
+        """Find the key's line by parsing ever longer prefixes, with a dummy value on the last line."""
         names = [part for part in key if isinstance(part, str)]
         lines = self.text.splitlines()
         for number, line in enumerate(lines):
@@ -64,9 +64,9 @@ class TomlFile:
         return None
 
 
-def _quoted(text: str, said: str) -> str:
-    """The line that a parser's message is about, in which a space may be another character than it seems."""
-    found = re.search(r"at line (\d+)", said)
+def _quoted(text: str, message: str) -> str:
+    """Quote the offending line in ASCII, which reveals lookalike spaces."""
+    found = re.search(r"at line (\d+)", message)
     return f": {text.splitlines()[int(found[1]) - 1]!a:.80}" if found else ""
 
 
@@ -76,7 +76,7 @@ def _leads_to(text: str, key: Sequence[str | int]) -> bool:
         node: Any = tomllib.loads(text)
         for part in key:
             if node == 0:
-                return True  # an inline table, which is our value now
+                return True  # the dummy value replaced an inline table
             node = node[part]
     except (ValueError, RecursionError, LookupError, TypeError):
         return False

@@ -1,8 +1,7 @@
-"""What people type or save, read alike from options, files, the environment and URLs: numbers with units, folders,
-and text that still has the quotes of the program it was copied from. `brief` is how measured numbers are shown.
+"""Parses numbers with units, paths and quoted text from any user input, and formats measurements.
 
-A plain number is in the unit that the key's name ends with (`every_s`, `journal_mb`); text may say its own: "5 min".
-Readers raise ValueError, which says what is allowed.
+A plain number has the unit in its key's suffix (`every_s`, `journal_mb`); text may give its own ("5 min"). Parsers
+raise a ValueError that lists the allowed forms.
 """
 
 from __future__ import annotations
@@ -42,12 +41,12 @@ def seconds(text: str) -> float:
 
 
 def minutes(text: str) -> float:
-    """The same in minutes, which a plain number is."""
+    """Parse a duration into minutes."""
     return _sum(text, _as_one(_SECONDS, 60.0), 'a duration: minutes, or a number with s, min or h, as in "90 s"')
 
 
 def hours(text: str) -> float:
-    """The same in hours."""
+    """Parse a duration into hours."""
     return _sum(text, _as_one(_SECONDS, 3600.0), 'a duration: hours, or a number with min, h or d, as in "2 d"')
 
 
@@ -64,9 +63,9 @@ def count(text: str) -> float:
 
 
 def bytes_per_s(text: str) -> float:
-    """What a line carries: `20Mbit`, `20 Mbit/s`, `2.5 MB/s`; above 0."""
+    """Parse a positive bandwidth: `20Mbit`, `20 Mbit/s`, `2.5 MB/s`."""
     found = _RATE.fullmatch(text.strip())
-    # B is a byte and b a bit to some people only: what could be either is not guessed
+    # Reject spellings that could mean either bits or bytes.
     if found and (found[3] or found[4] == "b" or (found[5] or "").startswith("B")):
         speed = float(found[1]) * _PREFIXES[found[2].lower()] / (1 if found[5] else 8)
         if speed > 0:
@@ -83,7 +82,7 @@ def with_unit(key: str, value: object) -> object:
     return int(number) if number.is_integer() else number
 
 
-#: What names of settings say of their unit. The first that fits counts.
+#: Parsers by key suffix. The first match applies.
 _BY_ENDING: Mapping[str, Callable[[str], float]] = {
     "bytes_per_s": bytes_per_s,
     "_per_s": count,
@@ -98,7 +97,7 @@ _BY_ENDING: Mapping[str, Callable[[str], float]] = {
 
 
 def unquoted(text: str) -> str:
-    """Without space, byte-order mark and a pair of quotes around it, which `docker --env-file` keeps."""
+    """Strip whitespace, a byte order mark, and the enclosing quotes that `docker --env-file` keeps."""
     bare = text.strip("\ufeff \t\r\n")
     if len(bare) > 1 and _QUOTES.get(bare[0]) == bare[-1]:
         return bare[1:-1].strip()
@@ -106,8 +105,7 @@ def unquoted(text: str) -> str:
 
 
 def folder(typed: str | Path) -> Path:
-    """A path, with `~` as the home folder also where no shell read it (`--dir=~/runs`), and the spelling that is on
-    the disk: the same accented name is written with other characters by macOS than by others."""
+    """Expand `~` (shells skip it in `--dir=~/runs`), and match the Unicode normalization on disk (macOS differs)."""
     try:
         return _on_disk(Path(typed).expanduser())
     except RuntimeError:
@@ -123,7 +121,7 @@ def _on_disk(path: Path) -> Path:
 
 
 def _sum(text: str, units: Mapping[str, float], allowed: str) -> float:
-    """Of numbers with their units: all of the text has to be such parts, and only a single one may lack its unit."""
+    """Sum a sequence of numbers with units. Only a lone number may omit its unit."""
     parts = list(_PART.finditer(text))
     whole = "".join(part[0] for part in parts) == text
     if not parts or not whole or any(part[2].lower() not in units or (not part[2] and parts[1:]) for part in parts):
@@ -132,10 +130,28 @@ def _sum(text: str, units: Mapping[str, float], allowed: str) -> float:
 
 
 def _as_one(units: Mapping[str, float], unit: float) -> dict[str, float]:
-    """The same units in another one, which a number without any has."""
+    """Rescale `units` to `unit`, which becomes the default."""
     return {name: factor / unit for name, factor in units.items()} | {"": 1.0}
 
 
 def brief(number: float, digits: int = 2) -> str:
-    """A measured number with so many significant digits, never as a power of ten."""
+    """Format a number with `digits` significant digits and no exponent."""
     return f"{Decimal(f'{number:.{digits}g}').normalize():f}"
+
+
+def size_text(value: float) -> str:
+    for limit, unit in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB")):
+        if value >= limit:
+            return f"{brief(value / limit, 3)} {unit}"
+    return f"{brief(value / 1e3, 3)} kB"
+
+
+def rate_text(bytes_per_s: float) -> str:
+    bits = 8 * bytes_per_s
+    return f"{brief(bits / 1e9)} Gbit/s" if bits >= 1e9 else f"{brief(bits / 1e6, 3)} Mbit/s"
+
+
+def duration_text(seconds: float) -> str:
+    if seconds >= 120:
+        return f"{seconds / 60:.0f} min"
+    return f"{brief(seconds)} s" if seconds >= 0.1 else f"{brief(1000 * seconds)} ms"

@@ -24,11 +24,11 @@ def main() -> None:
     except (Exception, BaseExceptionGroup) as error:
         from anabranch.cli.errors import one_line
 
-        if is_debugging() or (said := one_line(leaf(error))) is None:
+        if is_debugging() or (message := one_line(leaf(error))) is None:
             raise
         from anabranch.queue.client.url import without_passwords
 
-        _fail(without_passwords(said))
+        _fail(without_passwords(message))
 
 
 def _have_standard_streams() -> None:
@@ -41,5 +41,5 @@ def _have_standard_streams() -> None:
 
 
 def _fail(text: str) -> None:
-    logs.say_why_it_ends(text)
+    logs.log_fatal(text)
     os._exit(2)  # a background thread must not hold up the exit

@@ -56,8 +56,8 @@ def invite(
     line = own.without_certificate().with_user(invitation.user, password)
     typer.echo(join_line(str(line)))
     if own.without_certificate() != own:
-        notes.append(f"{name} needs a certificate, too: add &ssl_certfile=FILE&ssl_keyfile=FILE to that URL")
-    _note([*notes, f"{name} is invited {invitation.ends}; `anabranch revoke` ends it at once"])
+        notes.append(f"{name} also needs a client certificate: add &ssl_certfile=FILE&ssl_keyfile=FILE to that URL")
+    _note([*notes, f"{name} is invited {invitation.ends}; `anabranch revoke` withdraws the invitation"])
 
 
 @app.command()
@@ -67,7 +67,7 @@ def revoke(words: UrlAndName) -> None:
 
     url, name = where_and_what(words, "a member's name")
     _note(run_async(end(running_url(url), name)))
-    typer.echo(f"{name} is invited no more")
+    typer.echo(f"revoked the invitation of {name}")
 
 
 @app.command()
@@ -83,7 +83,7 @@ def invitations(url: Url = "", as_json: AsJson = False) -> None:
     for one in found:
         typer.echo(f"{one['name']:<{width}}  {one['ends']}")
     if not found:
-        typer.echo("nobody is invited; anabranch invite --name NAME does it")
+        typer.echo("no invitations; create one with: anabranch invite --name NAME")
 
 
 @app.command()

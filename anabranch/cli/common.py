@@ -59,7 +59,7 @@ def run_url(text: str) -> RunUrl:
     """Resolve a URL or run directory ("" means `HOME`), and tag later log lines with the run name."""
     folder = folder_of(text)
     if folder is None and text and not re.search("[:@?]", text):
-        raise UsageError(f"{text}: no such folder, and no URL of a run (redis://host:port/0?run=NAME)")
+        raise UsageError(f"{text}: no such folder, and not a run URL (redis://host:port/0?run=NAME)")
     url = RunUrl.parse(stored_url(folder) if folder is not None else text)
     logs.about(run=url.run)
     return url
@@ -117,7 +117,7 @@ def stored_url(folder: Path) -> str:
     try:
         return (folder / "url").read_text(encoding="utf-8").strip()
     except OSError:
-        raise UsageError(f"{folder}: no run was ever brought up there (`anabranch up --dir`)") from None
+        raise UsageError(f"{folder}: not a run directory (create one with `anabranch up --dir`)") from None
 
 
 def join_line(url: str) -> str:

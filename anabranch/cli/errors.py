@@ -10,18 +10,18 @@ from anabranch.errors import AnabranchError, UsageError
 #: Optional dependencies, and the extra that installs each.
 _EXTRAS = {"torch": "worker", "accelerate": "hf", "peft": "hf", "transformers": "hf", "datasets": "datasets"}
 
-_ELSEWHERE = "choose a folder that can be written to"
+_ELSEWHERE = "choose a writable folder"
 _REMEDIES = {
     errno.EACCES: f"{_ELSEWHERE}, or change its permissions",
     errno.EPERM: f"{_ELSEWHERE}, or change its owner",
-    errno.EROFS: f"{_ELSEWHERE} (a service may allow itself less than you may: ReadWritePaths=)",
-    errno.ENOSPC: "make room there, or choose another disk",
-    errno.EDQUOT: "make room there, or choose another disk",
-    errno.EMFILE: "allow this process more open files (ulimit -n)",
+    errno.EROFS: f"{_ELSEWHERE} (for a systemd service, check ReadWritePaths=)",
+    errno.ENOSPC: "free some space, or choose another disk",
+    errno.EDQUOT: "free some space, or choose another disk",
+    errno.EMFILE: "raise the open file limit (ulimit -n)",
     errno.ENAMETOOLONG: "choose a shorter name",
 } | dict.fromkeys(
     (errno.ENOSYS, errno.ENOTSUP, errno.ENOLCK, errno.EINVAL),
-    "this file system cannot do that: choose a folder on a local disk",
+    "not supported by this file system: choose a folder on a local disk",
 )
 
 
@@ -36,7 +36,7 @@ def one_line(error: BaseException) -> str | None:
     if isinstance(error, OSError):
         where = ", ".join(str(path) for path in (error.filename, error.filename2) if path is not None)
         what = f"{where}: {error.strerror}" if where and error.strerror else str(error) or type(error).__name__
-        return f"{what}; {_REMEDIES.get(error.errno or 0, '`anabranch --debug …` shows where')}"
+        return f"{what}; {_REMEDIES.get(error.errno or 0, '`anabranch --debug …` shows the traceback')}"
     return None
 
 
@@ -49,4 +49,4 @@ def require(package: str) -> None:
 def _missing(package: str) -> str | None:
     if (extra := _EXTRAS.get(package)) is None:
         return None
-    return f"this needs {package}, which a plain installation lacks: pip install 'anabranch[{extra}]'"
+    return f"{package} is not installed; in the Anabranch checkout, run: pip install '.[{extra}]'"

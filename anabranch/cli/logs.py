@@ -31,7 +31,7 @@ def begin(form: Format, *, debug: bool) -> None:
         sys.excepthook = lambda kind, error, trace: log.critical("%s", error, exc_info=(kind, error, trace))
 
 
-def say_why_it_ends(text: str) -> None:
+def log_fatal(text: str) -> None:
     """Print the error that terminates the process."""
     if any(isinstance(handler.formatter, _JsonLines) for handler in logging.getLogger().handlers):
         log.error("%s", text)
@@ -49,14 +49,14 @@ class _JsonLines(logging.Formatter):
     """Writes `time` (Unix seconds), `level`, `logger`, `message`, context fields and an optional `traceback`."""
 
     def format(self, record: logging.LogRecord) -> str:
-        said = {key: getattr(record, key) for key in FIELDS if hasattr(record, key)}
+        fields = {key: getattr(record, key) for key in FIELDS if hasattr(record, key)}
         line = {
             "time": round(record.created, 3),
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": record.getMessage(),
             **_about,
-            **said,
+            **fields,
         }
         if record.exc_info:
             line["traceback"] = self.formatException(record.exc_info)

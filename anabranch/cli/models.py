@@ -37,7 +37,7 @@ def sample(
     from anabranch.export.sample import sample_checkpoint
 
     options = task_options(model, None, lora)
-    with busy(f"reading {where}, writing text"):
+    with busy(f"reading {where}, generating text"):
         text = sample_checkpoint(where, prompt, length, temperature, seed, task=task, options=options)
     typer.echo(text)
 

@@ -72,9 +72,9 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
     from anabranch.commands.output.status_screen import status_screen
     from anabranch.commands.output.wording import sentence, summary_line
     from anabranch.errors import ServerError
-    from anabranch.orchestrator.core.status import findings as troubles
+    from anabranch.orchestrator.core.status import findings
 
-    console, shown, said = plain_console(), dict[str, Any](), list[str]()
+    console, shown, printed = plain_console(), dict[str, Any](), list[str]()
     draws = console.is_terminal and not as_json
     try:
         with Live(console=console, auto_refresh=False, screen=True) if draws else nullcontext() as live:
@@ -86,15 +86,15 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
                         raise
                     shown.pop("members", None)
                     shown["findings"] = []
-                    troubles.first(shown, troubles.server(str(error)))
-                shown = troubles.addressed(shown, typed)
+                    findings.first(shown, findings.server(str(error)))
+                shown = findings.addressed(shown, typed)
                 if as_json:
                     typer.echo(json.dumps(shown))
                 elif live is None:
                     now = [sentence(finding) for finding in shown["findings"]]
-                    for line in (summary_line(shown), *(f"! {finding}" for finding in now if finding not in said)):
+                    for line in (summary_line(shown), *(f"! {finding}" for finding in now if finding not in printed)):
                         typer.echo(f"{time.strftime('%H:%M:%S')}  {line}")
-                    said = now
+                    printed = now
                 else:
                     live.update(status_screen(shown, console.width, console.height), refresh=True)
                 time.sleep(WATCH_S)
@@ -136,7 +136,7 @@ def runs(url: Url = "", as_json: AsJson = False) -> None:
     elif found:
         plain_console().print(runs_table(found))
     else:
-        typer.echo("no run on this server; one begins with: anabranch orchestrator URL")
+        typer.echo("no run on this server; start one with: anabranch orchestrator URL")
 
 
 @app.command()
@@ -247,8 +247,8 @@ def restore(
             return await put(own, where, force=force)
 
     with busy(f"reading {where}, checking it, uploading it"):
-        said = run_async(run())
-    typer.echo(said)
+        printed = run_async(run())
+    typer.echo(printed)
 
 
 @app.command()
@@ -268,7 +268,7 @@ def remove(
 
     def agree(what: str) -> None:
         if not yes and not sys.stdin.isatty():
-            raise UsageError(f"{what}. Nobody is there to ask: --yes removes it")
+            raise UsageError(f"{what}. Cannot ask for confirmation without a terminal: pass --yes")
         typer.echo(what)
         if not yes and not typer.confirm("remove it?"):
             raise UsageError("nothing was removed")

@@ -115,12 +115,12 @@ def up(
     print_config: PrintConfig = False,
 ) -> None:
     """Start or resume a run: embedded server, synchronizer and status page."""
-    from anabranch.commands.definition import named, run_in, say_overruled
+    from anabranch.commands.definition import named, run_in, warn_ignored
     from anabranch.commands.run_directory import has_begun
 
     settings = _settings(spec, overrides)
     if (run := name or run_in(directory)) is not None:
-        settings = named(settings, run, "" if name else f"as it began in {directory}; --name begins another one")
+        settings = named(settings, run, "" if name else f"as stored in {directory}; use --name to start another run")
     elif "name" not in settings.model_fields_set and re.fullmatch(ID_PATTERN, directory.name):
         settings = named(settings, directory.name, "")
     if print_config:
@@ -129,7 +129,7 @@ def up(
     logs.about(run=settings.name)
     goes_on = has_begun(directory) and spec is None and not overrides
     if goes_on:
-        say_overruled(settings.name)
+        warn_ignored(settings.name)
     run_async(_keep_up(directory, None if goes_on else settings, settings.name, flags.options(), host, port, tls))
 
 
@@ -159,7 +159,7 @@ async def _keep_up(
                     await members_left(running.synchronizer)
                 if dead.done():
                     log_tail = running.server.log_tail()
-                    raise ServerError(f"the embedded server ended by itself; its log says:\n{log_tail}")
+                    raise ServerError(f"the embedded server exited unexpectedly; its log:\n{log_tail}")
             finally:
                 dead.cancel()
 
@@ -203,7 +203,7 @@ def orchestrator(
     where = run_url(url) if url or not print_config else RunUrl("", "run")
     from anabranch.commands.definition import named, unless_begun
 
-    settings = named(_settings(spec, overrides), where.run, "as the URL says (?run=NAME)")
+    settings = named(_settings(spec, overrides), where.run, "as given in the URL (?run=NAME)")
     if print_config:
         typer.echo(settings.to_toml(), nl=False)
         return

@@ -51,7 +51,7 @@ def simulate(
     from anabranch.simulate.estimate import Fleet
 
     if sum(choice is not None for choice in (table, workers, chips)) != 1:
-        raise UsageError("say what to simulate: --workers FLEET.TOML, --chips N, or --table published")
+        raise UsageError("specify what to simulate: --workers FLEET.TOML, --chips N, or --table published")
     if table is not None:
         find, show = simulate.TABLES[table]
         shown = show(result := find(seed))
@@ -175,7 +175,7 @@ def tape(
 
     folder = folder_of(where)
     if out is not None and follow:
-        raise UsageError("--out and --follow: a file is written of what there is; follow with --json > FILE")
+        raise UsageError("--out and --follow cannot be combined; use --follow --json > FILE")
     events: list[dict[str, Any]] = []
     take = show if out is None else events.append
     if folder is not None and parts(folder) and not follow:
@@ -266,7 +266,7 @@ def train(
 
     index = Index()
     if (merged := replay_merges(run, index=index)).difference is not None:
-        raise UsageError(f"its merges are not the same again: {merged.difference}")
+        raise UsageError(f"the run's merges could not be reproduced: {merged.difference}")
     done = retrain(diaries or run / "diaries", index.given, index.sent, progress)
     _tell(done, as_json=as_json)
 

@@ -227,11 +227,11 @@ def _source(url: str | None, file: Path | None, metrics: str, slo_s: float, yiel
     from anabranch.serving.readings import Source
 
     if url is not None and file is not None:
-        raise UsageError("--serving and --pressure-file say the same thing: choose one")
+        raise UsageError("--serving and --pressure-file cannot be combined: choose one")
     if (where := url if url is not None else file) is not None:
         return Source(where, metrics, slo_s, yields)
     if yields:
-        raise UsageError("--yield needs to know to what: --serving, or --pressure-file")
+        raise UsageError("--yield requires --serving or --pressure-file")
     return None
 
 

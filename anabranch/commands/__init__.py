@@ -1,1 +1,1 @@
-"""What the commands do that people type, and what they see in a terminal."""
+"""The implementation of the CLI commands and their terminal output."""

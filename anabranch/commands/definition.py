@@ -1,4 +1,4 @@
-"""What a run that begins is defined by; and what has no say in one that exists is named, not dropped in silence."""
+"""Chooses a new run's settings, and warns about settings that an existing run ignores."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ log = logging.getLogger("anabranch")
 
 
 def run_in(directory: Path) -> str | None:
-    """What the run is called that `up` kept in the directory; None if there was none."""
+    """Return the name of the run in this directory, if any."""
     try:
         return RunUrl.parse((directory / "url").read_text(encoding="utf-8")).run
     except (OSError, UnicodeDecodeError, UrlError):
@@ -25,33 +25,32 @@ def run_in(directory: Path) -> str | None:
 
 
 def named(settings: RunSpec, run: str, why: str) -> RunSpec:
-    """The definition of the run that is called so. `why`: who says it, where that is to be told if the settings say
-    something else."""
+    """Set the run's name. If `why` explains its source, warn when it overrides a name in the settings."""
     if why and "name" in settings.model_fields_set and settings.name not in (run, RunSpec().name):
-        log.warning("name = %r in the settings has no say: the run is called %r, %s", settings.name, run, why)
+        log.warning("name = %r in the settings is ignored: the run is called %r, %s", settings.name, run, why)
     return settings.model_copy(update={"name": parse_spec({"name": run}).name})
 
 
 async def unless_begun(url: RunUrl, settings: RunSpec) -> RunSpec | None:
-    """The definition for a run that may be new; None if it exists, which goes on as it is stored."""
+    """Return the settings for a new run, or None to use the stored ones."""
     if not from_environment():
         return None
     try:
         async with operator(url) as redis:
             exists = await read_run(redis, Keys(url.run)) is not None
-    except ServerError:  # whoever leads waits for it, and compares
+    except ServerError:  # the synchronizer will wait for the server and compare settings
         exists = False
     except AnabranchError:  # damaged: it is there
         exists = True
     if exists:
-        say_overruled(url.run)
+        warn_ignored(url.run)
     return None if exists else settings
 
 
-def say_overruled(run: str) -> None:
-    """Of variables that are settings, where the run exists."""
+def warn_ignored(run: str) -> None:
+    """Warn that an existing run ignores settings in environment variables."""
     if names := [name for name, _, _ in from_environment()]:
         log.warning(
-            "%s: no say in the run %r, which exists and keeps its definition; `anabranch set` changes what can be",
+            "%s: ignored, because run %r exists and keeps its settings; change mutable ones with `anabranch set`",
             ", ".join(names), run,
         )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Whether a server, this machine and the line between them are fit for a run: one line each, with what to do."""
+"""`anabranch doctor`: checks the server, this machine and the link between them, and suggests fixes."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redis.exceptions import RedisError
 
 from anabranch._util import values
-from anabranch._util.values import brief
+from anabranch._util.values import duration_text, rate_text, size_text
 from anabranch.commands.operate import operator, status
+from anabranch.commands.sizing import folder_needed, memory_needed, merging_needed
 from anabranch.errors import AnabranchError, CommandRefused, UsageError
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.names import COARSE
-from anabranch.orchestrator.options import MB, LeadOptions
 from anabranch.queue.client.cluster import homes_over
 from anabranch.queue.client.connection import primaries_of, whole_cluster
 from anabranch.queue.client.preflight import answer, loading, unfit
@@ -29,7 +29,6 @@ from anabranch.queue.client.server_errors import PERMISSIONS, words
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import read_run
-from anabranch.queue.server.aof import rewritten_from
 from anabranch.spec import RunSpec
 
 if TYPE_CHECKING:
@@ -37,19 +36,18 @@ if TYPE_CHECKING:
 
 PINGS = 20
 SLOW_PING_S = 0.3  # a heartbeat is a second
-OFF_S = 5.0  # two clocks may differ by so much before it is said
-LEAST_BYTES, MOST_BYTES = 64 * 1024, 16 * 2**20  # that are sent to measure the line
-LONG_ENOUGH_S = 0.5  # for the rate to be the line's
+OFF_S = 5.0  # clock skew worth reporting
+LEAST_BYTES, MOST_BYTES = 64 * 1024, 16 * 2**20  # size range of the bandwidth probe
+LONG_ENOUGH_S = 0.5  # a shorter probe mostly measures latency
 PROBE_TTL_S = 60
 NODE_S = 3.0  # a node of a cluster that has not answered by then is left out
-MERGERS = 4  # of the example that is given
-GLOBAL_BYTES = 8  # a parameter of a version: bfloat16, what that lacks of float32, and the momentum
-HEADROOM = 0.8  # of maxmemory: above it no round opens
-LEAST_BEHIND = 256 * 2**20  # bytes that every server lets a replica be behind, unless told otherwise
+MERGERS = 4  # number of mergers in the suggested alternative
+HEADROOM = 0.8  # fraction of maxmemory above which no round opens
+LEAST_BEHIND = 256 * 2**20  # the servers' default replica output buffer, in bytes
 
 
 class Check(NamedTuple):
-    """`ok` None: it cannot be told, or is only worth knowing."""
+    """One result. `ok` is None if it is unknown or only informational."""
 
     what: str
     ok: bool | None
@@ -60,8 +58,7 @@ class Check(NamedTuple):
 async def examine(
     url: RunUrl, folder: Path | None = None, parameters: int | None = None, workers: int | None = None
 ) -> AsyncIterator[Check]:
-    """Every finding as soon as it is there. `folder`: a run directory whose disk counts, too; `parameters` and
-    `workers`: of a run that is not there yet, or will be larger."""
+    """Yield each result as it is ready. `folder` adds a disk check; `parameters` and `workers` size a planned run."""
     async with operator(url, check=False) as redis:
         info = await _info(redis, url)
         yield _version(info, ours=folder is not None)
@@ -83,7 +80,7 @@ async def examine(
         fleet = workers or max(1, int(shown.get("live", 1)))
         step_s = (shown.get("averages") or {}).get("step_s")
         if size is None:
-            yield Check("memory", None, "how much a run needs depends on its model", "say --parameters 1e9")
+            yield Check("memory", None, "memory use depends on the model size", "pass --parameters 1e9")
         else:
             homes = record.homes if record is not None else homes_over(url.run, primaries_of(redis))
             nodes = 1 + len(homes)
@@ -99,7 +96,7 @@ async def examine(
 
 
 async def _info(redis: Redis, url: RunUrl) -> dict[str, Any]:
-    """{} where it is not permitted."""
+    """Return INFO, or {} if it is not permitted."""
     try:
         return await answer(redis, url)
     except CommandRefused as error:
@@ -112,9 +109,9 @@ async def _info(redis: Redis, url: RunUrl) -> dict[str, Any]:
 
 
 def _version(info: dict[str, Any], *, ours: bool = False) -> Check:
-    """`ours`: a run directory's server. Which program serves that is worth knowing."""
+    """Check the version. For an embedded server (`ours`), also show its executable."""
     if not info:
-        return Check("server", None, "it does not say what it is (INFO is not permitted)", "Redis 7.0 or Valkey?")
+        return Check("server", None, "version unknown (INFO is not permitted)", "use Redis 7.0+ or Valkey")
     name = f"Valkey {info['valkey_version']}" if "valkey_version" in info else f"Redis {info['redis_version']}"
     if ours and "executable" in info:
         name += f", {info['executable']}"
@@ -133,10 +130,10 @@ def _persistence(info: dict[str, Any]) -> Check:
     if not info:
         return Check("persistence", None, "not known", "appendonly yes keeps the run over a restart")
     if int(info.get("loading", 0)):
-        return Check("persistence", False, loading(info), "ask again when it has")
+        return Check("persistence", False, loading(info), "try again later")
     for key in ("aof_last_write_status", "aof_last_bgrewrite_status", "rdb_last_bgsave_status"):
         if info.get(key, "ok") != "ok":
-            return Check("persistence", False, f"{key} is {info[key]}", "make room on the server's disk")
+            return Check("persistence", False, f"{key} is {info[key]}", "free some space on the server's disk")
     if int(info.get("aof_enabled", 0)):
         return Check("persistence", True, "the append-only file is on: a restart loses nothing that was merged")
     return Check(
@@ -148,27 +145,29 @@ def _persistence(info: dict[str, Any]) -> Check:
 
 
 async def _cluster(redis: Redis, info: dict[str, Any]) -> Check:
-    """Whether the run goes on while a node of the cluster is away."""
+    """Check that the run survives the loss of a cluster node."""
     if not int(info.get("connected_slaves", 0)):
-        says = "the node that has the run has no replica: the run stands still while it is away, and is lost with it"
+        says = "the run's node has no replica: the run stalls while it is down, and is lost with it"
         return Check("cluster", False, says, "give each primary a replica")
     names = ("cluster-require-full-coverage", "min-replicas-to-write")
     try:
         found: Any = await redis.config_get(*names)
     except (CommandRefused, RedisError):
         found = {}
-    said = {_text(name): _text(value) for name, value in found.items()}
-    if set(names) - set(said):
+    config = {_text(name): _text(value) for name, value in found.items()}
+    if set(names) - set(config):
         return Check(
-            "cluster", None, "how it takes the loss of a node cannot be read (CONFIG is not permitted)",
+            "cluster", None, "the failover settings cannot be read (CONFIG is not permitted)",
             f"{names[0]} has to be no, and {names[1]} 0",
         )  # fmt: skip
     wrong, remedies = [], []
-    if said[names[0]] != "no":
-        wrong.append(f"{names[0]} is {said[names[0]]}: every run stands still while any primary is away")
+    if config[names[0]] != "no":
+        wrong.append(f"{names[0]} is {config[names[0]]}: every run stalls while any primary is down")
         remedies.append(f"{names[0]} no")
-    if said[names[1]] != "0":
-        wrong.append(f"{names[1]} is {said[names[1]]}: after a fail-over nothing is written until there is a replica")
+    if config[names[1]] != "0":
+        wrong.append(
+            f"{names[1]} is {config[names[1]]}: after a fail-over nothing is written until there is a replica"
+        )
         remedies.append(f"{names[1]} 0")
     if wrong:
         return Check("cluster", False, "; ".join(wrong), f"CONFIG SET {' '.join(remedies)} on every node")
@@ -176,30 +175,30 @@ async def _cluster(redis: Redis, info: dict[str, Any]) -> Check:
 
 
 async def _access(redis: Redis, url: RunUrl) -> Check:
-    """What whoever has this URL can do besides taking part."""
+    """Report the privileges that this URL grants."""
     if (invitation := url.invitation) is not None:
         return Check(
             "access",
             True,
-            f"with this URL one can take part as {invitation.name} {invitation.ends}, and do nothing else",
+            f"this URL only allows joining as {invitation.name}, {invitation.ends}",
         )
     try:
         user = await redis.execute_command("ACL", "WHOAMI")  # type: ignore[no-untyped-call]
         may: Any = await redis.execute_command("ACL", "DRYRUN", user, "FLUSHALL")  # type: ignore[no-untyped-call]
     except CommandRefused:
-        return Check("access", True, "whoever has this URL cannot manage the server")
+        return Check("access", True, "this URL cannot manage the server")
     if may not in (b"OK", "OK"):
-        return Check("access", True, "whoever has this URL cannot empty the server")
+        return Check("access", True, "this URL cannot empty the server")
     return Check(
         "access",
         None,
-        "whoever has this URL can do everything on this server, also empty it and speak for any member",
-        "anabranch invite --name NAME gives each member one that can only take part",
+        "this URL can do everything on this server, including erasing it and impersonating any member",
+        "anabranch invite --name NAME gives each member a restricted URL",
     )
 
 
 async def _permission(redis: Redis, url: RunUrl) -> Check:
-    """Write nothing, to see whether writing is allowed, and try what members and operators need besides."""
+    """Probe the required permissions with commands that change nothing."""
     keys = Keys(url.run)
     try:
         await redis.hdel(keys.state, "no such field")
@@ -207,13 +206,13 @@ async def _permission(redis: Redis, url: RunUrl) -> Check:
         await redis.pubsub_numsub(keys.knock)
         await redis.exists(keys.blob("doctor", "0", 0))
     except CommandRefused as error:
-        return Check("permission", False, str(error), f"give its user what a run needs: {PERMISSIONS}")
+        return Check("permission", False, str(error), f"grant the required permissions: {PERMISSIONS}")
     except RedisError as error:
-        return Check("permission", False, words(error), "look at its log and its disk")
+        return Check("permission", False, words(error), "check the server's log and disk")
     return Check("permission", True, "this user may read and write the run")
 
 
-# --- the line -----------------------------------------------------------------------------------------------
+# --- the link -----------------------------------------------------------------------------------------------
 
 
 async def _latency(redis: Redis) -> Check:
@@ -223,7 +222,7 @@ async def _latency(redis: Redis) -> Check:
         await redis.ping()
         took.append(time.perf_counter() - began)
     median = statistics.median(took)
-    says = f"an answer takes {_time(median)} ({_time(max(took))} at worst)"
+    says = f"a round trip takes {duration_text(median)} ({duration_text(max(took))} at worst)"
     slow = median > SLOW_PING_S
     return Check("latency", not slow, says, "raise workers.heartbeat_s to 3 or more" if slow else "")
 
@@ -233,12 +232,12 @@ async def _clock(redis: Redis) -> Check:
     seconds, micro = await redis.time()
     offset = seconds + micro / 1e6 - (began + time.time()) / 2
     off = abs(offset) > OFF_S
-    says = f"the server's clock and this one differ by {_time(abs(offset))}"
-    return Check("clock", None if off else True, says, "nothing depends on it but reading logs" if off else "")
+    says = f"the server's clock and this one differ by {duration_text(abs(offset))}"
+    return Check("clock", None if off else True, says, "this only affects log timestamps" if off else "")
 
 
 async def _bandwidth(redis: Redis, keys: Keys, spec: RunSpec, size: int | None, owner: str = "doctor") -> Check:
-    """Up and down, with a value that is deleted at once."""
+    """Measure both directions with a temporary value."""
     key, amount = keys.blob(owner, secrets.token_hex(8), 0), LEAST_BYTES
     try:
         while True:
@@ -255,37 +254,23 @@ async def _bandwidth(redis: Redis, keys: Keys, spec: RunSpec, size: int | None, 
     except (AnabranchError, RedisError) as error:
         return Check("bandwidth", None, f"not measured: {error}")
     up, down = amount / up_s, amount / down_s
-    says = f"{_rate(up)} up, {_rate(down)} down"
+    says = f"{rate_text(up)} up, {rate_text(down)} down"
     if size is not None:
         up_s = encoded_bytes(spec.workers.codec, size) / up
         down_s = encoded_bytes(spec.workers.whole, size) / down
-        says += f": {_time(up_s)} to send the whole model, {_time(down_s)} to fetch it"
+        says += f": {duration_text(up_s)} to send the whole model, {duration_text(down_s)} to fetch it"
     return Check("bandwidth", True, says)
 
 
-# --- what a run takes ---------------------------------------------------------------------------------------
-
-
-def memory_needed(spec: RunSpec, size: int, workers: int, step_s: float | None = None) -> int:
-    """Bytes of server memory at most: the model, what is written in its place, versions that somebody may still be
-    fetching, and a contribution of every worker for every fragment. `step_s`: of the pacing worker, if known."""
-    rounds, workers_get = spec.rounds, {spec.workers.whole, spec.workers.broadcast}
-    version = sum(encoded_bytes(codec, size) for codec in workers_get)
-    being_replaced = min(1.0, (1 + rounds.in_flight) / rounds.fragments)
-    superseded = spec.limits.superseded_ttl_s / (rounds.inner_steps * step_s) if step_s else 1.0
-    return round(
-        GLOBAL_BYTES * size * (1 + being_replaced)
-        + superseded * version
-        + workers * encoded_bytes(spec.workers.codec, size)
-    )
+# --- capacity -----------------------------------------------------------------------------------------------
 
 
 async def _tightest(redis: Redis) -> dict[str, Any]:
-    """INFO of the cluster's primary that has least room."""
+    """Return the INFO of the primary with the least memory."""
     found = []
     async with whole_cluster(redis, primaries=True) as nodes:
         for node in nodes:
-            with suppress(AnabranchError, RedisError, OSError):  # `_cluster` and the run itself say who is away
+            with suppress(AnabranchError, RedisError, OSError):  # unreachable nodes are reported elsewhere
                 async with asyncio.timeout(NODE_S):
                     found.append(dict(await node.info("memory")))
     return min(found, key=_room, default={})
@@ -298,61 +283,59 @@ def _room(info: dict[str, Any]) -> float:
 def _memory(
     info: dict[str, Any], spec: RunSpec, size: int, workers: int, step_s: float | None, nodes: int = 1
 ) -> Check:
-    """`nodes`: of a cluster, over which payloads spread; `info` is that of the one with least room."""
+    """Check the memory of the smallest of the `nodes` that share the payloads."""
     needed, limit = memory_needed(spec, size, workers, step_s), int(info.get("maxmemory", 0))
-    says = f"{size:,} parameters and {workers} worker{'s' * (workers != 1)} need up to {_size(needed)}"
+    says = f"{size:,} parameters and {workers} worker{'s' * (workers != 1)} need up to {size_text(needed)}"
     coarse = "" if spec.workers.codec in COARSE else 'a smaller workers.codec ("int4"), or '
     smaller = f"use {coarse}--payloads for contributions"
     if nodes > 1:
         needed = -(-needed // nodes)
-        says += f", {_size(needed)} on each of {nodes} nodes"
-        smaller = f"use {coarse}more primaries: a run spreads over those that are there when it begins"
+        says += f", {size_text(needed)} on each of {nodes} nodes"
+        smaller = f"use {coarse}more primaries: a run spreads over those that exist at its start"
     if not limit:
         total = int(info.get("total_system_memory", 0))
-        room = f"; the server has no limit, its machine {_size(total)}" if total else "; the server has no limit"
+        room = f"; the server has no limit, its machine {size_text(total)}" if total else "; the server has no limit"
         fits = not total or needed < HEADROOM * total
         return Check("memory", fits, says + room, "" if fits else smaller)
     fits = needed <= HEADROOM * limit
     return Check(
-        "memory", fits, f"{says}; maxmemory is {_size(limit)}",
-        "" if fits else f"set maxmemory to {_size(needed / HEADROOM)} or more, or {smaller}",
+        "memory", fits, f"{says}; maxmemory is {size_text(limit)}",
+        "" if fits else f"set maxmemory to {size_text(needed / HEADROOM)} or more, or {smaller}",
     )  # fmt: skip
 
 
 async def _may_be_behind(redis: Redis) -> int | None:
-    """How many bytes a replica may be behind before the server drops it; 0: any number; None if the server does not
-    say."""
+    """Return the replica lag in bytes at which the server disconnects it: 0 if unlimited, None if unknown."""
     try:
         found: Any = await redis.config_get("client-output-buffer-limit", "repl-backlog-size")
     except (CommandRefused, RedisError):
         return None
-    said = {_text(name): _text(value).replace("slave", "replica").split() for name, value in found.items()}
-    words = said.get("client-output-buffer-limit", [])
+    config = {_text(name): _text(value).replace("slave", "replica").split() for name, value in found.items()}
+    words = config.get("client-output-buffer-limit", [])
     if "replica" not in words:
         return None
-    limits = [int(words[words.index("replica") + place]) for place in (1, 2)]  # at once, and for some time
-    least = int(said.get("repl-backlog-size", ["0"])[0])  # a lower limit is not heeded
+    limits = [int(words[words.index("replica") + place]) for place in (1, 2)]  # the hard and the soft limit
+    least = int(config.get("repl-backlog-size", ["0"])[0])  # the server ignores a lower limit
     return max(min(filter(None, limits)), least) if any(limits) else 0
 
 
 def _replica(info: dict[str, Any], allowed: int | None, needed: int) -> Check:
-    """Check the buffer for replicas. While a replica is copied, the run goes on writing: about half as much as the
-    copy, over a network twice as fast as the run writes. The server has to keep all of that, or it begins the copy
-    anew, without end."""
+    """Check the replica buffer. It must hold the writes made during a full resync, or the resync restarts forever. On
+    a link twice as fast as the run writes, that is about half the data size."""
     behind = max(needed // 2, LEAST_BEHIND)
     attached = int(info.get("connected_slaves", 0))
-    has = f"{attached} attached" if attached else "none is attached" if info else "whether there is one is not known"
+    has = f"{attached} attached" if attached else "none is attached" if info else "replica count unknown"
     setting = f'client-output-buffer-limit "replica {-(-behind // 2**20)}mb 0 0"'
     if allowed is None:
         return Check(
-            "replica", None, f"{has}; how far one may be behind cannot be read (CONFIG is not permitted)",
-            f"where the provider lets you, set {setting}; sync_full in INFO must not go on growing",
+            "replica", None, f"{has}; the replica buffer limit cannot be read (CONFIG is not permitted)",
+            f"where the provider lets you, set {setting}; sync_full in INFO must not keep growing",
         )  # fmt: skip
     if allowed == 0 or allowed >= behind:
-        return Check("replica", True, f"{has}; one may be {_size(allowed) if allowed else 'any amount'} behind")
+        return Check("replica", True, f"{has}; one may be {size_text(allowed) if allowed else 'any amount'} behind")
     return Check(
         "replica", False if attached else None,
-        f"{has}; one that is {_size(allowed)} behind is copied anew, and payloads come in bursts",
+        f"{has}; one that is {size_text(allowed)} behind needs a full resync, and payloads come in bursts",
         f"CONFIG SET {setting} repl-backlog-size 256mb, and in its configuration",
     )  # fmt: skip
 
@@ -361,59 +344,44 @@ def _text(word: bytes | str) -> str:
     return word.decode() if isinstance(word, bytes) else word
 
 
-def merging_needed(spec: RunSpec, size: int, workers: int, mergers: int = 1) -> int:
-    """Bytes that each of so many needs at most: Θ, momentum and what members hold of it; of fragments in flight also
-    every worker's outer gradient and what is computed from them, in float32. Those may all be at one of them."""
-    held = 4 + 4 * (spec.merge.outer_momentum > 0) + 2 * (spec.workers.broadcast == "int4")
-    in_flight = min((1 + spec.rounds.in_flight) / spec.rounds.fragments, 1 / mergers)
-    return round(size * (held / mergers + in_flight * 4 * (workers + 3)))
-
-
 def _merging(spec: RunSpec, size: int, workers: int) -> Check:
     alone, each = (merging_needed(spec, size, workers, count) for count in (1, MERGERS))
-    shared = f"or each of {MERGERS} others (`anabranch merger`) {_size(each)}"
-    return Check("merging", None, f"the synchronizer needs up to {_size(alone)} on its machine, {shared}")
+    shared = f"or each of {MERGERS} others (`anabranch merger`) {size_text(each)}"
+    return Check("merging", None, f"the synchronizer needs up to {size_text(alone)} on its machine, {shared}")
 
 
 def _traffic(spec: RunSpec, size: int, step_s: float | None) -> Check:
     """Per worker: every fragment goes up and comes down once in a cycle of H steps."""
     up, down = encoded_bytes(spec.workers.codec, size), encoded_bytes(spec.workers.broadcast, size)
     if not step_s:
-        return Check("traffic", None, f"{_size(up)} up and {_size(down)} down per worker and {_cycle(spec)}")
+        return Check("traffic", None, f"{size_text(up)} up and {size_text(down)} down per worker and {_cycle(spec)}")
     cycles = 3600 / (spec.rounds.inner_steps * step_s)
-    return Check("traffic", None, f"{_size(cycles * up)} up and {_size(cycles * down)} down per worker and hour")
+    return Check(
+        "traffic", None, f"{size_text(cycles * up)} up and {size_text(cycles * down)} down per worker and hour"
+    )
 
 
 def _cycle(spec: RunSpec) -> str:
     return f"{spec.rounds.inner_steps} steps (rounds.inner_steps)"
 
 
-def folder_needed(spec: RunSpec, size: int, step_s: float | None = None) -> dict[str, int]:
-    """Bytes that a run directory of `up` takes at most, by what is in it."""
-    held = memory_needed(spec, size, 0, step_s)  # contributions go by the server that has no file
-    return {
-        "checkpoints": GLOBAL_BYTES * size * (spec.checkpoint.keep + 1),
-        "the server's file": max(rewritten_from(size), 2 * held) + held,  # and a new one before the old one goes
-        "journal and tape": (LeadOptions.journal_mb + LeadOptions.tape_mb) * MB,
-    }
-
-
 def _disk(folder: Path, spec: RunSpec, size: int | None, step_s: float | None) -> Check:
     existing = next(path for path in [folder.absolute(), *folder.absolute().parents] if path.exists())
     free = shutil.disk_usage(existing).free
-    says = f"{_size(free)} are free in {folder}"
+    says = f"{size_text(free)} are free in {folder}"
     if size is None:
         return Check("disk", True, says)
     parts = folder_needed(spec, size, step_s)
     needed = sum(parts.values())
-    says += f"; the run takes up to {_size(needed)} there ({', '.join(f'{k} {_size(v)}' for k, v in parts.items())})"
+    details = ", ".join(f"{name} {size_text(part)}" for name, part in parts.items())
+    says += f"; the run takes up to {size_text(needed)} there ({details})"
     if free + _taken(folder) < needed:
-        return Check("disk", False, says, "make room, or --checkpoints elsewhere")
+        return Check("disk", False, says, "free some space, or put --checkpoints elsewhere")
     return Check("disk", True, says)
 
 
 def _taken(folder: Path) -> int:
-    """Bytes of the files in it: those are not free any more, and counted in what it needs."""
+    """Sum the existing files, which already count towards the required space."""
     total = 0
     for file in folder.rglob("*"):
         with suppress(OSError):  # files come and go
@@ -421,25 +389,7 @@ def _taken(folder: Path) -> int:
     return total
 
 
-# --- words --------------------------------------------------------------------------------------------------
-
-
-def _size(value: float) -> str:
-    for limit, unit in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB")):
-        if value >= limit:
-            return f"{brief(value / limit, 3)} {unit}"
-    return f"{brief(value / 1e3, 3)} kB"
-
-
-def _rate(bytes_per_s: float) -> str:
-    bits = 8 * bytes_per_s
-    return f"{brief(bits / 1e9)} Gbit/s" if bits >= 1e9 else f"{brief(bits / 1e6, 3)} Mbit/s"
-
-
-def _time(seconds: float) -> str:
-    if seconds >= 120:
-        return f"{seconds / 60:.0f} min"
-    return f"{brief(seconds)} s" if seconds >= 0.1 else f"{brief(1000 * seconds)} ms"
+# --- - ------------------------------------------------------------------------------------------------------
 
 
 def parse_count(text: str) -> int:
@@ -449,4 +399,4 @@ def parse_count(text: str) -> int:
             return round(count)
     except ValueError:
         pass
-    raise UsageError(f"--parameters {text!r}: a number of parameters, as 125M, 1e9 or 7B")
+    raise UsageError(f"--parameters {text!r}: expected a number of parameters, such as 125M, 1e9 or 7B")

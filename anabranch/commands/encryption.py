@@ -1,4 +1,4 @@
-"""Keeps the process alive that encrypts what members of an `up` send and receive (`queue/server/tls_front.py`)."""
+"""Supervises the TLS proxy of `anabranch up` (`queue/server/tls_front.py`)."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ FIRST_WAIT_S, LONGEST_WAIT_S = 0.1, 10.0
 
 
 class Front:
-    """Listens where members connect. `ports`: where it listens, in the order of `places`."""
+    """The TLS proxy process. `ports` lists its listening ports in the order of `places`."""
 
     def __init__(self, folder: Path, host: str, places: Sequence[tuple[int | None, int]]) -> None:
-        """`places`: pairs of a port (None: any) and that of the server behind it."""
+        """`places` pairs each listening port (None for any) with the port of the server behind it."""
         self.certificate = certificate(folder)
         self.ports = [port or 0 for port, _ in places]
         self.pid = 0
-        self.tell: Callable[[str | None], None] = lambda trouble: None  # what is wrong; None: nothing
+        self.tell: Callable[[str | None], None] = lambda trouble: None  # receives an error, or None on recovery
         self._servers = [server for _, server in places]
         self._folder, self._host = folder, host
         self._process: Process | None = None
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Front]:
-        """`ServerError` if it cannot listen there."""
+        """Run the proxy during the block. Raises `ServerError` if it cannot listen."""
         try:
             await self._start()
             keeping = asyncio.create_task(self._keep(), name="keep up encryption")
@@ -59,26 +59,25 @@ class Front:
                 stdout=PIPE,
                 stderr=errors,
                 start_new_session=True,
-                env=os.environ
-                | MALLOC,  # half of the processor time: TLS allocates 256 KiB for each 16 that it reads
+                env=os.environ | MALLOC,  # halves the CPU time: TLS allocates 256 KiB for each 16 KiB read
             )
         assert process.stdout is not None
-        said = [b"", b""]
+        output = [b"", b""]
         with suppress(TimeoutError):
             async with asyncio.timeout(START_S):
-                said = [await process.stdout.readline() for _ in range(2)]  # its pid, its ports
-        if not said[1]:
+                output = [await process.stdout.readline() for _ in range(2)]  # its pid, its ports
+        if not output[1]:
             await self._end()
             lines = (self._folder / LOG_NAME).read_text(errors="replace").strip().splitlines()
-            raise ServerError(f"no member can connect: {lines[-1] if lines else 'what encrypts does not start'}")
-        self.pid, self.ports = int(said[0]), [int(port) for port in said[1].split()]
+            raise ServerError(f"no member can connect: {lines[-1] if lines else 'the TLS proxy did not start'}")
+        self.pid, self.ports = int(output[0]), [int(port) for port in output[1].split()]
 
     async def _keep(self) -> None:
-        """Start it again whenever it ends; members connect anew by themselves."""
+        """Restart the proxy whenever it exits. Members reconnect automatically."""
         while True:
             assert self._process is not None
             status = await self._process.wait()
-            log.warning("what encrypts members' connections ended with status %d: starting it again", status)
+            log.warning("the TLS proxy exited with status %d: restarting it", status)
             wait_s = FIRST_WAIT_S
             while True:
                 try:

@@ -1,4 +1,4 @@
-"""Who may do what with a run: invitations, and users for a server of one's own."""
+"""Manages invitations and role users through the server's ACL."""
 
 from __future__ import annotations
 
@@ -21,14 +21,13 @@ from anabranch.workers.member.registration import Identity
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
-FORGETS = "the server has no file for its users (aclfile): it forgets them when it is started again"
+FORGETS = "the server has no file for its users (aclfile), so they are lost when it restarts"
 MASKED, SOMEBODY = "PASSWORD", "NAME"
 
 
 async def invite(url: RunUrl, name: str, lasts_s: float | None) -> tuple[Invitation, str, list[str]]:
-    """A user of the servers who may take part under one name, his password, and what whoever invites should know. An
-    earlier invitation of that name ends."""
-    Identity(name)  # one that nobody can have is refused
+    """Create or replace a member's ACL user. Returns the invitation, its password and warnings."""
+    Identity(name)  # validates the name
     password = access.new_password()
     async with _servers(url) as (servers, notes):
         until = await access.clock(servers[0]) + math.ceil(lasts_s) if lasts_s is not None else None
@@ -42,7 +41,7 @@ async def invite(url: RunUrl, name: str, lasts_s: float | None) -> tuple[Invitat
 
 
 async def revoke(url: RunUrl, name: str) -> list[str]:
-    """End an invitation, and the connections of whoever has it, at once. `UsageError` if there is none."""
+    """Delete an invitation and close its connections. Raises `UsageError` if there is none."""
     found = False
     async with _servers(url) as (servers, notes):
         for redis in servers:
@@ -70,7 +69,7 @@ def role_lines(url: RunUrl) -> list[str]:
 
 
 async def install_roles(url: RunUrl) -> tuple[dict[str, RunUrl], list[str]]:
-    """Make these users, with new passwords: the URL of each, and what whoever does that should know."""
+    """Create the role users with new passwords. Returns their URLs and warnings."""
     made = {}
     async with _servers(url) as (servers, notes):
         for role, rules in access.role_rules(Keys(url.run)).items():
@@ -85,8 +84,7 @@ async def install_roles(url: RunUrl) -> tuple[dict[str, RunUrl], list[str]]:
 
 @asynccontextmanager
 async def _servers(url: RunUrl) -> AsyncIterator[tuple[list[Redis], list[str]]]:
-    """The run's server, or every node of its cluster, each of which has users of its own; and the server for payloads
-    if there is one that answers."""
+    """Connect to each reachable server with its own ACL: the main server or cluster nodes, and the payload server."""
     async with AsyncExitStack() as stack:
         servers, notes = [await stack.enter_async_context(operator(url))], list[str]()
         record = await read_run(servers[0], Keys(url.run))
@@ -106,12 +104,12 @@ async def _servers(url: RunUrl) -> AsyncIterator[tuple[list[Redis], list[str]]]:
             if (silence := await _silence(redis, second)) is None:
                 servers.append(redis)
             else:
-                notes.append(f"nothing was changed on the server for payloads, which members do without: {silence}")
+                notes.append(f"nothing was changed on the payload server, which is optional for members: {silence}")
         yield servers, notes
 
 
 async def _silence(redis: Redis, url: RunUrl) -> str | None:
-    """Why that server does not answer; None if it does."""
+    """Ping a server, and return the error or None."""
     try:
         with plainly(url):
             async with asyncio.timeout(ANSWER_S):

@@ -1,4 +1,4 @@
-"""What an operator does to a run from anywhere: look at it, and put commands on its control stream."""
+"""Remote operations on a run: reading its status and events, sending commands, and removing it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from anabranch.errors import (
     ServerError,
     UsageError,
 )
-from anabranch.orchestrator.core.status import findings as troubles
+from anabranch.orchestrator.core.status import findings
 from anabranch.orchestrator.core.status.view import ledger_rows
 from anabranch.orchestrator.reporting.history import History
 from anabranch.orchestrator.reporting.tape import ROUTINE
@@ -52,21 +52,20 @@ if TYPE_CHECKING:
     from redis.asyncio import Redis
 
 EVENTS_SHOWN = 12
-SAY_EVERY_S = 3.0  # what is waited for
+SAY_EVERY_S = 3.0  # interval between progress lines
 LOOK_MS = 200
 FOLLOW_MS = 2000
 PAGE = 1000  # events read at once
-REMOVING_S = 600.0  # nobody else may lead meanwhile; it goes with the run
+REMOVING_S = 600.0  # lease that locks out synchronizers; it is deleted with the run
 PATIENT_S = 10.0  # for workers that may have just left
 NOT_BEGUN, LEFT_OVER = "not begun", "gone, but for what anabranch remove takes away"
-GONE_HEARTBEATS = 3  # without one a member is gone
+GONE_HEARTBEATS = 3  # missed heartbeats after which a member is gone
 
 
 async def command(
     url: RunUrl, action: str, *, key: str = "", value: Any = None, by: str = "command line", begun: bool = True
 ) -> None:
-    """Send one command; the leader obeys it when it reads it. `UsageError` if there is no such run; `begun` False:
-    there will be, at once."""
+    """Send a command without waiting. Raises `UsageError` for an unknown run, unless `begun` is False."""
     async with operator(url) as redis:
         if begun:
             await _send(redis, url, action, key, value, by)
@@ -77,23 +76,22 @@ async def command(
 async def obeyed(
     url: RunUrl,
     action: str,
-    say: Callable[[str], None],
+    report: Callable[[str], None],
     *,
     key: str = "",
     value: Any = None,
     by: str = "command line",
 ) -> None:
-    """Send one command and wait until the leader has done it: `say` gets a line for whatever comes of it, and what
-    is waited for. `UsageError` if it is refused."""
+    """Send a command and wait for it, passing progress and results to `report`. Raises `UsageError` if rejected."""
     async with operator(url) as redis:
         keys = Keys(url.run)
         newest: Any = await redis.xrevrange(keys.tape, count=1)
         after = newest[0][0].decode() if newest else "0-0"
         identity = await _send(redis, url, action, key, value, by)
-        expected = 2 if action == "stop" else 1  # what is announced, then the last checkpoint
-        said_at, started = time.monotonic(), time.monotonic()
+        expected = 2 if action == "stop" else 1  # a stop is announced, then writes a checkpoint
+        reported_at, started = time.monotonic(), time.monotonic()
         while expected:
-            # Not polled for: after a stop the server itself may end within a moment.
+            # Block instead of polling: the server may exit right after a stop.
             found: Any = await redis.xread({keys.tape: after}, block=LOOK_MS)
             for entry, fields in found[0][1] if found else ():
                 after, event = entry.decode(), read_event(fields)
@@ -101,22 +99,22 @@ async def obeyed(
                     continue
                 if event["kind"] == "refused":
                     raise UsageError(event["reason"])
-                say(event["reason"] if event["kind"] != "checkpoint" else f"checkpoint: {event['reason']}")
+                report(event["reason"] if event["kind"] != "checkpoint" else f"checkpoint: {event['reason']}")
                 expected -= 1
-            if expected and time.monotonic() - said_at >= SAY_EVERY_S:
-                said_at = time.monotonic()
-                say(f"{await _waits_for(redis, keys)} (for {said_at - started:.0f} s; Ctrl-C: wait no longer)")
+            if expected and time.monotonic() - reported_at >= SAY_EVERY_S:
+                reported_at = time.monotonic()
+                report(f"{await _waits_for(redis, keys)} (for {reported_at - started:.0f} s; Ctrl-C stops waiting)")
 
 
 async def _waits_for(redis: Redis, keys: Keys) -> str:
     if await redis.exists(keys.lease):
-        return "waiting for the synchronizer to do it"
-    return f"no synchronizer leads run {keys.run}: one does it as soon as it is started"
+        return "waiting for the synchronizer to run the command"
+    return f"no synchronizer leads run {keys.run}: the command is queued until one starts"
 
 
 @asynccontextmanager
 async def operator(url: RunUrl, *, check: bool = True) -> AsyncIterator[Redis]:
-    """A connection for a moment; `check`: only to a server that may hold a run."""
+    """Open a short-lived connection, with the preflight check unless `check` is False."""
     async with AsyncExitStack() as stack:
         redis = connect(url, name="anabranch-operator")
         stack.push_async_callback(redis.aclose)
@@ -128,7 +126,7 @@ async def operator(url: RunUrl, *, check: bool = True) -> AsyncIterator[Redis]:
 
 async def _send(redis: Redis, url: RunUrl, action: str, key: str, value: Any, by: str) -> str:
     keys = Keys(url.run)
-    if (record := await read_run(redis, keys)) is None:  # it must not wait there for a run that is begun later
+    if (record := await read_run(redis, keys)) is None:  # a queued command must not affect a later run
         raise UsageError(await no_such_run(redis, url.run))
     if action == "set":
         key, value = setting(record.spec, key, value)
@@ -136,7 +134,7 @@ async def _send(redis: Redis, url: RunUrl, action: str, key: str, value: Any, by
 
 
 async def _refuses_writes(redis: Redis, keys: Keys) -> str | None:
-    """Why the leader cannot write, found out by a write of nothing. What the leader stored before does not say it."""
+    """Detect rejected writes with a no-op write, since the leader could not store that finding."""
     try:
         await redis.hdel(keys.state, "no such field")
     except ResponseError as error:
@@ -153,7 +151,7 @@ async def _picture(redis: Redis, keys: Keys) -> bytes | None:
 
 
 async def status(url: RunUrl) -> dict[str, Any]:
-    """The same picture as the page's, read from what the leader stored (at most about a second old)."""
+    """Read the status snapshot that the leader stores about once per second."""
     keys = Keys(url.run)
     async with operator(url) as redis:
         record = await read_run(redis, keys)
@@ -162,33 +160,33 @@ async def status(url: RunUrl) -> dict[str, Any]:
         if stored is None:
             empty: dict[str, Any] = {"release": VERSION, "run": url.run, "leader": holder is not None}
             if record is None and holder is None:
-                troubles.first(empty, troubles.no_run(await no_such_run(redis, url.run)))
+                findings.first(empty, findings.no_run(await no_such_run(redis, url.run)))
             else:
-                troubles.first(empty, troubles.no_synchronizer() if holder is None else troubles.no_picture())
+                findings.first(empty, findings.no_synchronizer() if holder is None else findings.no_picture())
             return empty
         entries: Any = []
-        with suppress(CommandRefused):  # whoever is invited sees the members, not the tape
+        with suppress(CommandRefused):  # invited members cannot read the event log
             entries = await redis.xrevrange(keys.tape, count=EVENTS_SHOWN)
         trouble = await _refuses_writes(redis, keys)
     shown = read_picture(stored)
     if trouble is not None:
-        troubles.first(shown, troubles.server(trouble))
+        findings.first(shown, findings.server(trouble))
     elif holder is None and shown["phase"] != "stopped":
-        troubles.first(shown, troubles.no_synchronizer())
+        findings.first(shown, findings.no_synchronizer())
     events = [event for _, fields in reversed(entries) if (event := read_event(fields)) is not None]
     spoken = {"release": record.release, "schema": record.schema} if record is not None else {"release": VERSION}
     return {**spoken, **shown, "leader": holder is not None, "ledger": ledger_rows(shown), "events": events}
 
 
 async def curves(url: RunUrl) -> History:
-    """What the run was like from its beginning."""
+    """Read the run's metric history."""
     async with operator(url) as redis:
         stored: Any = await redis.hgetall(Keys(url.run).history)
     return History(stored)
 
 
 async def happened(url: RunUrl, most: int) -> list[dict[str, Any]]:
-    """The newest events but for those of every round, oldest first; none for whoever is invited."""
+    """Return the latest non-routine events, oldest first. Invited members get none."""
     found: list[dict[str, Any]] = []
     async with operator(url) as redis:
         with suppress(CommandRefused):
@@ -197,12 +195,12 @@ async def happened(url: RunUrl, most: int) -> list[dict[str, Any]]:
 
 
 async def tape(url: RunUrl, *, follow: bool = False) -> AsyncIterator[dict[str, Any]]:
-    """The events that the server has, oldest first; `follow`: and whatever comes, without end."""
+    """Yield the server's events, oldest first, and with `follow` all later ones."""
     keys, after = Keys(url.run), b"0-0"
     async with operator(url) as redis:
         if await read_run(redis, keys) is None:
             raise UsageError(await no_such_run(redis, url.run))
-        newest = await last_id(redis, keys.tape)  # over a long line there is always another by the time we ask
+        newest = await last_id(redis, keys.tape)  # fix the end now: a slow link would never catch up
         while follow or order(after) < order(newest):
             options = {"block": FOLLOW_MS} if follow else {}
             found: Any = await redis.xread({keys.tape: after}, count=PAGE, **options)
@@ -215,7 +213,7 @@ async def tape(url: RunUrl, *, follow: bool = False) -> AsyncIterator[dict[str, 
 
 
 async def runs(url: RunUrl) -> list[dict[str, Any]]:
-    """What is on a server or cluster, a line's worth of each run; `url` may name any of them, or none that exists."""
+    """Summarize each run on a server or cluster. The run that `url` names need not exist."""
     found = dict[str, Holding]()
     async with operator(url) as redis, _primaries(redis) as servers:
         for server in servers:
@@ -232,8 +230,7 @@ async def runs(url: RunUrl) -> list[dict[str, Any]]:
 
 @asynccontextmanager
 async def _primaries(redis: Redis) -> AsyncIterator[list[Redis]]:
-    """All that have a share of what the server or cluster holds. `ServerUnreachable` names one that does not answer:
-    without it nobody knows what is there."""
+    """Connect to all primaries. Raises `ServerUnreachable` if one is down, since results would be incomplete."""
     async with whole_cluster(redis, primaries=True) as servers:
         for server in servers:
             with plainly(url_of(server)):
@@ -259,7 +256,7 @@ async def _line(redis: Redis, run: str, held: Holding) -> dict[str, Any]:
 
 
 async def _shown(redis: Redis, keys: Keys) -> dict[str, Any]:
-    """The stored picture; at least its phase."""
+    """Return the stored status snapshot, or at least a phase."""
     stored = await _picture(redis, keys)
     try:
         return read_picture(stored) if stored is not None else {"phase": NOT_BEGUN}
@@ -271,11 +268,10 @@ async def _shown(redis: Redis, keys: Keys) -> dict[str, Any]:
 
 
 async def remove(url: RunUrl, agree: Callable[[str], None], payloads: str = "") -> str:
-    """Remove everything that the server holds of a run, and a second one for payloads; what was done, for people.
+    """Delete a run from its main and payload servers, and return a summary.
 
-    `agree` is told what that is, and raises whatever it likes to keep it. `payloads`: the second server, as the
-    synchronizer was given it; by default the one that the run names. `UsageError` if there is no such run, or while
-    somebody leads it or takes part.
+    `agree` receives a description and may raise to cancel. `payloads` overrides the stored payload server. Raises
+    `UsageError` if the run does not exist or still has a synchronizer or members.
     """
     keys = Keys(url.run)
     async with AsyncExitStack() as stack:
@@ -284,7 +280,7 @@ async def remove(url: RunUrl, agree: Callable[[str], None], payloads: str = "") 
         if (held := await _held(servers, url.run)) is None:
             raise UsageError(await no_such_run(redis, url.run))
         record = None
-        with suppress(MessageError):  # what is damaged, or of a later release, can be removed, too
+        with suppress(MessageError):  # runs that are damaged or from a later release can be removed too
             record = await read_run(redis, keys)
         await _check_unused(redis, keys, record)
         second = await _second_server(stack, url, payloads, record)
@@ -294,25 +290,27 @@ async def remove(url: RunUrl, agree: Callable[[str], None], payloads: str = "") 
         checkpoints, _ = await look_back(redis, keys, "", 1, lambda event: event["kind"] == "checkpoint")
         where = checkpoints[0]["reason"] if checkpoints else None
         shown = await _shown(redis, keys)
-        stands = shown["phase"] if shown["phase"] in ("stopped", NOT_BEGUN) else "not stopped, but nobody leads it"
+        stands = (
+            shown["phase"] if shown["phase"] in ("stopped", NOT_BEGUN) else "not stopped, but has no synchronizer"
+        )
         size = f"{held.bytes / 1e6:,.1f} MB in " if held.bytes is not None else ""
-        saved = f"its newest checkpoint is {where}" if where else "its tape names no checkpoint"
+        saved = f"its newest checkpoint is {where}" if where else "its event log names no checkpoint"
         agree(f"run {url.run}: {stands}, {shown.get('tokens', 0):,} tokens merged, {size}{held.keys:,} keys; {saved}")
         await _remove(url, redis, servers)
     return (
-        f"run {url.run} is removed from the server; its run directory and checkpoints stay where they are, and "
-        f"bring it back: anabranch restore {shlex.quote(where or 'CHECKPOINT')} URL"
+        f"run {url.run} is removed from the server; its run directory and checkpoints are kept. To bring it back: "
+        f"anabranch restore {shlex.quote(where or 'CHECKPOINT')} URL"
     )
 
 
 async def _held(servers: Sequence[Redis], run: str) -> Holding | None:
-    """By all of them; None if they hold nothing of it."""
+    """Sum the run's usage over these servers, or return None if it has no keys."""
     found = [held for server in servers if (held := (await holdings(server, run)).get(run)) is not None]
     return reduce(Holding.with_, found) if found else None
 
 
 async def _remove(url: RunUrl, redis: Redis, servers: Sequence[Redis]) -> None:
-    """Hold the lease while the run is removed, so that nobody begins to lead it."""
+    """Hold the lease during removal, so that no synchronizer starts leading."""
     keys = Keys(url.run)
     writer = FencedWriter(redis, keys, f"remove-{secrets.token_hex(4)}")
     if await writer.acquire(REMOVING_S) is not None:
@@ -337,8 +335,8 @@ async def _check_unused(redis: Redis, keys: Keys, record: RunRecord | None) -> N
             await asyncio.sleep(LOOK_MS / 1000)
             continue
         raise UsageError(
-            f"run {keys.run}: {troubles.several(names)} {'is' if len(names) == 1 else 'are'} still there: end what "
-            f"trains, and try again {gone_s:g} s later"
+            f"run {keys.run}: {findings.several(names)} {'is' if len(names) == 1 else 'are'} still connected: stop "
+            f"all workers, and try again {gone_s:g} s later"
         )
 
 
@@ -347,7 +345,7 @@ def _led(run: str) -> str:
 
 
 async def _second_server(stack: AsyncExitStack, url: RunUrl, given: str, record: RunRecord | None) -> Redis | None:
-    """The second server, for contributions. If somebody named it, it has to be reachable."""
+    """Connect to the payload server. It must be reachable only if it was named explicitly."""
     if not (address := given or (record.payloads if record is not None else "")):
         return None
     redis = connect(url.beside(address), name="anabranch-operator", retries=0)
@@ -359,5 +357,5 @@ async def _second_server(stack: AsyncExitStack, url: RunUrl, given: str, record:
     except ServerError:
         if given:
             raise
-        return None  # it has no disk, and what it holds runs out by itself
+        return None  # it is diskless, and its keys expire
     return redis

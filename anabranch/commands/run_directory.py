@@ -1,9 +1,8 @@
-"""The folder of a run on the machine that leads it.
+"""The run directory (mode 0700) on the synchronizer's machine.
 
-It (mode 0700) holds `data/` (the server's append-only file), `checkpoints/`, `tape.jsonl` and its older parts,
-`journal/`, `token` (for the page's control API), `password`, `host`, `port`, `page-port` and `payloads-port` (so that
-another `up` goes on under the same addresses), `url` (what others join with), `server-url` (the server itself, from
-this machine), `tls` (whether members' connections are encrypted) and `certificate.pem` (with its key).
+It holds `data/` (the append-only file), `checkpoints/`, `tape.jsonl` (the event log, rotated), `journal/`, `token`
+(for the control API), `url` (for joining), `server-url` (local access), `tls` and `certificate.pem` (with its key).
+`password`, `host`, `port`, `page-port` and `payloads-port` keep the addresses stable across restarts.
 """
 
 from __future__ import annotations
@@ -54,11 +53,11 @@ class RunDirectory:
             self._lock = None
 
     def secret(self, name: str) -> str:
-        """The secret in the file, made up at the first call."""
+        """Read a secret, generating it on first use."""
         return self.remember(name, lambda: secrets.token_urlsafe(24))
 
     def remember(self, name: str, make: Callable[[], str]) -> str:
-        """The text in file `name`; if there is none yet, what `make()` gives is written there."""
+        """Read the file `name`, initializing it with `make()` if it is missing or empty."""
         path = self.path / name
         text = path.read_text(encoding="utf-8").strip() if path.exists() else ""
         if not text:  # an empty password would let everybody in
@@ -66,22 +65,20 @@ class RunDirectory:
         return text
 
     def encrypts(self, host: str, wanted: bool | None) -> bool:
-        """Whether members' connections are encrypted. A directory that was used before keeps what it had: its workers
-        know a URL. Call it before anything else is made there."""
+        """Decide whether to use TLS. A used directory keeps its choice, because its workers already have a URL. Call
+        this before creating anything else there."""
         outside = not (host in ("localhost", "::1") or host.startswith("127."))
-        if wanted is None and outside and not has_begun(self.path):  # whatever a try said that failed
+        if wanted is None and outside and not has_begun(self.path):  # ignore the choice of a failed first start
             wanted = True
         if wanted is not None:
             self.write("tls", "yes" if wanted else "no")
         encrypted = self.remember("tls", lambda: "no") == "yes"
         if outside and not encrypted:
-            log.warning("what members send is not encrypted: --tls does that, and prints a new line to join with")
+            log.warning("connections are not encrypted: --tls enables encryption and prints a new join command")
         return encrypted
 
     def _unusable(self, error: OSError) -> UsageError:
-        return UsageError(
-            f"--dir {self.path}: {error.strerror or error}; choose a folder that can be made, and written to"
-        )
+        return UsageError(f"--dir {self.path}: {error.strerror or error}; choose a writable folder")
 
     def _open(self, name: str, flags: int) -> int:
         try:
@@ -90,7 +87,7 @@ class RunDirectory:
             raise self._unusable(error) from None
 
     def write(self, name: str, text: str) -> None:
-        """Put the text into a file, which has its old one until the new one is whole: the disk may be full."""
+        """Replace a file atomically, so that a full disk cannot truncate it."""
         new = f"{name}.new"
         descriptor = self._open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         try:
@@ -103,13 +100,12 @@ class RunDirectory:
             raise self._unusable(error) from None
 
     def stored_host(self) -> str:
-        """Where the server of the last `up` listened, so that who joined from elsewhere finds it again."""
+        """Return the previous listening address, so that remote workers can reconnect."""
         path = self.path / "host"
         return (path.read_text(encoding="utf-8").strip() if path.exists() else "") or LOOPBACK
 
     def stored_port(self, name: str = "port") -> int | None:
-        """A port of the last `up` (`port`: the server's, `page-port`), if nobody else listens there now: the log says
-        so if somebody does."""
+        """Return a previously used port, or None with a warning if it is now taken."""
         path = self.path / name
         text = path.read_text(encoding="utf-8").strip() if path.exists() else ""
         if not text.isdecimal():
@@ -118,5 +114,5 @@ class RunDirectory:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind((LOOPBACK, int(text)))
             return int(text)
-        log.warning("%s %s of the last time is in use by another process: others need the new one", name, text)
+        log.warning("the previous %s %s is in use by another process: clients need the new one", name, text)
         return None

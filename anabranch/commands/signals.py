@@ -1,7 +1,7 @@
-"""How a process is asked to end: the only place with signal handlers, for the command line alone.
+"""The CLI's signal handlers.
 
-SIGINT (Ctrl-C), SIGTERM and SIGHUP (the terminal is gone) are one wish: finish what is in flight and leave. A second
-one ends the process at once, and with it every child. SIGHUP stays ignored where `nohup` says so.
+SIGINT, SIGTERM and SIGHUP (unless ignored by `nohup`) request a graceful shutdown. A second signal immediately
+terminates the process and its children.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from anabranch.workers.notice import is_for_a_fork
 
 
 def call_on_signals(ask: Callable[[str], None]) -> None:
-    """`ask(name of the signal)` in the main thread, in the middle of whatever it does, from now on."""
+    """Install handlers that call `ask` with the signal's name, interrupting the main thread."""
     handle = _once(ask)
     for number in _numbers():
         signal.signal(number, lambda number, _frame: handle(number))

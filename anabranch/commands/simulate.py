@@ -1,4 +1,4 @@
-"""`anabranch simulate`: what the simulator finds, as tables for people."""
+"""Formats the simulator's results as tables."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ from anabranch.simulate.what_if import what_if as play_again
 from anabranch.spec import RunSpec
 
 SLOW_MERGE = 1.0  # cores that merging keeps busy
-HELPS = 50.0  # per cent of what work is worth on a fast network: less is said
+HELPS = 50.0  # warn if a worker's tokens are worth less than this percentage of those from a fast link
 
 Result = dict[str, Any]
 
 
 @dataclass(frozen=True)
 class Shown:
-    """A table with a line above and lines below; its first column are names."""
+    """A table with a title and notes. Its first column holds names."""
 
     title: str
     head: list[str]
@@ -84,21 +84,21 @@ def bandwidth(result: Result) -> Shown:
         ours.append(brief(cell["gbit_s"], 3))
         theirs.append(f"{cell['gbit_s_published']:g}")
     return Shown(
-        "Gbit/s of a site to spend so much of its time computing; 5 billion parameters",
+        "Gbit/s per site needed for each compute utilization; 5 billion parameters",
         ["training, sites, step", *(f"{share} %" for share in UTILIZATION)],
         _in_pairs(rows),
-        [f"off by {result['max_abs_error']:.1%} at most, without the last column of data-parallel, which is odd"],
+        [f"off by {result['max_abs_error']:.1%} at most, without the last column of data-parallel, an outlier"],
     )
 
 
 def _in_pairs(rows: dict[str, list[list[str]]]) -> list[list[str]]:
-    """Ours, and below it what was published."""
+    """Place each published row below the simulated one."""
     return [row for name, (ours, theirs) in rows.items() for row in ([name, *ours], ["  published", *theirs])]
 
 
 def heterogeneous(result: Result) -> Shown:
     return Shown(
-        f"{result['learners']} learners, the slowest 18 % behind, steps scatter by 10 %; in % (published)",
+        f"{result['learners']} learners, the slowest 18 % behind, step times vary by 10 %; in % (published)",
         ["rounds wait for", "pace", "goodput", "tokens merged"],
         [
             [
@@ -107,13 +107,13 @@ def heterogeneous(result: Result) -> Shown:
             ]
             for cell in result["cells"]
         ],
-        ["pace: rounds, as a share of those that the fastest alone would pace"],
+        ["pace: round rate relative to the fastest learner alone"],
     )  # fmt: skip
 
 
 def scavenging(result: Result) -> Shown:
     return Shown(
-        f"more than {result['learners']} learners for the first half of the work: time to all of it (published)",
+        f"more than {result['learners']} learners for the first half of the work: total time (published)",
         ["more learners", "time"],
         [[f"{cell['more']:.0f} %", f"{cell['time']:.2f} ({cell['time_published']:.2f})"] for cell in result["cells"]],
         [],
@@ -128,11 +128,11 @@ TABLES: dict[str, tuple[Callable[[int], Result], Callable[[Result], Shown]]] = {
 }
 
 
-# --- one's own fleet ------------------------------------------------------------------------------------------
+# --- custom fleets --------------------------------------------------------------------------------------------
 
 
 def chips(fleet: Fleet, seed: int) -> tuple[Result, Shown]:
-    """How to train on chips of one kind."""
+    """Compare training setups on identical chips."""
     result = estimate(fleet, seed)
     learners = result["learners"]
     rows = [
@@ -151,18 +151,18 @@ def chips(fleet: Fleet, seed: int) -> tuple[Result, Shown]:
 
 
 def link_gbit(link: str) -> float:
-    """`UsageError` for a rate that is none."""
+    """Parse `--link` into Gbit/s."""
     if not (rate := bytes_per_s(link)):
         raise UsageError(f"--link {link!r}: a rate is a number above 0 and kbit, Mbit or Gbit, as in 10Gbit")
     return 8 * rate / 1e9
 
 
 def day(path: Path, spec: RunSpec, seed: int) -> tuple[Result, Shown]:
-    """What the machines that a file describes train in a day."""
+    """Simulate one day on the fleet in this file."""
     result = play_day(read_plan(path), spec, seed)
     notes = [
-        f"together {quantity(result['tokens_per_day'])} tokens a day at a goodput of {result['goodput']:.0f} %; "
-        f"data-parallel, step by step: {quantity(result['barrier_tokens_per_day'])}"
+        f"in total {quantity(result['tokens_per_day'])} tokens a day at a goodput of {result['goodput']:.0f} %; "
+        f"synchronous data-parallel: {quantity(result['barrier_tokens_per_day'])}"
     ]
     late = [_too_late(row, result["version_s"]) for row in result["workers"] if row["worth"] < HELPS]
     notes += late
@@ -172,7 +172,7 @@ def day(path: Path, spec: RunSpec, seed: int) -> tuple[Result, Shown]:
             f"(H = {result['final_inner_steps']}); --set merge.matrix=radial merges faster"
         )
     if late and not spec.rounds.adaptive:
-        notes.append("try --set rounds.inner_steps=auto: as many as the fleet learns most with")
+        notes.append("try --set rounds.inner_steps=auto, which adapts the sync interval to network speed")
     if result["cost_per_day"] and result["cost_per_billion_tokens"] is not None:
         notes.append(f"{result['cost_per_billion_tokens']:.2f} for a billion tokens")
     rows = [
@@ -194,16 +194,16 @@ def _too_late(row: Result, version_s: float) -> str:
 
 
 def sweep(
-    path: Path, spec: RunSpec, sweeps: Sequence[str], seed: int, say: Callable[[str], None]
+    path: Path, spec: RunSpec, sweeps: Sequence[str], seed: int, report: Callable[[str], None]
 ) -> tuple[Result, Shown]:
     """The same day under every combination of one or two settings' values, as in `rounds.quorum=1,2,4`."""
     if len(sweeps) > 2:
-        raise UsageError(f"--sweep: a table has two sides, and {len(sweeps)} settings were given")
+        raise UsageError(f"--sweep: at most two settings are supported, but {len(sweeps)} were given")
     keys, values = zip(*(_values(item) for item in (*sweeps, "")[:2]), strict=True)
     plan, cells = read_plan(path), []
     for first, second in itertools.product(*values):
         chosen = [f"{key}={value}" for key, value in zip(keys, (first, second), strict=True) if key]
-        say(", ".join(chosen))
+        report(", ".join(chosen))
         found = play_day(plan, changed(spec, chosen), seed)
         cells.append({"set": chosen, **{key: found[key] for key in ("goodput", "tokens_per_day", "rounds_per_hour")}})
     best = max(cells, key=lambda cell: cell["tokens_per_day"])
@@ -236,9 +236,9 @@ def calibrated(runs: Sequence[Path]) -> tuple[Result, Shown]:
     return result, Shown(
         f"{result['seconds'] / 60:.0f} minutes, a synchronization of {result['synchronization_s']:.1f} s every "
         f"{result['every_s']:.0f} s",
-        ["policy", "requests late because of it, expected"],
+        ["policy", "expected late requests due to sync"],
         rows,
-        ["judged by the half that nothing was chosen by; schedule: if the load were known", f"best: {best}"],
+        ["evaluated on the held-out half; schedule assumes that the load is known", f"best: {best}"],
     )
 
 
@@ -257,5 +257,5 @@ def what_if(paths: Sequence[Path], overrides: Sequence[str], seed: int) -> tuple
         f"{result['workers']} workers, {result['seconds']:.0f} s",
         ["", "rounds/min", "tokens merged", "goodput"],
         rows,
-        ["played: its machines in the simulator, as it was set", "changed: the same with what you set"],
+        ["played: simulated with the recorded settings", "changed: simulated with your overrides"],
     )

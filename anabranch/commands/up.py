@@ -43,7 +43,7 @@ _FIT_S = 1.0
 
 @dataclass(frozen=True)
 class Led:
-    """What is running. `url`: what members of this machine join with; `page`: its address, "" without one."""
+    """A running synchronizer, with its local join `url` and its status `page` address ("" if disabled)."""
 
     url: RunUrl
     page: str
@@ -53,7 +53,7 @@ class Led:
 
 @dataclass(frozen=True)
 class Up(Led):
-    """`front`: what encrypts, if anything does."""
+    """Adds the embedded server and the optional TLS proxy."""
 
     server: EmbeddedServer
     front: Front | None = None
@@ -69,11 +69,11 @@ async def bring_up(
     port: int | None = None,
     tls: bool | None = None,
 ) -> AsyncIterator[Up]:
-    """Start everything; on leaving the block the synchronizer stores what is decided and the server stops.
+    """Run the server and synchronizer during the block. On exit, pending decisions are stored first.
 
-    `host`: where the server listens; anything but loopback makes the run joinable from other machines. `tls`: whether
-    members' connections are encrypted. None: as it was in this directory; in a new one on loopback, and encrypted if
-    others can join."""
+    `host` and `tls` default to the directory's previous values. A new directory uses loopback, and enables TLS for
+    any other host.
+    """
     directory = RunDirectory(path)
     directory.lock()
     try:
@@ -84,7 +84,7 @@ async def bring_up(
             url = joining = RunUrl.parse(f"{server.url}?run={run}")
             if front is not None:
                 joining = _through(front, url, host)
-            if given:  # only now: one on which nothing can listen must not be kept
+            if given:  # store the host only after listening on it has succeeded
                 directory.write("host", given)
             directory.write("url", reachable_url(joining, host))
             directory.write("server-url", str(url))
@@ -100,20 +100,19 @@ async def bring_up(
 
 
 def _host_of_last_time(directory: RunDirectory) -> str:
-    """Loopback if the machine is in another network now."""
+    """Return the stored host, or loopback if this machine no longer has that address."""
     host = directory.stored_host()
     try:
         free_port(host)
     except ServerError as error:
-        log.warning("%s: others cannot join until `up` is given the machine's address now (--host)", error)
+        log.warning("%s: remote workers cannot join until `up` is given the current address (--host)", error)
         return LOOPBACK
     return host
 
 
 @asynccontextmanager
 async def at_rest(path: Path, run: str) -> AsyncIterator[RunUrl]:
-    """The run that `up` keeps in a folder, by its server, which runs for this block alone. `UsageError` while an `up`
-    is using it."""
+    """Start a run directory's server for this block only. Raises `UsageError` while `up` is using it."""
     directory = RunDirectory(path)
     directory.lock()
     try:
@@ -133,8 +132,7 @@ async def _servers(
     *,
     encrypted: bool,
 ) -> tuple[EmbeddedServer, LeadOptions, Front | None]:
-    """The run's server, the one for payloads if there is to be one, and what encrypts before both. With that the
-    servers themselves are reached from this machine only."""
+    """Start the main server, the optional payload server and the TLS proxy. With TLS, servers bind to loopback."""
     ports = [port or directory.stored_port()]
     place = ServerOptions(directory.path / "data", host, ports[0], password=directory.secret("password"))
 
@@ -147,7 +145,7 @@ async def _servers(
         ports.append(directory.stored_port("payloads-port"))
         folder = directory.path / "payloads"
         folder.mkdir(exist_ok=True)
-        if (users := place.directory / access.USERS_FILE).exists():  # whoever is invited may use both
+        if (users := place.directory / access.USERS_FILE).exists():  # invitations apply to both servers
             shutil.copy(users, folder)
         servers.append(await start(replace(place, directory=folder, port=ports[1], appendfsync="off")))
         options = replace(options, payloads=str(servers[1].port))
@@ -166,7 +164,7 @@ async def _servers(
 
 
 async def _synchronizers(url: RunUrl, payloads: str) -> RunUrl:
-    """The same for a user who may lead the run and not, as whoever has its password, do anything to the server."""
+    """Create a least-privilege user for the synchronizer, and return its URL."""
     user, password = access.role_user(url.run, "up"), access.new_password()
     rules = access.role_rules(Keys(url.run))["synchronizer"]
     for place in (url, *([url.beside(payloads)] if payloads.isdecimal() else [])):
@@ -179,14 +177,14 @@ async def _synchronizers(url: RunUrl, payloads: str) -> RunUrl:
 
 
 def _through(front: Front, url: RunUrl, host: str) -> RunUrl:
-    """The same run by way of what encrypts."""
+    """Rewrite the URL to go through the TLS proxy."""
     parts, address = urlsplit(url.server), address_of(host)
     place = f"{parts.netloc.rpartition('@')[0]}@{f'[{address}]' if ':' in address else address}:{front.ports[0]}"
     return replace(url, server=f"rediss://{place}{parts.path}", cert=front.certificate)
 
 
 async def _fit_file(server: EmbeddedServer, synchronizer: Synchronizer) -> None:
-    """Say to the server how large the model is, once that is known."""
+    """Size the append-only file for the model, once its layout is known."""
     while True:
         if (model := synchronizer.global_model) is not None and model.layout is not None:
             await asyncio.to_thread(server.expect, sum(fragment.size for fragment in model.layout.fragments))
@@ -198,7 +196,7 @@ async def _fit_file(server: EmbeddedServer, synchronizer: Synchronizer) -> None:
 async def lead(
     url: RunUrl, spec: RunSpec | None, directory: RunDirectory | None, options: LeadOptions
 ) -> AsyncIterator[Led]:
-    """Synchronizer and page, against a server that is there."""
+    """Run the synchronizer and status page against an existing server."""
     sinks = [parse_sink(text) for text in options.sinks]
     if options.alert_url is not None:
         check_receiver(options.alert_url)
@@ -211,7 +209,7 @@ async def lead(
             address = ""
             if options.page is not None:
                 page = options.page
-                if directory is not None:  # where it was the last time, unless said otherwise
+                if directory is not None:  # default to the previous port
                     port = page.port or directory.stored_port("page-port") or 0
                     page = replace(page, port=port, token=directory.secret("token"))
                 address = await stack.enter_async_context(serve_page(synchronizer, page))
@@ -247,8 +245,7 @@ def reachable_url(url: RunUrl, host: str) -> str:
 
 
 async def members_left(synchronizer: Synchronizer, within_s: float = LEAVE_S) -> None:
-    """Wait until all members of a stopped run have left. A member that has not heard of the stop by the time the
-    server is gone would wait for the server to come back."""
+    """Wait for the members of a stopped run to leave. One that missed the stop would wait for the server forever."""
     with suppress(TimeoutError):
         async with asyncio.timeout(within_s):
             while (core := synchronizer.core) is not None and any(m.live for m in core.state.members.values()):  # noqa: ASYNC110

@@ -1,4 +1,4 @@
-"""LoRA adapters as the PEFT library keeps them: what `anabranch export` writes for a run that trained only those."""
+"""Exports LoRA adapters in PEFT's folder format."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from anabranch.model import Float32
 
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
-_PREFIX = "base_model.model."  # what PEFT's wrapper adds to every name
+_PREFIX = "base_model.model."  # added to every name by PEFT's wrapper
 _LORA = re.compile(
     re.escape(_PREFIX) + r"(?P<module>.+)\.(?:lora_(?P<part>A|B|magnitude_vector)\.(?P<adapter>[^.]+)\.weight"
     r"|lora_(?P<embedding>embedding_[AB])\.(?P<adapter_of_embedding>[^.]+)"
     r"|modules_to_save\.(?P<adapter_of_whole>[^.]+)\.(?P<whole>.+))"
 )
-_INITS = (True, False, "gaussian", "eva", "orthogonal")  # of `init_lora_weights`: those that leave the base as it is
+_INITS = (True, False, "gaussian", "eva", "orthogonal")  # `init_lora_weights` values that keep the base unchanged
 
 
 def is_adapter(tensors: Mapping[str, Float32]) -> bool:
-    """Whether these are what a PEFT model trains, and not a whole model."""
+    """Whether the tensors are a PEFT adapter rather than a full model."""
     return any(_LORA.fullmatch(name) for name in tensors)
 
 
 def check_adapters(model: Any) -> None:
-    """`UsageError` for a PEFT model whose frozen weights are not those of the base model it was made from: other
-    members would have others, and the adapters mean nothing on the original."""
+    """Reject adapter initializations that modify the frozen weights, which would then differ between members and from
+    the original base model."""
     configs = getattr(model, "peft_config", None)
     for name, config in configs.items() if isinstance(configs, dict) else ():
         if (init := _changes_base(getattr(config, "init_lora_weights", True))) is not None:
@@ -51,15 +51,11 @@ def adapter_of(
     config: Path | None,
     kept: Mapping[str, Any] | None = None,
 ) -> tuple[dict[str, Float32], dict[str, Any]]:
-    """Tensors and config of a folder for PEFT's `from_pretrained`.
+    """Return the tensors and config for PEFT's `from_pretrained`.
 
-    `config`: an adapter_config.json or a folder with one, of which everything is kept that decides what the adapters
-    do (scale, patterns, rsLoRA, DoRA …); or the base model's folder. `kept`: such configs by adapter, as the run has
-    them (since 0.2.0). Without either, rank and modules are told by the tensors, the scale by the options of the task
-    `hf`.
-
-    `CheckpointError` for tensors that are no plain LoRA, or not what the config describes; `UsageError` if nothing
-    tells the scale.
+    `config` is an adapter_config.json, its folder, or the base model's folder. `kept` holds the configs stored in the
+    run (since 0.2.0). Without either, ranks and modules come from the tensors and the scale from the `hf` task's
+    options. Raises `CheckpointError` for unsupported or mismatched tensors, and `UsageError` if the scale is unknown.
     """
     found = {name: _LORA.fullmatch(name) for name in tensors}
     matches = {name: match.groupdict() for name, match in found.items() if match is not None}
@@ -67,19 +63,21 @@ def adapter_of(
         match["adapter"] = match["adapter"] or match["adapter_of_embedding"] or match["adapter_of_whole"]
     if others := sorted(found.keys() - matches.keys()):
         raise CheckpointError(
-            f"{others[0]!r} (one of {len(others)}) is no weight of a LoRA adapter, so this is no plain one: use "
+            f"{others[0]!r} (one of {len(others)}) is not a plain LoRA weight: use "
             "--format safetensors, and load it with PEFT's set_peft_model_state_dict"
         )
     if len(adapters := sorted({match["adapter"] for match in matches.values()})) > 1:
-        raise CheckpointError(f"several adapters ({', '.join(adapters)}) are no one folder: use --format safetensors")
+        raise CheckpointError(
+            f"several adapters ({', '.join(adapters)}) do not fit in one folder: use --format safetensors"
+        )
     first, second = ("A", "embedding_A"), ("B", "embedding_B")
     part_of = {name: match["part"] or match["embedding"] for name, match in matches.items()}
     ranks = {match["module"]: tensors[name].shape[0] for name, match in matches.items() if part_of[name] in first}
     halves = {match["module"] for name, match in matches.items() if part_of[name] in second}
     if odd := sorted(halves ^ ranks.keys()):
         raise CheckpointError(
-            f"of the adapters of {odd[0]} (one of {len(odd)}) only one half was trained, and the frozen half is in "
-            "no checkpoint: use --format safetensors"
+            f"only one half of the adapter of {odd[0]} (one of {len(odd)}) was trained, and checkpoints omit the "
+            "frozen half: use --format safetensors"
         )
     dora = "magnitude_vector" in part_of.values()
     told = _told(config, (kept or {}).get(adapters[0]) if adapters else None)
@@ -92,7 +90,7 @@ def adapter_of(
         "inference_mode": True,
     }
     described = {"r": max(ranks.values(), default=0), **plain, **({"use_dora": True} if dora else {})}
-    described["init_lora_weights"] = True  # of new ones; these are given
+    described["init_lora_weights"] = True  # irrelevant, since the weights are loaded
     whole = {match["module"] for match in matches.values() if match["whole"]}
     _describe_whole(described, whole)
     _check_described(ranks, described, told, dora=dora)
@@ -114,7 +112,7 @@ def _describe_whole(described: dict[str, Any], modules: set[str]) -> None:
 
 
 def _told(config: Path | None, kept: object) -> dict[str, Any]:
-    """PEFT's own description of the adapters: the one that `config` names, else what the run kept; {} if none."""
+    """Return the PEFT config from `config`, or else the one stored in the run, or {}."""
     if (path := _adapter_config(config)) is not None:
         return _read(path)
     return dict(kept) if isinstance(kept, dict) else {}
@@ -128,12 +126,12 @@ def _adapter_config(config: Path | None) -> Path | None:
 def _check_described(
     ranks: Mapping[str, int], described: Mapping[str, Any], told: Mapping[str, Any], *, dora: bool
 ) -> None:
-    """`CheckpointError` unless the config is that of these tensors."""
+    """Raise `CheckpointError` unless the config matches the tensors."""
     if (kind := described["peft_type"]) != "LORA":
         raise CheckpointError(f"{ADAPTER_CONFIG}: peft_type is {kind!r}, the checkpoint has LoRA adapters")
     if (init := _changes_base(told.get("init_lora_weights", True))) is not None:
         raise CheckpointError(
-            f"{ADAPTER_CONFIG}: init_lora_weights = {init!r} changed the base model, so these adapters mean nothing "
+            f"{ADAPTER_CONFIG}: init_lora_weights = {init!r} changed the base model, so these adapters are invalid "
             "on the original one: use --format safetensors, beside the base as it was trained on"
         )
     if told and dora != bool(told.get("use_dora", False)):
@@ -144,7 +142,7 @@ def _check_described(
     for module, rank in sorted(ranks.items()):
         if (wanted := _by_pattern(described.get("rank_pattern") or {}, module, described["r"])) != rank:
             raise CheckpointError(
-                f"{module} has adapters of rank {rank}, the config says {wanted} (r and rank_pattern): name the "
+                f"{module} has adapters of rank {rank}, the config has {wanted} (r and rank_pattern): name the "
                 f"{ADAPTER_CONFIG} of the adapters that were trained with --config, or use --format safetensors"
             )
 
@@ -155,7 +153,7 @@ def _by_pattern(patterns: Mapping[str, int], module: str, otherwise: int) -> int
 
 
 def scale_of(described: Mapping[str, Any], module: str, rank: int) -> float:
-    """What PEFT multiplies a module's adapters with."""
+    """Return the scale that PEFT applies to a module's adapter."""
     alpha = _by_pattern(described.get("alpha_pattern") or {}, module, described["lora_alpha"])
     return float(alpha / (math.sqrt(rank) if described.get("use_rslora") else rank))
 
@@ -169,7 +167,7 @@ def _scale_and_base(task: Mapping[str, Any], config: Path | None, told: Mapping[
         told = {"lora_alpha": options.get("lora_alpha", 16)}
     if "lora_alpha" not in told:
         raise UsageError(
-            "this run trained LoRA adapters, and nothing says how they are scaled (lora_alpha): name the "
+            "this run trained LoRA adapters, but their scale is unknown (lora_alpha): name the "
             f"{ADAPTER_CONFIG} that PEFT's save_pretrained wrote with --config, or use --format safetensors"
         )
     return {**told, "base_model_name_or_path": base}

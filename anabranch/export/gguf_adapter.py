@@ -1,4 +1,4 @@
-"""LoRA adapters as llama.cpp and Ollama take them: one GGUF file, to be used with the base model's."""
+"""Exports LoRA adapters as one GGUF file, which llama.cpp and Ollama load alongside the base model."""
 
 from __future__ import annotations
 
@@ -20,13 +20,11 @@ _LORA = re.compile(r"base_model\.model\.(.+)\.lora_([AB])\.weight")
 
 
 def write_gguf(path: Path, tensors: Mapping[str, Float32], described: Mapping[str, Any], base: Path) -> None:
-    """`tensors` and `described` as `adapters.adapter_of` gives them; `base`: the base model's folder.
-
-    `UsageError` for what GGUF has no name for."""
+    """Write the output of `adapter_of` for the model in folder `base`. Raises `UsageError` if GGUF cannot hold it."""
     try:
         import gguf
     except ImportError:
-        raise UsageError("--format gguf needs gguf: pip install 'anabranch[gguf]'") from None
+        raise UsageError("--format gguf needs gguf: pip install gguf") from None
     try:
         config = json.loads((base / "config.json").read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
@@ -65,7 +63,7 @@ def write_gguf(path: Path, tensors: Mapping[str, Float32], described: Mapping[st
 
 
 def _turned(rows: Float32, heads: int) -> Float32:
-    """Rows of a query's or key's matrix in GGUF's order: there a head's two halves take turns."""
+    """Permute query or key rows into GGUF's order, which interleaves the two halves of each head."""
     halves = rows.reshape(heads, 2, rows.shape[0] // heads // 2, *rows.shape[1:])
     turned: Float32 = halves.swapaxes(1, 2).reshape(rows.shape)
     return turned

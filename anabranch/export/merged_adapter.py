@@ -15,10 +15,9 @@ log = logging.getLogger("anabranch.export")
 def write_merged(
     out: Path, adapter: Path, base: str | None, architecture: Mapping[str, Any], max_shard_mb: int
 ) -> None:
-    """Write the whole model of the PEFT folder `adapter`, in files of that size at most, and the base's tokenizer, if
-    it has one. `architecture`: its config.json, as far as it is known."""
+    """Write the base model with the PEFT folder `adapter` merged in, and its tokenizer if it has one."""
     if base is None:
-        raise UsageError("nothing says which base model these adapters belong to: name its folder with --config")
+        raise UsageError("the base model of these adapters is unknown: name its folder with --config")
     import transformers
     from peft import PeftModel
 
@@ -27,9 +26,9 @@ def write_merged(
     try:
         model = kind.from_pretrained(base, dtype="auto")
     except (OSError, ValueError) as error:
-        raise UsageError(f"{base}: no model that transformers loads: {error!s:.300}; name it with --config") from None
+        raise UsageError(f"{base}: transformers cannot load it: {error!s:.300}; name it with --config") from None
     if getattr(model, "is_quantized", False):
-        log.info("%s is in few bits: what it rounded away stays away; name the whole model with --config", base)
+        log.info("%s is quantized, and the export keeps its rounding error; name the original with --config", base)
         model = model.dequantize()
     dtype = model.dtype  # added up in float32, and rounded once
     merged = PeftModel.from_pretrained(model.float(), adapter).merge_and_unload().to(dtype)

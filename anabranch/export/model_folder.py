@@ -1,10 +1,7 @@
-"""`anabranch export`: a checkpoint's model as a folder that others load, such as `from_pretrained` of transformers.
+"""`anabranch export`: writes a checkpoint as a folder for `from_pretrained`. For adapters, see `adapters.py`.
 
-A checkpoint's tensors have the names that the model gives them in memory. With transformers installed, names and
-shapes are compared with the architecture that the config names before anything is written, and tensors get the names
-that `save_pretrained` would give them: some models keep in one what is published in several.
-
-Where a run trained only LoRA adapters, what comes out is a folder for PEFT (`export/adapters.py`).
+Checkpoints use the in-memory tensor names. If transformers is installed, names and shapes are first validated against
+the architecture, then converted as `save_pretrained` would: some models fuse tensors in memory.
 """
 
 from __future__ import annotations
@@ -38,19 +35,19 @@ Format = Literal["hf", "safetensors", "gguf", "merged"]
 CONFIG = "config.json"
 INDEX = "model.safetensors.index.json"
 WEIGHTS = "model.safetensors"
-BESIDE_CONFIG = (  # what `save_pretrained` of a model, tokenizer or processor writes beside config.json
+BESIDE_CONFIG = (  # files that `save_pretrained` of a model, tokenizer or processor writes
     "generation_config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json",
     "added_tokens.json", "vocab.json", "vocab.txt", "merges.txt", "tokenizer.model", "spiece.model",
     "chat_template.jinja", "chat_template.json", "preprocessor_config.json", "processor_config.json",
 )  # fmt: skip
 WITH_WEIGHTS = (CONFIG, INDEX, "*.safetensors")
 
-Tensors = dict[str, NDArray[Any]]  # float32, and int64 where something is counted
+Tensors = dict[str, NDArray[Any]]  # float32, or int64 for counters
 
 
 @dataclass(frozen=True)
 class ExportOptions:
-    """`config`: a config.json or a folder that has one; None: as the run kept it, or that of `task.options.model`."""
+    """`config` is a config.json or its folder. The default is the run's stored config, or `task.options.model`."""
 
     format: Format = "hf"
     config: Path | None = None
@@ -58,10 +55,9 @@ class ExportOptions:
 
 
 def export_checkpoint(where: str | Path, out: Path, options: ExportOptions | None = None) -> list[str]:
-    """Export the checkpoint (or a run directory's newest one) to the new folder `out`; the names of its files.
+    """Atomically export a checkpoint (or a run directory's newest) to `out`, and return the file names.
 
-    `out` appears complete or not at all. UsageError for what cannot be asked for, CheckpointError for a checkpoint
-    that is damaged or of another architecture; both before anything is written.
+    Invalid options raise `UsageError`, and a damaged or mismatched checkpoint `CheckpointError`, before any write.
     """
     options = options or ExportOptions()
     if options.format == "safetensors" and options.config is not None:
@@ -85,7 +81,7 @@ def export_checkpoint(where: str | Path, out: Path, options: ExportOptions | Non
         tensors = _fitting(tensors, config, restored, folder)
         beside = folder if options.config is None or options.config.is_dir() else None
         if folder is None and (beside := _from_hub(restored, BESIDE_CONFIG)) is None and (names := _names(restored)):
-            log.warning("no tokenizer comes along: %s is not on this machine; name it with --config", names[0])
+            log.warning("no tokenizer is exported: %s is not on this machine; name it with --config", names[0])
     with _appearing(out) as temporary:
         _write_shards(temporary, tensors, options.max_shard_mb * 1_000_000)
         if config is not None:
@@ -119,16 +115,16 @@ def _export_adapter(restored: Restored, tensors: Tensors, out: Path, options: Ex
 def _local(model: str | None) -> Path:
     """The folder of a base model, which may be the one that the hub's cache keeps."""
     if model is None:
-        raise UsageError("nothing says which base model these adapters belong to: name its folder with --config")
+        raise UsageError("the base model of these adapters is unknown: name its folder with --config")
     if Path(model).is_dir():
         return Path(model)
     from huggingface_hub import hf_hub_download
 
     try:
         return Path(hf_hub_download(model, CONFIG)).parent
-    except Exception as error:  # of the network, of the hub, of the name
+    except Exception as error:  # a network error, hub error or invalid name
         raise UsageError(
-            f"{model}, the base model, is no folder on this machine: name it with --config. The hub: {error!s:.200}"
+            f"{model}, the base model, is not a local folder: name it with --config. The hub: {error!s:.200}"
         ) from None
 
 
@@ -136,37 +132,35 @@ def _local(model: str | None) -> Path:
 
 
 def _config_of_run(restored: Restored) -> tuple[dict[str, Any], Path | None]:
-    """The config as the run kept it, and the model's folder, if the run's task or its first worker named one that is
-    on this machine."""
+    """Return the run's stored config, and the model's folder if it exists locally."""
     task = restored.manifest["spec"].get("task", {})
     named = task.get("options", {}).get("model")
     places = [values.folder(name) for name in _names(restored)]
     folder = next((place for place in places if (place / CONFIG).is_file()), None)
     if isinstance(architecture := restored.description.get("architecture"), dict):
-        # Training keeps no past keys and values. Who writes text without them computes all of it for each token.
+        # Training disables the KV cache, which would make generation slow.
         return {key: value for key, value in architecture.items() if key != "use_cache"}, folder
     if folder is not None:
         return _read_config(folder)
     otherwise = "or use --format safetensors, which needs none"
     if named is not None:
         raise UsageError(
-            f"task.options.model = {named!r} is no folder with a {CONFIG} on this machine; name one with --config, "
+            f"task.options.model = {named!r} is not a local folder with a {CONFIG}; name one with --config, "
             f"{otherwise}"
         )
     if task.get("name") == "gpt":
         raise UsageError(
-            f"{restored.location} holds the built-in byte-level GPT, which is no transformers architecture: "
+            f"{restored.location} holds the built-in byte-level GPT, which is not a transformers architecture: "
             "use --format safetensors"
         )
     raise UsageError(
-        f"{restored.location} does not say which architecture its model has (task.options.model); name its {CONFIG} "
+        f"{restored.location} does not record its architecture (task.options.model); name its {CONFIG} "
         f"with --config, {otherwise}"
     )
 
 
 def _names(restored: Restored) -> list[str]:
-    """What the run's task and its first worker called the model: a folder, which may be on another machine, or its
-    name on the hub."""
+    """List the model's folders or hub names, as given by the task and by the first worker."""
     named = restored.manifest["spec"].get("task", {}).get("options", {}).get("model")
     return [name for name in (named, restored.description.get("name")) if isinstance(name, str) and name]
 
@@ -174,7 +168,7 @@ def _names(restored: Restored) -> list[str]:
 def _from_hub(restored: Restored, files: Sequence[str]) -> Path | None:
     """A folder with these files of the base model, if it has a name on the hub."""
     for name in _names(restored):
-        with suppress(Exception):  # of the network, of the hub, of the name
+        with suppress(Exception):  # a network error, hub error or invalid name
             from huggingface_hub import snapshot_download
 
             return Path(snapshot_download(name, allow_patterns=list(files)))
@@ -204,10 +198,7 @@ def _described(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _fitting(tensors: Tensors, config: Mapping[str, Any], restored: Restored, folder: Path | None) -> Tensors:
-    """`tensors` without the second copies of tied ones, compared with the architecture if transformers is there.
-
-    What the run did not train (frozen layers, buffers) comes from the weights beside the config, if there are any.
-    """
+    """Validate the tensors against the architecture, drop tied duplicates, and add untrained ones from the base."""
     if (model := _architecture(config)) is None:
         log.warning("transformers is not installed: names and shapes are not compared with the architecture")
         return tensors
@@ -234,7 +225,7 @@ def _fitting(tensors: Tensors, config: Mapping[str, Any], restored: Restored, fo
 
 
 def _as_saved(tensors: Tensors, model: Any) -> Tensors:
-    """Under the names that models are published with, which other programs know."""
+    """Convert to the tensor names of published models."""
     import torch
 
     try:
@@ -248,19 +239,19 @@ def _as_saved(tensors: Tensors, model: Any) -> Tensors:
 def _check_group(
     present: list[str], names: list[str], shape: tuple[int, ...], tensors: Tensors, location: str
 ) -> set[str]:
-    """One parameter of the architecture under all its names (several: tied); which of them not to write."""
+    """Validate one parameter under all its tied names, and return the duplicates to omit."""
     if not present:
         also = f" (tied with {', '.join(names[1:])})" if names[1:] else ""
-        tied = "" if names[1:] else ", if it is tied to another, a config that says tie_word_embeddings: true"
+        tied = "" if names[1:] else "; if it is tied, pass a config with tie_word_embeddings: true"
         raise CheckpointError(
-            f"{location} lacks the tensor {names[0]!r}{also} of the architecture; name with --config, if it was "
-            f"frozen, the folder of the base model with its safetensors{tied}"
+            f"{location} lacks the tensor {names[0]!r}{also} of the architecture; if it was frozen, pass the folder "
+            f"of the base model with its safetensors as --config{tied}"
         )
     for name in present:
         _check_shape(name, shape, tensors, location)
         if not np.array_equal(tensors[name].view(np.uint32), tensors[present[0]].view(np.uint32)):
             raise CheckpointError(
-                f"{location}: {present[0]} and {name} differ, but the config ties them: it must say "
+                f"{location}: {present[0]} and {name} differ, but the config ties them: set "
                 "tie_word_embeddings: false"
             )
     return set(present[1:])
@@ -274,7 +265,7 @@ def _check_shape(name: str, shape: tuple[int, ...], tensors: Tensors, location: 
 def _completed(
     tensors: Tensors, groups: list[list[str]], buffers: list[str], folder: Path | None, model: Any
 ) -> Tensors:
-    """With what the run lacks and the base model has, in float32 or int64."""
+    """Add the missing tensors from the base model, as float32 or int64."""
     lacking = {name for names in groups if not any(n in tensors for n in names) for name in names}
     wanted = lacking | {name for name in buffers if name not in tensors}
     files = sorted(folder.glob("*.safetensors")) if folder is not None else []
@@ -294,7 +285,7 @@ def _completed(
         loaded = type(model).from_pretrained(folder, dtype="float32").state_dict()
         found = {name: loaded[name].numpy() for name in wanted & loaded.keys()}
     if found:
-        log.info("%d tensors that the run did not train (%s …) are those of %s", len(found), min(found), folder)
+        log.info("%d tensors that the run did not train (%s …) are taken from %s", len(found), min(found), folder)
     return {**tensors, **found}
 
 
@@ -317,7 +308,7 @@ def _architecture(config: Mapping[str, Any]) -> Any:
     try:
         with torch.device("meta"):  # shapes without memory
             return make(transformers.CONFIG_MAPPING[config["model_type"]].from_dict(dict(config)))
-    except Exception as error:  # whatever a config can make of an architecture
+    except Exception as error:  # an invalid config can raise anything
         raise UsageError(f"--config: {version} cannot build {_named(config)} from it: {error}") from error
 
 
@@ -339,15 +330,13 @@ def _named(config: Mapping[str, Any]) -> str:
 
 def _check_empty(out: Path) -> None:
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
-        raise UsageError(f"{out} is there already and is not an empty folder; name a new one")
+        raise UsageError(f"{out} already exists and is not an empty folder; name a new one")
 
 
 @contextmanager
 def _appearing(out: Path) -> Iterator[Path]:
-    """A temporary folder that becomes `out` at the end of the block, unless it fails.
-
-    An empty folder that is there is filled, not replaced: it may be a link, a disk of its own (a container's volume),
-    or where somebody's shell is."""
+    """Yield a temporary folder that becomes `out` on success. An existing empty folder is filled instead of replaced,
+    since it may be a symlink, a mount point or a shell's working directory."""
     out, is_there = out.absolute(), out.is_dir()
     place = out if is_there else out.parent
     place.mkdir(parents=True, exist_ok=True)

@@ -1,7 +1,6 @@
-"""Text from a trained model, and loading one from a checkpoint.
+"""Loads a model from a checkpoint and generates text.
 
-A task of one's own can be sampled if it has a method `sample(model, prompt, length, temperature, seed) -> str`: what
-comes after the prompt, `length` in units of the task's own (bytes, tokens).
+A custom task needs a method `sample(model, prompt, length, temperature, seed) -> str` that returns the continuation.
 """
 
 from __future__ import annotations
@@ -25,10 +24,9 @@ from anabranch.workers.tasks.named import BUILT_IN, load_task
 def load_checkpoint_model(
     where: str | Path, task: str | None = None, options: Mapping[str, Any] | None = None
 ) -> tuple[Any, torch.nn.Module]:
-    """The task and the trained model of a checkpoint, or of a run directory's newest one (folder or URL).
+    """Load the task and model of a checkpoint. `task` and `options` override the run's settings.
 
-    `task` and `options` go before what the run's spec says, as for `anabranch worker`. CheckpointError when something
-    is missing, damaged or of a task that cannot be had here; SpecError for unknown options.
+    Raises `CheckpointError` for a missing, damaged or unsupported checkpoint, and `SpecError` for unknown options.
     """
     restored = read_checkpoint(where, momenta=False)
     whole = parse_spec(restored.manifest["spec"])
@@ -46,8 +44,7 @@ def load_checkpoint_model(
 
 
 def _adapters_of(kept: object) -> dict[str, Any]:
-    """What the task `hf` has to know of the adapters that a run kept the config of. Their scale is in no tensor, and
-    whoever trained them may have another one than the run's options say."""
+    """Derive `hf` options from the stored adapter config, whose scale may differ from the run's options."""
     config = next(iter(kept.values()), None) if isinstance(kept, dict) else None
     if not isinstance(config, dict):
         return {}
@@ -65,7 +62,7 @@ def sample_checkpoint(
     task: str | None = None,
     options: Mapping[str, Any] | None = None,
 ) -> str:
-    """The prompt and what the checkpointed model makes of it; raises what `load_checkpoint_model` raises."""
+    """Return the prompt followed by the checkpoint's continuation."""
     loaded, model = load_checkpoint_model(where, task, options)
     return prompt + continue_text(loaded, model, prompt, length, temperature, seed)
 
@@ -73,7 +70,7 @@ def sample_checkpoint(
 def continue_text(
     task: Task, model: torch.nn.Module, prompt: str, length: int, temperature: float = 0.8, seed: int = 0
 ) -> str:
-    """What the model writes after `prompt`. `UsageError` if the task cannot say."""
+    """Generate a continuation. Raises `UsageError` if the task has no `sample` method."""
     sample: Callable[..., str] | None = getattr(task, "sample", None)
     if sample is None:
         raise UsageError(

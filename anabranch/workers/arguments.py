@@ -21,7 +21,7 @@ def whole(name: str, value: Any, least: int = 1, most: int | None = None) -> int
     if isinstance(number, float):
         number = int(number) if number.is_integer() else None
     if number is None or number < least or (most is not None and number > most):
-        raise UsageError(f"{name} = {_shown(value)}: allowed is {allowed}")
+        raise UsageError(f"{name} = {_shown(value)}: expected {allowed}")
     return number
 
 
@@ -33,7 +33,7 @@ def real(
     if number is None or not -math.inf < number < math.inf or not (above < number <= most and number >= least):
         bounds = (("above", above), ("at least", least), ("at most", most))
         allowed = " and ".join(f"{word} {bound:g}" for word, bound in bounds if math.isfinite(bound))
-        raise UsageError(f"{name} = {_shown(value)}: allowed is a number, {allowed or 'not infinite'}")
+        raise UsageError(f"{name} = {_shown(value)}: expected a number, {allowed or 'not infinite'}")
     return float(number)
 
 
@@ -43,7 +43,7 @@ def one_value(name: str, value: Any) -> torch.Tensor | float | None:
         return value  # type: ignore[no-any-return]
     if not _is_tensor(value) and (number := _plain(value)) is not None:
         return float(number)
-    raise UsageError(f"{name} = {_shown(value)}: allowed is a number, a tensor of one element, or None")
+    raise UsageError(f"{name} = {_shown(value)}: expected a number, a tensor of one element, or None")
 
 
 def _is_tensor(value: Any) -> bool:

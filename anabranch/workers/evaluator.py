@@ -26,7 +26,7 @@ POLL_S = 0.1
 def heldout_loss(task: Task, model: torch.nn.Module, batches: Sequence[Batch]) -> float:
     """Return the token-weighted mean loss over `batches`, in nats per token."""
     if not batches:
-        raise UsageError(f"{type(task).__name__}.heldout_batches() gave no batch: there is nothing to measure on")
+        raise UsageError(f"{type(task).__name__}.heldout_batches() returned no batches to evaluate on")
     model.eval()
     where = next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
     total, tokens = 0.0, 0

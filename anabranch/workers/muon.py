@@ -191,8 +191,8 @@ class Muon(torch.optim.Optimizer):
         for group in state_dict["param_groups"]:
             if missing := _SETTINGS - group.keys():  # torch adds others to `defaults`
                 raise UsageError(
-                    f"this optimizer state has no {', '.join(sorted(missing))} in its parameter groups: it must be "
-                    "of a Muon of Anabranch; begin with a fresh optimizer instead"
+                    f"this optimizer state has no {', '.join(sorted(missing))} in its parameter groups, so it is "
+                    "not from anabranch.Muon; start with a fresh optimizer instead"
                 )
         super().load_state_dict(state_dict)
         for ours, saved in zip(self.param_groups, state_dict["param_groups"], strict=True):
@@ -296,12 +296,12 @@ def _check_group(group: dict[str, Any]) -> None:
         real(key, group[key], least=0)
     betas = group["betas"]
     if not isinstance(betas, (tuple, list)) or len(betas) != 2:
-        raise UsageError(f"betas = {betas!r}: allowed are two numbers, at least 0 and below 1")
+        raise UsageError(f"betas = {betas!r}: expected two numbers, at least 0 and below 1")
     for key, value in (("momentum", group["momentum"]), ("betas[0]", betas[0]), ("betas[1]", betas[1])):
         if real(key, value, least=0) >= 1:
-            raise UsageError(f"{key} = {value!r}: allowed is a number, at least 0 and below 1")
+            raise UsageError(f"{key} = {value!r}: expected a number, at least 0 and below 1")
     if not isinstance(group["matrices"], bool):
-        raise UsageError(f"matrices = {group['matrices']!r}: allowed is True (Muon) or False (AdamW)")
+        raise UsageError(f"matrices = {group['matrices']!r}: expected True (Muon) or False (AdamW)")
     for parameter in group["params"]:
         _check_parameter(parameter, matrix=group["matrices"])
 
@@ -314,4 +314,6 @@ def _check_parameter(parameter: torch.Tensor, *, matrix: bool) -> None:
             "matrices = False, or let Muon.of(model) make the groups"
         )
     if parameter.is_complex():
-        raise UsageError(f"{shape} is complex: Muon takes real ones; use torch.view_as_real, or another optimizer")
+        raise UsageError(
+            f"{shape} is complex, which Muon does not support; use torch.view_as_real, or another optimizer"
+        )

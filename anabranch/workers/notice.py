@@ -66,7 +66,7 @@ class Notice:
         self.give(signal.Signals(number).name)
 
     def _tell(self) -> None:
-        log.info("%s: the loop ends after this step; again: at once", self.reason)
+        log.info("%s: stopping after this step; a second signal stops immediately", self.reason)
         self._on_notice()
 
     def let_go(self) -> None:

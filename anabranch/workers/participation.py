@@ -31,11 +31,9 @@ class Participation(ABC):
     Attributes:
         notice: The shutdown request. `notice.give(reason)` sets `stopped`. A loop that does not use `batches` can
             handle SIGTERM and SIGHUP inside `with session.notice.heeded():`.
-        cold: Whether the worker joined with a fresh optimizer after the run had already trained.
     """
 
     notice: Notice
-    cold: bool = False
     _steps: int = 0
 
     @abstractmethod
@@ -159,6 +157,11 @@ class Participation(ABC):
     def data_seed(self) -> int:
         """A seed below 2³¹ for the data order. It differs between workers and between restarts, is equal on all
         ranks, and is constant during a session. Raises `MemberRefused` before joining."""
+
+    @property
+    @abstractmethod
+    def cold(self) -> bool:
+        """Whether the worker joined with a fresh optimizer after the run had already trained."""
 
     @property
     def warmup_factor(self) -> float:

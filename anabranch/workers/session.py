@@ -76,6 +76,8 @@ class Session(Participation):
         UsageError: An argument is invalid.
     """
 
+    cold: bool = False
+
     def __init__(
         self,
         url: str | RunUrl | None,
@@ -98,7 +100,7 @@ class Session(Participation):
         serving: Source | None = None,
     ) -> None:
         if warm_start and optimizer is None:
-            raise UsageError("warm_start=True: the session has to be given the optimizer")
+            raise UsageError("warm_start=True requires the optimizer argument")
         self._timeout_s = timeout_s
         duty = real("duty", duty, above=0, most=1)
         self._offload_base = offload_base
@@ -148,7 +150,7 @@ class Session(Participation):
     def _join(self) -> None:
         until = time.monotonic() + self._timeout_s
         if self.optimizer is None and self._on_adopt is None and self._client.identity.role == "worker":
-            log.info("no optimizer was given: copies of the parameters that one keeps do not follow what is adopted")
+            log.info("no optimizer was given: any parameter copies that it keeps will not receive global updates")
         parameters = dict(trainable(self._model))
         self._adopter = self._companion.adopter or adopter_for(parameters, self.optimizer, self._on_adopt)
         check_adapters(self._model)
@@ -275,7 +277,7 @@ class Session(Participation):
         try:
             self.close(f"{type(error).__name__}: {error}", contribute=False)
         except Exception:
-            log.warning("the session could not be closed in order", exc_info=True)  # do not mask `error`
+            log.warning("the session could not be closed cleanly", exc_info=True)  # do not mask `error`
 
     # --- training -----------------------------------------------------------------------------------------
 
@@ -301,20 +303,20 @@ class Session(Participation):
             raise UsageError("batches() of a shared dataset: join the run first (`start`, or `with session:`)")
         feed = self._feed
         if feed is None or (feed.items, feed.fingerprint) != (len(shards), shards.fingerprint):
-            hungry = partial(self._background.call_soon, client.range_requests.hungry)
-            feed = self._feed = DataFeed(len(shards), shards.fingerprint, life.record.spec.seed, life.ledger, hungry)
+            wake = partial(self._background.call_soon, client.range_requests.wake)
+            feed = self._feed = DataFeed(len(shards), shards.fingerprint, life.record.spec.seed, life.ledger, wake)
             self._background.call_soon(partial(client.feed, feed))
         while not self.stopped:
             items = feed.next(batch, DATA_POLL_S)
             self._background.check()
             if items is not None:
-                client.vitals.idle = client.vitals.hungry = False
+                client.vitals.idle = client.vitals.waiting_for_data = False
                 yield shards.batch(items.indices, items.epoch)
                 continue
             # Shutdown was requested, or the session is closed and no data will arrive.
             if self._rests.hurried or not self._background.is_there:
                 return
-            client.vitals.idle, client.vitals.hungry = feed.idle, True
+            client.vitals.idle, client.vitals.waiting_for_data = feed.idle, True
             self._boundary(self._trained_s)  # waiting for data is a step boundary
             self._last = time.monotonic()  # and does not count as training time
             self._background.call_soon(client.progressed)
@@ -350,8 +352,8 @@ class Session(Participation):
         ledger = self._life().ledger
         if (held := max(map(ledger.holds, range(len(ledger))))) + tokens > STEP_TOKENS:
             raise UsageError(
-                f"tokens = {tokens:,}: with the {held:,} since a fragment was last adopted these are more than the "
-                f"{STEP_TOKENS:,} that one contribution may claim; count predictions, not bytes or parameters"
+                f"tokens = {tokens:,}: together with the {held:,} since the last adoption, this exceeds the limit "
+                f"of {STEP_TOKENS:,} per contribution; count predictions, not bytes or parameters"
             )
         ledger.step(tokens)
 
@@ -441,14 +443,14 @@ class Session(Participation):
         self._buffers = buffers_of(self._model, record.spec.merge)
         layout = layout_of(record.spec, self._model, self._buffers)
         if record.layout is not None and (difference := layout.first_difference(record.layout)) is not None:
-            raise LayoutMismatch(f"this model is not the run's: {difference}")
+            raise LayoutMismatch(f"this model differs from the run's: {difference}")
         self.layout = layout
         self._compare_scale(record)
         if self._buffers:
             size_mb = sum(4 * buffer.shape.numel() for buffer in self._buffers.values()) / 1e6
-            log.info("%d buffers travel with the parameters (%.3g MB; merge.buffers)", len(self._buffers), size_mb)
+            log.info("%d buffers are synchronized (%.3g MB; merge.buffers)", len(self._buffers), size_mb)
         if (wished := record.spec.rounds.fragments) > (count := len(layout.fragments)):
-            log.info("the model has %d tensors, so as many fragments: rounds.fragments = %d is more", count, wished)
+            log.info("the model has only %d tensors, each a fragment, although rounds.fragments = %d", count, wished)
         own = TorchStore(
             self._model,
             layout,
@@ -462,8 +464,8 @@ class Session(Participation):
         """Warn about a LoRA scaling mismatch, which the layout does not reveal. Runs in the background thread."""
         if scale := other_scale(self._model, record.description):
             log.warning(
-                "adapters are scaled otherwise than the run's: %s. What one member learns is too strong or too weak "
-                "for the others: give all of them the same", scale,
+                "LoRA scaling differs from the run's: %s. Updates will be mis-scaled; use the same scaling on "
+                "every worker", scale,
             )  # fmt: skip
 
     def _adopted(self) -> bool:
@@ -501,8 +503,8 @@ class Session(Participation):
         self._companion.recovered()
         if count := forget_spoilt(self.optimizer, self._adopter.copies.keys, self._companion.agree):
             log.warning(
-                "training diverged (NaN or infinity): it goes on from the run's model, and what the optimizer "
-                "kept of %d parameters begins anew. If it happens again, lower the learning rate or look at the data",
+                "training diverged (NaN or infinity): continuing from the global model, and resetting the "
+                "optimizer state of %d parameters. If this recurs, lower the learning rate or check the data",
                 count,
             )  # fmt: skip
 
@@ -546,6 +548,6 @@ def closing_limits(drain_s: float | None, final_s: float | None) -> tuple[float,
 def _figure(name: str, value: torch.Tensor | float) -> float | None:
     """Validate a custom metric. Non-finite values become None."""
     if not isinstance(name, str) or not 0 < len(name) <= LABEL_LIMIT:
-        raise UsageError(f"log: {name!r:.80} is no name of 1 to {LABEL_LIMIT} characters")
+        raise UsageError(f"log: {name!r:.80} is not a name of 1 to {LABEL_LIMIT} characters")
     number = float(cast("torch.Tensor | float", one_value(f"log: {name}", value)))
     return number if math.isfinite(number) else None

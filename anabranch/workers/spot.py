@@ -38,15 +38,15 @@ def _get(address: str, headers: Mapping[str, str], method: str = "GET") -> str:
 
 def _amazon(address: str) -> str | None:
     token = _get(f"{address}/latest/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
-    said = _get(f"{address}/latest/meta-data/spot/instance-action", {"X-aws-ec2-metadata-token": token})
-    return f"{json.loads(said)['action']} at {json.loads(said)['time']}" if said else None
+    reply = _get(f"{address}/latest/meta-data/spot/instance-action", {"X-aws-ec2-metadata-token": token})
+    return f"{json.loads(reply)['action']} at {json.loads(reply)['time']}" if reply else None
 
 
 def _azure(address: str) -> str | None:
     """Filter by `Resources`, because events of other machines in the scale set are listed too."""
     headers = {"Metadata": "true"}
-    said = json.loads(_get(f"{address}/metadata/scheduledevents?api-version=2020-07-01", headers) or "{}")
-    ending = [event for event in said.get("Events", []) if event["EventType"] in ("Preempt", "Terminate")]
+    reply = json.loads(_get(f"{address}/metadata/scheduledevents?api-version=2020-07-01", headers) or "{}")
+    ending = [event for event in reply.get("Events", []) if event["EventType"] in ("Preempt", "Terminate")]
     if not ending:
         return None
     own = _get(f"{address}/metadata/instance/compute/name?api-version=2021-02-01&format=text", headers)
@@ -55,8 +55,8 @@ def _azure(address: str) -> str | None:
 
 
 def _google(address: str) -> str | None:
-    said = _get(f"{address}/computeMetadata/v1/instance/preempted", {"Metadata-Flavor": "Google"})
-    return "preempted" if said.strip() == "TRUE" else None
+    reply = _get(f"{address}/computeMetadata/v1/instance/preempted", {"Metadata-Flavor": "Google"})
+    return "preempted" if reply.strip() == "TRUE" else None
 
 
 CLOUDS: dict[str, tuple[str, Callable[[str], str | None]]] = {
@@ -71,7 +71,9 @@ def parse_cloud(text: str) -> tuple[str, str]:
     """Parse CLOUD or CLOUD=ADDRESS into a name and an address."""
     name, _, address = text.partition("=")
     if name not in CLOUDS:
-        raise UsageError(f"--spot {text!r}: allowed are {', '.join(CLOUDS)}; or CLOUD=http://… for another address")
+        raise UsageError(
+            f"--spot {text!r}: expected one of {', '.join(CLOUDS)}; or CLOUD=http://… for another address"
+        )
     return name, address.rstrip("/") or CLOUDS[name][0]
 
 
@@ -102,14 +104,14 @@ def _watch(name: str, address: str, tell: Callable[[str], object], over: threadi
         except (OSError, HTTPException, ValueError, KeyError, TypeError) as error:
             if heard:
                 log.warning(
-                    "--spot %s: %s gives no answer (%s), so a notice would not be heard: is this a machine of that "
-                    "cloud, and may this process ask its metadata service?", name, address, error,
+                    "--spot %s: %s does not respond (%s), so preemption notices will be missed. Check that this "
+                    "machine is in that cloud and can access its metadata service", name, address, error,
                 )  # fmt: skip
             heard = False
         else:
             if reason is not None:
-                tell(f"{name} takes this machine back ({reason})")
+                tell(f"{name} is preempting this machine ({reason})")
                 return
             if not heard:
-                log.info("--spot %s: %s answers now", name, address)
+                log.info("--spot %s: %s is responding again", name, address)
             heard = True

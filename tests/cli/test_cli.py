@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import inspect
 import json
 import os
 import re
@@ -89,9 +90,9 @@ def test_without_a_word_it_explains_itself() -> None:
 
 def test_the_commands_are_those_we_know() -> None:
     known = (
-        "acl admit calibrate chaos checkpoint demo doctor drain drop evaluator export hours invitations invite "
-        "merger orchestrator pause remove replay report restore resume revoke runs sample "
-        "set simulate status stop tape up url worker workers"
+        "acl admit calibrate chaos checkpoint demo doctor drain drop evaluator events export hours invitations "
+        "invite merger orchestrator pause remove replay report restore resume revoke runs sample "
+        "set simulate status stop synchronizer tape up url worker workers"
     )
     assert known.split() == COMMANDS
 
@@ -101,6 +102,20 @@ def test_every_command_explains_itself(command: str) -> None:
     shown = invoke(command, "--help")
     assert "Usage:" in shown
     assert len(shown.splitlines()) > 4
+
+
+def test_every_option_and_argument_has_a_help_text() -> None:
+    commands = [typer.main.get_command(cli.app)]
+    for command in commands:
+        commands += getattr(command, "commands", {}).values()
+        assert [parameter.name for parameter in command.params if not parameter.help] == [], command.name
+
+
+@pytest.mark.parametrize(("alias", "command"), [("events", "tape"), ("synchronizer", "orchestrator")])
+def test_an_alias_runs_the_same_command(alias: str, command: str) -> None:
+    commands = typer.main.get_command(cli.app).commands
+    assert inspect.unwrap(commands[alias].callback) is inspect.unwrap(commands[command].callback)
+    assert invoke(alias, "--help").split("Arguments:")[1] == invoke(command, "--help").split("Arguments:")[1]
 
 
 # --- settings ---------------------------------------------------------------------------------------------
@@ -198,7 +213,7 @@ def test_a_run_is_removed_once_somebody_says_so(
         client.set(Keys(run_name).spec, RunRecord(RunSpec(name=run_name), None).pack())
         said = failing("remove", run_url)
         assert stands in said
-        assert said.endswith("Nobody is there to ask: --yes removes it")
+        assert said.endswith("Cannot ask for confirmation without a terminal: pass --yes")
         monkeypatch.setattr(
             "anabranch.cli.operators.sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True))
         )
@@ -222,7 +237,7 @@ def test_a_run_directory_stands_for_its_url(
 ) -> None:
     monkeypatch.delenv("ANABRANCH_URL", raising=False)
     monkeypatch.chdir(tmp_path)
-    assert "no run was ever brought up there" in failing("status", str(tmp_path))
+    assert "not a run directory" in failing("status", str(tmp_path))
     for folder in (tmp_path / "mine", tmp_path / common.HOME):
         folder.mkdir(parents=True)
         (folder / "url").write_text(nobody + "\n")
@@ -236,7 +251,7 @@ def test_the_usual_options_come_first_and_the_others_in_groups() -> None:
     shown = invoke("worker", "--help")
     titles = re.findall(r"^(\w.*):$", shown, re.MULTILINE)
     assert titles[:2] == ["Arguments", "Options"]
-    assert "A machine that also serves requests" in titles
+    assert "Training alongside inference" in titles
     usual = shown.split("\nOptions:")[1].split("\n\n")[0]
     assert re.findall(r"^  (--\S+)", usual, re.MULTILINE) == [
         "--name", "--label", "--device", "--duty", "--batch", "--data", "--help",
@@ -322,7 +337,7 @@ def test_on_a_machine_that_came_to_another_network_the_server_itself_is_asked(
 
 
 def test_a_folder_that_is_not_there_is_said_to_be_missing(failing: Fail) -> None:
-    assert "runs/mien: no such folder, and no URL of a run" in failing("status", "runs/mien")
+    assert "runs/mien: no such folder, and not a run URL" in failing("status", "runs/mien")
 
 
 def test_advice_has_the_address_that_was_typed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -536,7 +551,7 @@ def test_a_plain_installation_says_what_a_command_needs_before_anything_starts(t
     commands = [f"demo --dir {tmp_path}/run", f"worker {away}", f"evaluator {away}", f"sample {tmp_path}"]
     child = [sys.executable, "-c", WITHOUT_EXTRAS, *commands]
     said = subprocess.run(child, capture_output=True, text=True, check=True, timeout=PATIENCE_S).stdout
-    needs = "this needs torch, which a plain installation lacks: pip install 'anabranch[worker]'"
+    needs = "torch is not installed; in the Anabranch checkout, run: pip install '.[worker]'"
     assert said.splitlines() == [f"{command.split()[0]} {needs}" for command in commands]
     assert list(tmp_path.iterdir()) == []
 
@@ -546,19 +561,19 @@ def test_a_plain_installation_says_what_a_command_needs_before_anything_starts(t
     [
         (
             OSError(errno.EROFS, "Read-only file system", "/home/x/f"),
-            "/home/x/f: Read-only file system; choose a folder",
+            "/home/x/f: Read-only file system; choose a writable folder",
         ),
-        (OSError(errno.ENOSPC, "No space left on device"), "No space left on device; make room there"),
+        (OSError(errno.ENOSPC, "No space left on device"), "No space left on device; free some space"),
         (
             OSError(errno.ENOLCK, "No locks available", "/nfs/f"),
-            "/nfs/f: No locks available; this file system cannot",
+            "/nfs/f: No locks available; not supported by this file system",
         ),
         (
             OSError(errno.EACCES, "Permission denied", "f"),
-            "f: Permission denied; choose a folder that can be written to, or change its permissions",
+            "f: Permission denied; choose a writable folder, or change its permissions",
         ),
-        (OSError(errno.EPERM, "Not permitted", "f"), "f: Not permitted; choose a folder that can be written to, or"),
-        (OSError(errno.EMFILE, "Too many open files"), "Too many open files; allow this process more open files"),
+        (OSError(errno.EPERM, "Not permitted", "f"), "f: Not permitted; choose a writable folder, or"),
+        (OSError(errno.EMFILE, "Too many open files"), "Too many open files; raise the open file limit"),
         (OSError(errno.ENAMETOOLONG, "File name too long", "f"), "f: File name too long; choose a shorter name"),
         (OSError(errno.EXDEV, "Invalid link", "a", None, "b"), "a, b: Invalid link; `anabranch --debug"),
         (TimeoutError(), "TimeoutError; `anabranch --debug"),

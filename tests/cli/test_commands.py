@@ -143,8 +143,8 @@ def test_worker_on_a_machine_that_says_how_busy_it_is(stand_in, ending):
     typed("worker", URL, "--pressure-file=f")
     assert ran[0][:2] == (WHERE, MemberOptions(serving=Source(Path("f"))))
     both = typed("worker", URL, "--pressure-file=f", "--serving=http://127.0.0.1:0/m", status=2).error
-    assert "say the same thing" in both
-    assert "--yield needs to know to what" in typed("worker", URL, "--yield", status=2).error
+    assert "cannot be combined" in both
+    assert "--yield requires --serving" in typed("worker", URL, "--yield", status=2).error
     assert len(ran) == 1
 
 
@@ -226,9 +226,9 @@ def test_up(monkeypatch, stand_in, spec, caplog):
     monkeypatch.setenv("ANABRANCH_ROUNDS__QUORUM", "5")
     typed("up", "--dir=here", "--payloads=none")
     assert asked.pop()[1:] == (None, "mine", LeadOptions(drain_s=10.0), None, None, None)
-    assert "ANABRANCH_ROUNDS__QUORUM: no say in the run 'mine', which exists" in caplog.text
+    assert "ANABRANCH_ROUNDS__QUORUM: ignored, because run 'mine' exists" in caplog.text
     ends = "dead"
-    assert "ended by itself; its log says:\nout of memory" in typed("up", "--dir=here", status=2).error
+    assert "exited unexpectedly; its log:\nout of memory" in typed("up", "--dir=here", status=2).error
     assert asked.pop()[3].payloads == MEMORY
     assert len(left) == 2
     Path("there/data").mkdir(parents=True)  # as a server leaves it whose port was in use
@@ -393,7 +393,7 @@ def test_runs(stand_in):
     stand_in("anabranch.commands.operate.runs", later(lambda url: [run] if url == WHERE else []))
     assert json.loads(everything("runs", URL, "--json").out) == [run]
     assert "mine  paused" in typed("runs", URL).out
-    assert typed("runs", f"{URL}s").out == "no run on this server; one begins with: anabranch orchestrator URL\n"
+    assert typed("runs", f"{URL}s").out == "no run on this server; start one with: anabranch orchestrator URL\n"
 
 
 def test_doctor(stand_in):
@@ -463,18 +463,18 @@ def test_invitations(stand_in):
     said = everything("invite", "--name=ada", f"--url={URL}", "--expires=2h")
     assert said.out == joins == typed("invite", "--name=ada", URL).out
     assert said.err.splitlines() == [
-        "note: it forgets", "note: ada is invited until it is revoked; `anabranch revoke` ends it at once"
+        "note: it forgets", "note: ada is invited until it is revoked; `anabranch revoke` withdraws the invitation"
     ]  # fmt: skip
     assert made == [(WHERE, "ada", 7200.0), (WHERE, "ada", None)]
 
     own = "rediss://:secret@127.0.0.1:0/0?ssl_certfile=c&ssl_keyfile=k&run=mine"
     said = typed("invite", "--name=ada", own)
     assert said.out == joins.replace("redis://", "rediss://"), "our certificate is not for others"
-    assert "ada needs a certificate, too: add &ssl_certfile=FILE&ssl_keyfile=FILE to that URL" in said.err
+    assert "ada also needs a client certificate: add &ssl_certfile=FILE&ssl_keyfile=FILE to that URL" in said.err
 
     ended = stand_in("anabranch.commands.invitations.revoke", later(["it forgets"]))
     said = typed("revoke", URL, "ada")
-    assert (said.out, said.err) == ("ada is invited no more\n", "note: it forgets\n")
+    assert (said.out, said.err) == ("revoked the invitation of ada\n", "note: it forgets\n")
     assert ended == [(WHERE, "ada")]
 
     there = [
@@ -485,7 +485,7 @@ def test_invitations(stand_in):
     assert json.loads(everything("invitations", URL, "--json").out) == there
     assert typed("invitations", URL).out == "ada  until it ends\nbo   soon\n"
     there.clear()
-    assert typed("invitations", URL).out == "nobody is invited; anabranch invite --name NAME does it\n"
+    assert typed("invitations", URL).out == "no invitations; create one with: anabranch invite --name NAME\n"
 
 
 def test_acl(stand_in):
@@ -543,7 +543,7 @@ def test_simulate(monkeypatch, stand_in, spec):
     assert printed(typed("simulate", "--table=published", "--seed=5")) == PRINTED
     assert seeds == [5]
     for both in ([], ["--chips=8", "--table=published"]):
-        assert "say what to simulate" in typed("simulate", *both, status=2).error
+        assert "specify what to simulate" in typed("simulate", *both, status=2).error
 
 
 def test_chaos(stand_in):
@@ -624,7 +624,7 @@ REPLAYED = {
     "decisions": ("orchestrator.replay.decisions.replay_decisions", 2, Replayed(events=5000, decisions=7),
                   "1: 5,000 events, 7 decisions so far"),
     "merges": ("orchestrator.replay.archive.replay_merges", 2, Remerged(merges=7), "1: 7 merges so far"),
-    "train": ("workers.retrain.retrain", 4, Retrained(steps=5000, contributions=7),
+    "train": ("workers.replay.retrain.retrain", 4, Retrained(steps=5000, contributions=7),
               "1: 5,000 steps, 7 contributions so far"),
 }  # fmt: skip
 
@@ -642,7 +642,7 @@ def test_replay(kind, stand_in):
     if kind == "train":
         stand_in("anabranch.orchestrator.replay.archive.replay_merges", Remerged())
     asked = stand_in(f"anabranch.{place}", again)
-    assert typed("replay", kind, "run").out == f"{so_far}\nthe same again: {done.done}\n"
+    assert typed("replay", kind, "run").out == f"{so_far}\nidentical: {done.done}\n"
     assert json.loads(typed("replay", kind, "run", "--json").out) == vars(done)
     done.difference = "round 3"
     assert typed("replay", kind, "run", status=1).out.endswith(f"first difference, after {done.done}: round 3\n")
@@ -651,7 +651,7 @@ def test_replay(kind, stand_in):
         typed("replay", kind, "run", "--diaries=d", status=1)
         assert asked[-1][0] == Path("d")
         stand_in("anabranch.orchestrator.replay.archive.replay_merges", Remerged("round 3"))
-        assert "its merges are not the same again: round 3" in typed("replay", kind, "run", status=2).error
+        assert "the run's merges could not be reproduced: round 3" in typed("replay", kind, "run", status=2).error
 
 
 def test_what_if(stand_in):

@@ -25,7 +25,7 @@ def test_a_folder_knows_which_run_is_kept_in_it(tmp_path):
 def test_a_name_that_has_no_say_is_said(caplog):
     settings = parse_spec({"name": "theirs", "seed": 3})
     assert named(settings, "mine", "as the URL says") == parse_spec({"name": "mine", "seed": 3})
-    said = "name = 'theirs' in the settings has no say: the run is called 'mine', as the URL says"
+    said = "name = 'theirs' in the settings is ignored: the run is called 'mine', as the URL says"
     assert caplog.messages == [said]
     assert named(settings, "theirs", "as the URL says") == settings
     assert named(parse_spec({}), "mine", "as the URL says").name == "mine"
@@ -48,5 +48,5 @@ async def test_variables_define_a_run_that_begins_and_are_named_where_it_exists(
         for stored in (RunRecord(RunSpec(name=run_name), None).pack(), b"damaged"):
             await redis.set(Keys(run_name).spec, stored)
             assert await unless_begun(url, settings) is None
-    said = f"ANABRANCH_ROUNDS__QUORUM: no say in the run {run_name!r}, which exists and keeps its definition; "
-    assert caplog.messages == 2 * [f"{said}`anabranch set` changes what can be"]
+    said = f"ANABRANCH_ROUNDS__QUORUM: ignored, because run {run_name!r} exists and keeps its settings; "
+    assert caplog.messages == 2 * [f"{said}change mutable ones with `anabranch set`"]

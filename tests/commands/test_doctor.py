@@ -69,7 +69,7 @@ async def test_a_run_that_goes_on(server_factory: ServerFactory, run_name: str, 
 
 async def test_a_run_that_is_not_there_yet(run_url: str) -> None:
     found = await examined(RunUrl.parse(run_url))
-    assert found["memory"].remedy == "say --parameters 1e9"
+    assert found["memory"].remedy == "pass --parameters 1e9"
     found = await examined(RunUrl.parse(run_url), parameters=parse_count("100B"), workers=8)
     assert not found["memory"].ok
     assert "100,000,000,000 parameters and 8 workers need up to" in found["memory"].says
@@ -101,7 +101,7 @@ def test_the_layouts_in_the_documents_hold_what_is_said() -> None:
         (doctor._eviction, {"maxmemory_policy": "allkeys-lru"}, False, "set it to noeviction"),
         (doctor._persistence, {}, True, "append-only file is on"),
         (doctor._persistence, {"aof_enabled": 0}, False, "CONFIG SET appendonly yes"),
-        (doctor._persistence, {"aof_last_write_status": "err"}, False, "make room"),
+        (doctor._persistence, {"aof_last_write_status": "err"}, False, "free some space"),
         (doctor._persistence, {"loading": 1}, False, "still loading"),
     ],
 )
@@ -160,7 +160,7 @@ def test_what_a_run_needs_in_figures(tmp_path: Path, monkeypatch: pytest.MonkeyP
     travels = "2 GB up and 2 GB down per worker and 8 steps (rounds.inner_steps)"
     assert doctor._traffic(TWO_BYTES, size, None).says == travels
     assert doctor._traffic(TWO_BYTES, size, 0.5).says == "1.8 TB up and 1.8 TB down per worker and hour"
-    parts = {"checkpoints": 32 * size, "the server's file": 36 * size, "journal and tape": 384_000_000}
+    parts = {"checkpoints": 32 * size, "the server's file": 36 * size, "journal and event log": 384_000_000}
     assert doctor.folder_needed(TWO_BYTES, size) == parts
     (tmp_path / "there already").write_bytes(bytes(5000))
     for free, ok in ((sum(parts.values()) - 5000, True), (sum(parts.values()) - 5001, False)):
@@ -222,16 +222,16 @@ class Server(Line):
 @pytest.mark.parametrize(
     ("replicas", "said", "found"),
     [
-        (0, {}, (False, "has no replica: the run stands still while it is away", "give each primary a replica")),
+        (0, {}, (False, "has no replica: the run stalls while it is down", "give each primary a replica")),
         (1, CommandRefused("no"), (None, "CONFIG is not permitted", f"{NO_COVER} has to be no, and {NO_REPLICAS} 0")),
         (1, {NO_COVER: "no"}, (None, "CONFIG is not permitted", f"{NO_COVER} has to be no, and {NO_REPLICAS} 0")),
         (1, {NO_COVER: "no", NO_REPLICAS: "0"}, (True, "a replica takes over", "")),
         (1, {NO_COVER: "yes", NO_REPLICAS: "0"},
-         (False, f"{NO_COVER} is yes: every run stands still", f"CONFIG SET {NO_COVER} no on every node")),
+         (False, f"{NO_COVER} is yes: every run stalls", f"CONFIG SET {NO_COVER} no on every node")),
         (1, {NO_COVER: "no", NO_REPLICAS: "2"},
          (False, f"{NO_REPLICAS} is 2: after a fail-over", f"CONFIG SET {NO_REPLICAS} 0 on every node")),
         (1, {NO_COVER: "yes", NO_REPLICAS: "2"},
-         (False, f"is away; {NO_REPLICAS} is 2", f"CONFIG SET {NO_COVER} no {NO_REPLICAS} 0 on every node")),
+         (False, f"is down; {NO_REPLICAS} is 2", f"CONFIG SET {NO_COVER} no {NO_REPLICAS} 0 on every node")),
     ],
 )  # fmt: skip
 async def test_whether_a_run_outlives_a_node(replicas: int, said: Any, found: tuple[bool | None, str, str]) -> None:
@@ -260,7 +260,7 @@ async def test_what_whoever_has_the_url_may_do(said: dict[str, Any], ok: bool | 
 async def test_everything_that_a_run_needs_is_tried(refused: str) -> None:
     server: Any = Server(says={refused: CommandRefused("not permitted")})
     check = await doctor._permission(server, RunUrl.parse("redis://127.0.0.1:0/0?run=mine"))
-    assert check == Check("permission", False, "not permitted", f"give its user what a run needs: {PERMISSIONS}")
+    assert check == Check("permission", False, "not permitted", f"grant the required permissions: {PERMISSIONS}")
 
 
 URL, GUEST = "redis://:secret@127.0.0.1:0/0?run=mine", "redis://mine~ada:pw@127.0.0.1:0/0?run=mine"
@@ -269,9 +269,9 @@ True server: Valkey 9.1.0, /usr/bin/valkey-server
 True eviction: maxmemory-policy noeviction: nothing is evicted
 True persistence: the append-only file is on: a restart loses nothing that was merged
 True cluster: a replica takes over when the node that has the run is lost
-None access: whoever has this URL can do everything on this server, also empty it and speak for any member
+None access: this URL can do everything on this server, including erasing it and impersonating any member
 True permission: this user may read and write the run
-True latency: an answer takes 2 ms (2 ms at worst)
+True latency: a round trip takes 2 ms (2 ms at worst)
 True clock: the server's clock and this one differ by 0.25 s
 False memory: 1,000,000,000 parameters and 4 workers need up to 38 GB, 19 GB on each of 2 nodes; maxmemory is 20 GB
 True replica: 1 attached; one may be any amount behind
@@ -281,13 +281,13 @@ True bandwidth: 8 Mbit/s up, 32 Mbit/s down: 33 min to send the whole model, 8 m
 True disk: 1 TB are free in {folder}; the run takes up to {needed} there
 """
 AS_A_GUEST = """\
-None server: it does not say what it is (INFO is not permitted)
+None server: version unknown (INFO is not permitted)
 None eviction: its policy is not known
 None persistence: not known
-True access: with this URL one can take part as ada until it is revoked, and do nothing else
-True latency: an answer takes 2 ms (2 ms at worst)
+True access: this URL only allows joining as ada, until it is revoked
+True latency: a round trip takes 2 ms (2 ms at worst)
 True clock: the server's clock and this one differ by 0.25 s
-None memory: how much a run needs depends on its model
+None memory: memory use depends on the model size
 True bandwidth: 8 Mbit/s up, 32 Mbit/s down
 """
 
@@ -337,7 +337,7 @@ async def test_everything_that_is_examined(tmp_path: Path, monkeypatch: pytest.M
         found = [check async for check in examine(RunUrl.parse(url), **options)]
         return "".join(f"{check.ok} {check.what}: {check.says.partition(' (checkpoints')[0]}\n" for check in found)
 
-    needed = doctor._size(sum(doctor.folder_needed(TWO_BYTES, 10**9, 0.75).values()))
+    needed = doctor.size_text(sum(doctor.folder_needed(TWO_BYTES, 10**9, 0.75).values()))
     assert await said(URL, folder=tmp_path) == ON_A_CLUSTER.format(folder=tmp_path, needed=needed)
     larger = await said(URL, parameters=2 * 10**9, workers=1)
     assert "2,000,000,000 parameters and 1 worker need up to" in larger
@@ -354,7 +354,7 @@ async def test_everything_that_is_examined(tmp_path: Path, monkeypatch: pytest.M
 async def test_what_a_line_is_like(monkeypatch: pytest.MonkeyPatch) -> None:
     line: Any = Line([0.002] * (doctor.PINGS - 1) + [0.5])
     monkeypatch.setattr(doctor, "time", SimpleNamespace(perf_counter=lambda: line.now, time=lambda: line.now))
-    assert await doctor._latency(line) == Check("latency", True, "an answer takes 2 ms (0.5 s at worst)")
+    assert await doctor._latency(line) == Check("latency", True, "a round trip takes 2 ms (0.5 s at worst)")
     line.pings_s = [0.4] * doctor.PINGS
     slow = await doctor._latency(line)
     assert (slow.ok, slow.remedy) == (False, "raise workers.heartbeat_s to 3 or more")
@@ -368,9 +368,9 @@ async def test_what_a_line_is_like(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_sizes_rates_and_times_have_a_unit() -> None:
-    assert [doctor._size(value) for value in (999, 1e6, 1.5e9, 2e12)] == ["0.999 kB", "1 MB", "1.5 GB", "2 TB"]
-    assert [doctor._rate(value) for value in (1e5, 1e8, 1.25e8)] == ["0.8 Mbit/s", "800 Mbit/s", "1 Gbit/s"]
-    assert [doctor._time(value) for value in (0.012, 0.1, 99, 120, 3600)] == [
+    assert [doctor.size_text(value) for value in (999, 1e6, 1.5e9, 2e12)] == ["0.999 kB", "1 MB", "1.5 GB", "2 TB"]
+    assert [doctor.rate_text(value) for value in (1e5, 1e8, 1.25e8)] == ["0.8 Mbit/s", "800 Mbit/s", "1 Gbit/s"]
+    assert [doctor.duration_text(value) for value in (0.012, 0.1, 99, 120, 3600)] == [
         "12 ms",
         "0.1 s",
         "99 s",
@@ -400,10 +400,10 @@ def test_what_travels_in_an_hour_is_that_of_its_cycles() -> None:
     ("attached", "allowed", "ok", "words"),
     [
         (1, 2**28, False, 'CONFIG SET client-output-buffer-limit "replica 8000mb 0 0"'),
-        (0, 2**28, None, "none is attached; one that is 268 MB behind is copied anew"),
+        (0, 2**28, None, "none is attached; one that is 268 MB behind needs a full resync"),
         (1, 8000 * 2**20, True, "1 attached; one may be 8.39 GB behind"),
         (1, 0, True, "any amount"),
-        (1, None, None, "sync_full in INFO must not go on growing"),
+        (1, None, None, "sync_full in INFO must not keep growing"),
     ],
 )
 def test_how_far_a_replica_may_be_behind(attached: int, allowed: int | None, ok: bool | None, words: str) -> None:

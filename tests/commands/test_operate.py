@@ -132,7 +132,7 @@ async def test_status_is_what_the_leader_stored(run_url: str, run_name: str) -> 
         await redis.set(keys.lease, "somebody")
         whole = {"release": "0.9", "schema": 1, **picture, "leader": True, "ledger": [], "events": [event]}
         assert await status(url) == whole
-        assert await operate._waits_for(redis, keys) == "waiting for the synchronizer to do it"
+        assert await operate._waits_for(redis, keys) == "waiting for the synchronizer to run the command"
         await redis.delete(keys.lease)
         missing = troubles.no_synchronizer()
         found = {"phase": missing.says, "findings": [missing.plain(), finding]}
@@ -261,7 +261,7 @@ async def test_who_waits_for_a_synchronizer_is_told_so(
         pass
     waiting = asyncio.create_task(obeyed(url, "pause", said.append))
     await wait_until(lambda: said, "it is said")
-    assert said[0].startswith(f"no synchronizer leads run {run_name}: one does it as soon as it is started (for ")
+    assert said[0].startswith(f"no synchronizer leads run {run_name}: the command is queued until one starts (for ")
     async with bench(run_url, make_spec(run_name)):
         await waiting
     assert said[-1] == "paused (by command line)"
@@ -373,7 +373,9 @@ async def test_a_run_that_is_led_or_trained_is_not_removed(run_url: str, run_nam
         assert worker.client.joined.is_set()
     async with operator(url) as redis:
         there = await names(redis, run_name)
-        with pytest.raises(UsageError, match=rf"run {run_name}: w is still there: end what trains, .* 90 s later"):
+        with pytest.raises(
+            UsageError, match=rf"run {run_name}: w is still connected: stop all workers, .* 90 s later"
+        ):
             await remove(url, print)
         await redis.xtrim(Keys(run_name).progress("w"), maxlen=0)  # nobody has heard of it for long
         with pytest.raises(UsageError, match="no"):
@@ -408,7 +410,7 @@ async def test_a_second_server_that_was_named_has_to_answer(run_url: str, run_na
     ("picture", "stands"),
     [
         (None, "not begun, 0 tokens merged"),
-        ({"phase": "training", "tokens": 1_234_567}, "not stopped, but nobody leads it, 1,234,567 tokens merged"),
+        ({"phase": "training", "tokens": 1_234_567}, "not stopped, but has no synchronizer, 1,234,567 tokens merged"),
     ],
 )
 async def test_a_run_is_removed_though_its_second_server_is_gone(
@@ -421,10 +423,12 @@ async def test_a_run_is_removed_though_its_second_server_is_gone(
             stored = pack({**picture, "members": [], "departed": []})
             await redis.hset(keys.state, PICTURE_FIELD, stored)
     said.append(await remove(url, said.append))
-    what = rf"run {run_name}: {stands}, 0\.0 MB in {1 + (picture is not None)} keys; its tape names no checkpoint"
+    what = (
+        rf"run {run_name}: {stands}, 0\.0 MB in {1 + (picture is not None)} keys; its event log names no checkpoint"
+    )
     assert re.fullmatch(what, said[0])
     assert said[1] == (
-        f"run {run_name} is removed from the server; its run directory and checkpoints stay where they are, and "
+        f"run {run_name} is removed from the server; its run directory and checkpoints are kept. To "
         "bring it back: anabranch restore CHECKPOINT URL"
     )
     assert await runs(url) == []

@@ -199,7 +199,8 @@ def test_where_nothing_was_brought_up_there_is_no_url(tmp_path: Path) -> None:
     done = anabranch("url", "--dir", str(tmp_path / "nothing"))
     assert done.returncode == 2
     assert (
-        done.stderr == f"anabranch: {tmp_path / 'nothing'}: no run was ever brought up there (`anabranch up --dir`)\n"
+        done.stderr
+        == f"anabranch: {tmp_path / 'nothing'}: not a run directory (create one with `anabranch up --dir`)\n"
     )
 
 
@@ -225,7 +226,7 @@ def test_a_directory_that_cannot_be_used_is_one_line(tmp_path: Path, kind: str) 
     assert done.returncode == 2
     [line] = done.stderr.splitlines()
     assert line.startswith(f"anabranch: --dir {where[kind]}: ")
-    assert "choose a folder" in line
+    assert "choose a writable folder" in line
 
 
 def test_only_the_owner_can_read_the_directory(running: Running) -> None:
@@ -366,7 +367,7 @@ def test_a_stored_port_that_somebody_took_is_not_used(tmp_path: Path, caplog: py
         other.listen()
         directory.write("port", str(other.getsockname()[1]))
         assert directory.stored_port() is None
-    assert "of the last time is in use by another process" in caplog.text
+    assert "is in use by another process" in caplog.text
     caplog.clear()
     assert directory.stored_port() is not None
     assert not caplog.text
@@ -471,7 +472,7 @@ async def test_members_of_a_stopped_run_are_waited_for_but_not_without_end(monke
 
 def test_a_file_that_cannot_be_written_is_one_line_with_a_remedy(tmp_path: Path) -> None:
     (tmp_path / "url.new").mkdir()
-    with pytest.raises(UsageError, match=f"--dir {tmp_path}: Is a directory; choose a folder"):
+    with pytest.raises(UsageError, match=f"--dir {tmp_path}: Is a directory; choose a writable folder"):
         RunDirectory(tmp_path).write("url", "redis://here/0")
 
 
@@ -486,7 +487,7 @@ def test_it_says_so_when_its_server_dies(tmp_path: Path, spec: Path) -> None:
         wait_until_sync(lambda: running.status()["leader"], "the synchronizer leads")
         os.kill(_server_pid(running), signal.SIGKILL)
         assert running.child.wait(timeout=PATIENCE_S) == 2
-        assert "the embedded server ended by itself" in running.log.read_text()
+        assert "the embedded server exited unexpectedly" in running.log.read_text()
 
 
 @pytest.mark.slow
@@ -550,7 +551,7 @@ async def test_a_host_on_which_it_cannot_listen_is_not_kept(tmp_path, caplog):
     RunDirectory(tmp_path).write("host", elsewhere)  # the machine is in another network now
     async with bring_up(tmp_path, make_spec("mine"), "mine", LeadOptions(page=None)) as running:
         assert running.server.options.host == "127.0.0.1"
-    assert "others cannot join until `up` is given the machine's address now (--host)" in caplog.text
+    assert "remote workers cannot join until `up` is given the current address (--host)" in caplog.text
     assert RunDirectory(tmp_path).stored_host() == elsewhere, "it may come back there"
 
 

@@ -76,17 +76,17 @@ def test_modules_that_were_trained_as_a_whole_are_named_once():
     [
         (
             {**HALVES, f"{QUERY}.lora_A.second.weight": np.ones((2, 4))},
-            r"^several adapters \(default, second\) are no one folder: use --format safetensors$",
+            r"^several adapters \(default, second\) do not fit in one folder: use --format safetensors$",
         ),
         (
             dict([*HALVES.items()][:1]),
-            r"^of the adapters of layers\.0\.q_proj \(one of 1\) only one half was trained",
+            r"^only one half of the adapter of layers\.0\.q_proj \(one of 1\) was trained",
         ),
         (
             dict([*HALVES.items()][1:]),
-            r"^of the adapters of layers\.0\.q_proj \(one of 1\) only one half was trained",
+            r"^only one half of the adapter of layers\.0\.q_proj \(one of 1\) was trained",
         ),
-        ({**HALVES, "scale": np.ones(1)}, r"^'scale' \(one of 1\) is no weight of a LoRA adapter"),
+        ({**HALVES, "scale": np.ones(1)}, r"^'scale' \(one of 1\) is not a plain LoRA weight"),
     ],
 )
 def test_what_makes_no_folder_is_refused(tensors, message):

@@ -155,7 +155,7 @@ async def test_the_config_of_the_task_is_the_default(
     assert export_checkpoint(where, tmp_path / "out") == [CONFIG, WEIGHTS]
     task["options"] = {"model": "some/hub-name"}
     where = await save_model(tmp_path, parse_spec({"rounds": {"fragments": 3}, "task": task}), parameters(model))
-    with pytest.raises(UsageError, match=r"task\.options\.model = 'some/hub-name' is no folder .* --config"):
+    with pytest.raises(UsageError, match=r"task\.options\.model = 'some/hub-name' is not a local folder .* --config"):
         export_checkpoint(where, tmp_path / "other")
 
 
@@ -190,7 +190,7 @@ async def test_the_tokenizer_of_a_model_from_the_hub_comes_along(
         spec = parse_spec({"rounds": {"fragments": 3}, "task": task})
         where = await save_model(tmp_path / "c", spec, parameters(model), description=described(model))
         assert export_checkpoint(where, tmp_path / f"out {len(files)}") == files
-    assert caplog.messages[-1].startswith("no tokenizer comes along: /elsewhere is not on this machine; name it ")
+    assert caplog.messages[-1].startswith("no tokenizer is exported: /elsewhere is not on this machine; name it ")
 
 
 @pytest.mark.parametrize("format_", ["gguf", "merged"])
@@ -203,8 +203,8 @@ async def test_a_whole_model_has_nothing_to_merge(tmp_path: Path, format_: Any) 
 @pytest.mark.parametrize(
     ("task", "message"),
     [
-        ("gpt", r"built-in byte-level GPT, which is no transformers architecture: use --format safetensors"),
-        ("own.module:Task", r"does not say which architecture .*--config, or use --format safetensors"),
+        ("gpt", r"built-in byte-level GPT, which is not a transformers architecture: use --format safetensors"),
+        ("own.module:Task", r"does not record its architecture .*--config, or use --format safetensors"),
     ],
 )
 async def test_without_a_config_it_is_said_what_to_do(tmp_path: Path, task: str, message: str) -> None:
@@ -245,7 +245,7 @@ async def test_adapters_of_another_kind_are_named(tmp_path: Path) -> None:
     kinds = {"target_modules": ["k_proj", "down_proj"], "feedforward_modules": ["down_proj"]}
     model: Any = peft.get_peft_model(llama(), peft.IA3Config(task_type="CAUSAL_LM", **kinds))
     where = await save_model(tmp_path / "c", SPEC, parameters(model), description=described(model))
-    with pytest.raises(CheckpointError, match=r"is no weight of a LoRA adapter, .* use --format safetensors"):
+    with pytest.raises(CheckpointError, match=r"is not a plain LoRA weight: use --format safetensors"):
         export_checkpoint(where, tmp_path / "out")
 
 
@@ -255,7 +255,7 @@ async def test_adapters_without_a_base_model_cannot_be_added_to_it(tmp_path: Pat
     halves = {name.format("A"): np.ones((2, 4)), name.format("B"): np.ones((4, 2))}
     known = {"adapters": {"default": {"lora_alpha": 8, "r": 2}}}
     where = await save_model(tmp_path / "c", parse_spec({"rounds": {"fragments": 1}}), halves, description=known)
-    with pytest.raises(UsageError, match="nothing says which base model these adapters belong to: name its folder"):
+    with pytest.raises(UsageError, match="the base model of these adapters is unknown: name its folder"):
         export_checkpoint(where, tmp_path / "out", ExportOptions(format_))
     assert entries(tmp_path) == ["c"]
 
@@ -368,7 +368,7 @@ async def test_what_was_frozen_comes_from_the_base_model(tmp_path: Path, named: 
     for name, parameter in model.named_parameters():
         assert torch.equal(loaded.get_parameter(name), parameter), name
     alone = config_of(model, tmp_path / "alone")
-    with pytest.raises(CheckpointError, match=r"if it was frozen, the folder of the base model with its safetensors"):
+    with pytest.raises(CheckpointError, match=r"if it was frozen, pass the folder of the base model"):
         export_checkpoint(where, tmp_path / "other", ExportOptions(config=alone))
     (tmp_path / "base" / WEIGHTS).write_bytes(b"damaged")
     with pytest.raises(UsageError, match=r"/base/model\.safetensors cannot be read: "):
@@ -441,7 +441,7 @@ async def test_a_folder_with_something_in_it_is_never_touched(tmp_path: Path) ->
     assert export_checkpoint(where, out, ExportOptions("safetensors")) == [WEIGHTS], "an empty one is as good as none"
     before = (out / WEIGHTS).stat().st_mtime_ns
     for taken in (out, out / WEIGHTS):
-        with pytest.raises(UsageError, match="is there already and is not an empty folder"):
+        with pytest.raises(UsageError, match="already exists and is not an empty folder"):
             export_checkpoint(where, taken, ExportOptions("safetensors"))
     assert (out / WEIGHTS).stat().st_mtime_ns == before
 

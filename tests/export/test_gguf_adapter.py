@@ -75,7 +75,7 @@ def test_what_is_missing_is_said(tmp_path, monkeypatch):
     with pytest.raises(UsageError, match=r"/config\.json, of the base model, cannot be read: "):
         write_gguf(tmp_path / "a.gguf", {}, {"lora_alpha": 16}, tmp_path)
     monkeypatch.setitem(sys.modules, "gguf", None)
-    with pytest.raises(UsageError, match=r"--format gguf needs gguf: pip install 'anabranch\[gguf\]'"):
+    with pytest.raises(UsageError, match=r"--format gguf needs gguf: pip install gguf"):
         write_gguf(tmp_path / "a.gguf", {}, {"lora_alpha": 16}, tmp_path)
 
 

@@ -41,7 +41,7 @@ def test_without_locks_everything_works_and_it_is_said_once(
         raise OSError(answer, os.strerror(answer))
 
     monkeypatch.setattr("fcntl.flock", refused)
-    monkeypatch.setattr(locks, "_said", False)
+    monkeypatch.setattr(locks, "_warned", False)
     directory, server = RunDirectory(tmp_path), EmbeddedServer(ServerOptions(tmp_path / "data"))
     directory.lock()
     server.start()

@@ -86,7 +86,7 @@ def test_what_a_power_failure_left_at_the_end_is_left_out(tmp_path: Path, caplog
     with path.open("ab") as file:
         file.write(bytes(4096))
     assert numbers(tmp_path) == [[0, 1]]
-    assert caplog.messages == [f"{path} is damaged: what follows that place is left out"]
+    assert caplog.messages == [f"{path} is damaged: skipping the rest of the file"]
 
 
 def test_a_full_disk_ends_the_file_and_nothing_else(
@@ -106,7 +106,7 @@ def test_a_full_disk_ends_the_file_and_nothing_else(
     written.add(frame(2))
     written.flush()
     assert caplog.messages == [
-        f"{tmp_path} cannot be written: no space left; it goes on a minute after there is room"
+        f"{tmp_path} cannot be written: no space left; recording resumes a minute after space is available"
     ]
     written.start(frame(3))
     written.close()

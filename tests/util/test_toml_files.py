@@ -59,7 +59,7 @@ def test_a_key_that_is_not_there_has_the_file_alone(tmp_path):
     ("data", "words"),
     [
         ('name = "x"'.encode("utf-16"), "its encoding is UTF-16, .*save it as UTF-8"),
-        ('a = 1\nname = "é"'.encode("latin-1"), "line 2: not valid TOML: byte 0xe9 is no UTF-8"),
+        ('a = 1\nname = "é"'.encode("latin-1"), "line 2: not valid TOML: byte 0xe9 is not UTF-8"),
         (b"a = 1\nb = = 2", "line 2, column 5\\): 'b = = 2'"),
         (b"```toml\na = 1\n```", "'```toml'"),  # as it was copied
         ("a\xa0= 1".encode(), r"'a\\xa0= 1'"),

@@ -36,12 +36,12 @@ def test_a_whole_number_may_come_in_any_kind(value: Any) -> None:
 
 @pytest.mark.parametrize("value", NOT_WHOLE, ids=lambda v: f"{type(v).__name__} {v}"[:30])
 def test_anything_else_is_refused_by_name(value: Any) -> None:
-    with pytest.raises(UsageError, match=r"^tokens = .*: allowed is a whole number, 1 to 1,099,511,627,776$"):
+    with pytest.raises(UsageError, match=r"^tokens = .*: expected a whole number, 1 to 1,099,511,627,776$"):
         whole("tokens", value, most=STEP_TOKENS)
 
 
 def test_a_tensor_is_described_and_a_long_value_cut() -> None:
-    with pytest.raises(UsageError, match=r"^tokens = Tensor of shape \(2, 3\): allowed"):
+    with pytest.raises(UsageError, match=r"^tokens = Tensor of shape \(2, 3\): expected"):
         whole("tokens", torch.ones(2, 3))
     with pytest.raises(UsageError) as refused:
         whole("tokens", "7" * 1000)
@@ -50,7 +50,7 @@ def test_a_tensor_is_described_and_a_long_value_cut() -> None:
 
 @pytest.mark.parametrize("value", [0, -1, 1.5, float("nan"), float("inf"), True, "1", None])
 def test_a_share_is_above_0_and_at_most_1(value: Any) -> None:
-    with pytest.raises(UsageError, match=r"^duty = .*: allowed is a number, above 0 and at most 1$"):
+    with pytest.raises(UsageError, match=r"^duty = .*: expected a number, above 0 and at most 1$"):
         real("duty", value, above=0, most=1)
 
 
@@ -69,5 +69,5 @@ def test_a_loss_is_one_value_and_is_not_read() -> None:
 
 @pytest.mark.parametrize("value", [torch.ones(2), "2.5", [1.0], True, 1j, torch.tensor(1j)])
 def test_what_is_no_loss_is_refused(value: Any) -> None:
-    with pytest.raises(UsageError, match=r"^loss = .*: allowed is a number"):
+    with pytest.raises(UsageError, match=r"^loss = .*: expected a number"):
         one_value("loss", value)

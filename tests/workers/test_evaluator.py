@@ -86,9 +86,9 @@ def test_batches_go_where_the_model_is():
 
 def test_batches_that_cannot_be_weighed_are_refused() -> None:
     task: Any = Losses(Part(0, 1.0))
-    with pytest.raises(UsageError, match=r"heldout_batches\(\) gave no batch"):
+    with pytest.raises(UsageError, match=r"heldout_batches\(\) returned no batches"):
         heldout_loss(task, Model(), [])
-    with pytest.raises(UsageError, match="tokens of a held-out batch = 0: allowed is a whole number, at least 1"):
+    with pytest.raises(UsageError, match="tokens of a held-out batch = 0: expected a whole number, at least 1"):
         heldout_loss(task, Model(), task.parts)
 
 

@@ -293,7 +293,7 @@ def test_a_saved_state_goes_on_as_if_nothing_had_happened() -> None:
 def test_the_state_of_another_optimizer_is_refused() -> None:
     p = parameter(3, 4)
     optimizer = Muon([p])
-    with pytest.raises(UsageError, match=r"has no matrices, momentum in its parameter groups: .* fresh optimizer"):
+    with pytest.raises(UsageError, match=r"has no matrices, momentum in its parameter groups, .* fresh optimizer"):
         optimizer.load_state_dict(torch.optim.AdamW([p]).state_dict())
     gradients_for([p], 0)
     optimizer.step()
@@ -318,14 +318,14 @@ def test_a_group_may_be_added_later() -> None:
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"lr": -1.0}, r"lr = -1\.0: allowed is a number, at least 0"),
-        ({"lr": float("nan")}, "lr = nan: allowed is"),
-        ({"momentum": 1.0}, r"momentum = 1\.0: allowed is a number, at least 0 and below 1"),
-        ({"betas": (0.9, 1.0)}, r"betas\[1\] = 1\.0: allowed is a number, at least 0 and below 1"),
-        ({"betas": 0.9}, r"betas = 0\.9: allowed are two numbers"),
-        ({"eps": "small"}, "eps = 'small': allowed is a number, at least 0"),
-        ({"weight_decay": -0.1}, r"weight_decay = -0\.1: allowed is a number, at least 0"),
-        ({"matrices": 1}, r"matrices = 1: allowed is True \(Muon\) or False \(AdamW\)"),
+        ({"lr": -1.0}, r"lr = -1\.0: expected a number, at least 0"),
+        ({"lr": float("nan")}, "lr = nan: expected"),
+        ({"momentum": 1.0}, r"momentum = 1\.0: expected a number, at least 0 and below 1"),
+        ({"betas": (0.9, 1.0)}, r"betas\[1\] = 1\.0: expected a number, at least 0 and below 1"),
+        ({"betas": 0.9}, r"betas = 0\.9: expected two numbers"),
+        ({"eps": "small"}, "eps = 'small': expected a number, at least 0"),
+        ({"weight_decay": -0.1}, r"weight_decay = -0\.1: expected a number, at least 0"),
+        ({"matrices": 1}, r"matrices = 1: expected True \(Muon\) or False \(AdamW\)"),
     ],
 )
 def test_a_bad_value_is_named(settings: dict[str, Any], words: str) -> None:
@@ -335,7 +335,7 @@ def test_a_bad_value_is_named(settings: dict[str, Any], words: str) -> None:
 
 @pytest.mark.parametrize("matrices", [True, False])
 def test_complex_parameters_are_refused(matrices: bool) -> None:
-    with pytest.raises(UsageError, match=r"shape \[3, 4\] is complex: .* torch\.view_as_real"):
+    with pytest.raises(UsageError, match=r"shape \[3, 4\] is complex, .* torch\.view_as_real"):
         Muon([torch.nn.Parameter(torch.zeros(3, 4, dtype=torch.complex64))], matrices=matrices)
 
 

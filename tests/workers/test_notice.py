@@ -74,7 +74,9 @@ def test_the_first_reason_stays_and_is_told_once(monkeypatch, caplog):
         notice.give("the machine is taken back")
         notice.give("SIGTERM")
     assert told == ["the machine is taken back"]
-    assert caplog.messages == ["the machine is taken back: the loop ends after this step; again: at once"]
+    assert caplog.messages == [
+        "the machine is taken back: stopping after this step; a second signal stops immediately"
+    ]
 
 
 @pytest.mark.usefixtures("_without_handlers")

@@ -152,8 +152,8 @@ async def test_who_joined_before_there_was_a_model_hears_that_its_adapters_are_s
         joining = [asyncio.to_thread(anabranch.join, run.url, model) for model in models]
         sessions = await asyncio.gather(*joining)
         try:
-            await wait_until(lambda: "scaled otherwise than the run's: lora_alpha = " in caplog.text, "it is said")
-            assert caplog.text.count("scaled otherwise") == 1, "the model is that of the other one"
+            await wait_until(lambda: "scaling differs from the run's: lora_alpha = " in caplog.text, "it is said")
+            assert caplog.text.count("scaling differs") == 1, "the model is that of the other one"
         finally:
             for session in sessions:
                 await asyncio.to_thread(session.close)
@@ -411,7 +411,7 @@ async def test_figures_of_its_own_are_shown(run_url: str, run_name: str) -> None
         await wait_until(shown, "they are in its heartbeat")
         with pytest.raises(UsageError, match="at most 16 are shown"):
             session.log({f"figure {number}": 1.0 for number in range(15)})
-        with pytest.raises(UsageError, match="'' is no name of 1 to 200 characters"):
+        with pytest.raises(UsageError, match="'' is not a name of 1 to 200 characters"):
             session.log({"": 1.0})
         with pytest.raises(UsageError, match="log: text"):
             session.log({"text": "much"})
@@ -468,12 +468,12 @@ async def test_steps_that_claim_too_much_together_are_refused(run_url: str, run_
     async with bench(run_url, spec_of(run_name)) as run, joined(run, "w", tiny()) as session:
         await run.settle()
         session.step(2**40 - 1)
-        with pytest.raises(UsageError, match=r"^tokens = 2: with the 1,099,511,627,775 since"):
+        with pytest.raises(UsageError, match=r"^tokens = 2: together with the 1,099,511,627,775 since"):
             session.step(2)
 
 
 async def test_other_numbers_are_refused_by_name(run_url: str, run_name: str) -> None:
-    with pytest.raises(UsageError, match=r"^duty = 0: allowed is a number, above 0 and at most 1"):
+    with pytest.raises(UsageError, match=r"^duty = 0: expected a number, above 0 and at most 1"):
         Session(run_url, tiny(), duty=0)
     async with bench(run_url, spec_of(run_name)) as run, joined(run, "w", tiny()) as session:
         with pytest.raises(UsageError, match=r"^batch = 0: "):

@@ -135,8 +135,8 @@ def test_after_values_that_are_not_finite_the_optimizer_begins_anew_and_it_is_sa
     for _ in range(2):
         its.session.skip()
     [line] = caplog.messages
-    assert line.startswith("training diverged (NaN or infinity): it goes on from the run's model, and what the optim")
-    assert "kept of 4 parameters begins anew" in line
+    assert line.startswith("training diverged (NaN or infinity): continuing from the global model, and resetting")
+    assert "optimizer state of 4 parameters" in line
     assert (told, its.learner.spoilt) == (["recovered"], False)
 
 
@@ -149,7 +149,7 @@ def test_a_measured_loss_is_reported_at_once_with_its_tokens(alone):
 # --- joining ----------------------------------------------------------------------------------------------
 
 
-OWN_COPIES = "no optimizer was given: copies of the parameters that one keeps do not follow what is adopted"
+OWN_COPIES = "no optimizer was given: any parameter copies that it keeps will not receive global updates"
 
 
 @pytest.mark.parametrize(
@@ -179,7 +179,7 @@ def test_a_joiner_waits_for_a_peers_optimizer_state_no_longer_than_is_said(alone
     its.client.tokens, its.life.warm_start.over = tokens, over
     its.session.start()
     assert its.now - 100.0 == pytest.approx(waits, abs=0.1)
-    assert its.session.warmth == warmth
+    assert its.session.warmup_factor == its.session.warmth == warmth
 
 
 def test_what_a_joiner_waits_for_is_said(alone):
@@ -218,8 +218,8 @@ def test_what_travels_is_said_once_the_run_is_known(alone, caplog):
     sections = {"rounds": {"fragments": 9}, "merge": {"buffers": ["*running*"]}}
     store, layout = its.session._prepare(RunRecord(parse_spec(sections), None))
     assert caplog.messages == [
-        "2 buffers travel with the parameters (0.004 MB; merge.buffers)",
-        "the model has 6 tensors, so as many fragments: rounds.fragments = 9 is more",
+        "2 buffers are synchronized (0.004 MB; merge.buffers)",
+        "the model has only 6 tensors, each a fragment, although rounds.fragments = 9",
     ]
     assert store.is_whole
     assert its.session.layout is layout
@@ -283,4 +283,4 @@ def test_an_error_in_the_block_is_what_is_raised_even_if_closing_fails(alone, ca
         raise ValueError("of the loop")
     [(what, reason, _)] = its.calls
     assert (what, reason) == ("end", "ValueError: of the loop")
-    assert caplog.messages == ["the session could not be closed in order"]
+    assert caplog.messages == ["the session could not be closed cleanly"]

@@ -30,19 +30,19 @@ CLOUDS = {
         {"/latest/meta-data/spot/instance-action": ("X-aws-ec2-metadata-token", "secret")},
         None,
         json.dumps({"action": "terminate", "time": TIME}),
-        f"aws takes this machine back (terminate at {TIME})",
+        f"aws is preempting this machine (terminate at {TIME})",
     ),
     "azure": (
         {"/metadata/scheduledevents?api-version=2020-07-01": ("Metadata", "true")},
         json.dumps(AZURE),
         json.dumps({**AZURE, "Events": [*AZURE["Events"], OWN]}),
-        "azure takes this machine back (Preempt at once)",
+        "azure is preempting this machine (Preempt at once)",
     ),
     "gcp": (
         {"/computeMetadata/v1/instance/preempted": ("Metadata-Flavor", "Google")},
         "FALSE",
         "TRUE",
-        "gcp takes this machine back (preempted)",
+        "gcp is preempting this machine (preempted)",
     ),
 }
 
@@ -138,7 +138,7 @@ def test_where_the_services_are():
         "azure": ("azure", "http://169.254.169.254"),
         "gcp": ("gcp", "http://metadata.google.internal"),
     }
-    with pytest.raises(UsageError, match="allowed are aws, azure, gcp"):
+    with pytest.raises(UsageError, match="expected one of aws, azure, gcp"):
         spot.parse_cloud("ec2")
 
 
@@ -151,9 +151,9 @@ async def test_a_service_that_does_not_answer_is_said_once(metadata, caplog):
         return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
 
     await wait_until(warnings, "it is said")
-    assert "is this a machine of that cloud" in warnings()[0]
+    assert "Check that this machine is in that cloud" in warnings()[0]
     metadata.cloud = CLOUDS["aws"]
-    await wait_until(lambda: "answers now" in caplog.messages[-1], "it is over")
+    await wait_until(lambda: "is responding again" in caplog.messages[-1], "it is over")
     over.set()
     assert len(warnings()) == 1
 

@@ -1,7 +1,6 @@
-"""`anabranch demo --adapter`: a language model that people know, and what it learns in two minutes.
+"""`anabranch demo --adapter`: fine-tunes a pretrained model to answer Python questions as briefly as the docs do.
 
-It learns to answer questions about Python the way Python's own documentation does: briefly. The questions are made
-from what is installed, so nothing but the model is fetched.
+The questions are generated from local docstrings, so only the model is downloaded.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _MODULES = (
     "shutil", "statistics", "textwrap", "time",
 )  # fmt: skip
 _LONGEST = 160  # characters of an answer
-_FILES = (".safetensors", ".json", ".txt", ".model", ".jinja")  # that a model and its tokenizer are loaded from
+_FILES = (".safetensors", ".json", ".txt", ".model", ".jinja")  # model and tokenizer files
 
 
 def question(name: str) -> str:
@@ -31,8 +30,8 @@ def question(name: str) -> str:
 
 
 def write_questions(path: Path) -> None:
-    """One for each function that is documented with a sentence, as JSON lines."""
-    rows = ({"prompt": question(name), "completion": said} for name, said in _documented() if name != ASKED)
+    """Write a question for each function with a short docstring, as JSON lines."""
+    rows = ({"prompt": question(name), "completion": text} for name, text in _documented() if name != ASKED)
     path.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
 
 
@@ -42,10 +41,10 @@ def _documented() -> Iterator[tuple[str, str]]:
     for where, home in homes.items():
         for name in sorted(getattr(home, "__all__", dir(home))):
             thing = getattr(home, name, None)
-            said = inspect.cleandoc(getattr(thing, "__doc__", None) or "").partition("\n\n")[0].replace("\n", " ")
-            sentence = said[:1].isupper() and " " in said and "->" not in said and len(said) <= _LONGEST
+            text = inspect.cleandoc(getattr(thing, "__doc__", None) or "").partition("\n\n")[0].replace("\n", " ")
+            sentence = text[:1].isupper() and " " in text and "->" not in text and len(text) <= _LONGEST
             if callable(thing) and not name.startswith("_") and sentence:
-                yield f"{where}.{name}", said
+                yield f"{where}.{name}", text
 
 
 def adapter_task(model: str, questions: Path) -> dict[str, Any]:
@@ -58,8 +57,7 @@ def adapter_task(model: str, questions: Path) -> dict[str, Any]:
 
 
 def fetch(model: str) -> Iterator[str]:
-    """Have a model of the hub on this machine; yields what is about to be fetched, if anything is. `UsageError` if
-    that cannot be done."""
+    """Download a hub model unless it is cached, yielding a progress line first. Raises `UsageError` on failure."""
     from huggingface_hub import HfApi, get_hf_file_metadata, hf_hub_download, hf_hub_url, try_to_load_from_cache
 
     if Path(model).is_dir() or isinstance(try_to_load_from_cache(model, "model.safetensors"), str):
@@ -71,6 +69,6 @@ def fetch(model: str) -> Iterator[str]:
         yield f"fetching {model} from huggingface.co, {size / 1e6:,.0f} MB"
         for name in names:
             hf_hub_download(model, name)
-    except Exception as error:  # of the network, of the hub, of the name
-        said = " ".join(str(error).split())[:200]
-        raise UsageError(f"cannot fetch {model} from huggingface.co: {said}; name a folder with --model") from None
+    except Exception as error:  # a network error, hub error or invalid name
+        text = " ".join(str(error).split())[:200]
+        raise UsageError(f"cannot fetch {model} from huggingface.co: {text}; name a folder with --model") from None

@@ -1,4 +1,4 @@
-"""What `anabranch demo` shows: a live panel, and what it found out."""
+"""The live panel and final summary of `anabranch demo`."""
 
 from __future__ import annotations
 
@@ -25,18 +25,16 @@ LINE_EVERY_S = 10.0  # without a terminal: one line of progress
 
 @dataclass
 class DemoState:
-    """What the terminal shows."""
-
     phase: str = "starting"
     page: str = ""
     elapsed_s: float = 0.0
     total_s: float = 0.0
     picture: dict[str, Any] = field(default_factory=dict)
-    ended: dict[str, int] = field(default_factory=dict)  # children that ended while they should not: exit status
+    ended: dict[str, int] = field(default_factory=dict)  # exit statuses of children that ended early
 
 
 class DemoDisplay:
-    """Live panel on a terminal, a line now and then elsewhere."""
+    """Shows a live panel on a terminal, and periodic lines elsewhere."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -89,7 +87,6 @@ class DemoDisplay:
 
 
 def print_summary(console: Console, summary: dict[str, Any], directory: str) -> None:
-    """What the demo found out."""
     rounds, goodput, page = summary["rounds"], summary["goodput"], summary["page"]
     answers = summary.get("answers")
     how = ", ".join(f"{count} {name}" for name, count in rounds.items())
@@ -116,4 +113,4 @@ def print_summary(console: Console, summary: dict[str, Any], directory: str) -> 
         console.print(Text.assemble((ended, "bold red"), f"; its log: {directory}/logs"))
     ask = f" --prompt '{question('str.split')}'" if answers else ""
     sample = f"anabranch sample {shlex.quote(directory)}{ask}"
-    console.print(f"\nread what it learned:  {sample}", soft_wrap=True, highlight=False)
+    console.print(f"\nsample from the model:  {sample}", soft_wrap=True, highlight=False)

@@ -1,7 +1,6 @@
-"""`anabranch demo`: three unequal workers and an evaluator train one model on this machine, for real.
+"""`anabranch demo`: workers of unequal speed and an evaluator train one model on this machine.
 
-Server, synchronizer and page run in this process; workers and evaluator are processes of their own under a
-watchdog each, so that nothing outlives this process, however it dies.
+This process owns the server, synchronizer and status page. Each child runs under a watchdog, so none outlives it.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ _NAMES = ("full", "half", "quarter", "eighth")
 _TICK_S = 0.25
 _START_S = 90.0  # to import torch and measure version 0 on a loaded machine
 _SETTLE_S = 20.0  # for open rounds and the last measurement
-_ADAPTER_FACTOR = 4.0  # times that, with a model of more than a hundred million parameters
+_ADAPTER_FACTOR = 4.0  # timeout multiplier for a model with over 100M parameters
 _PAGE_CHECK_S = 5.0
 
 
@@ -51,14 +50,14 @@ class DemoOptions:
     workers: int = 3
     port: int = 0
     text: Path | None = None
-    model: str | None = None  # fine-tune adapters of this one: a folder, or its name on the hub
+    model: str | None = None  # base model for LoRA: a folder or a hub name
 
 
 Show = Callable[[DemoState], None]
 
 
 def demo_spec(options: DemoOptions) -> RunSpec:
-    """The demo's run. Its outer step is the default's; docs/defaults.md says why."""
+    """Build the demo's settings, with the default outer optimizer (see docs/defaults.md)."""
     task: dict[str, Any] = {"name": "gpt", "options": {}}
     if options.model is not None:
         task = adapter_task(options.model, options.directory.absolute() / QUESTIONS)
@@ -85,7 +84,7 @@ class Demo:
         self._show = show
         self._ending = ending
         self._children: list[Child] = []
-        self._stopping = False  # from now on children end by themselves
+        self._stopping = False  # once set, children are expected to exit
         self._page_answers = 0
         self._page_failures = 0
         self._patience = 1.0 if options.model is None else _ADAPTER_FACTOR
@@ -132,7 +131,7 @@ class Demo:
                 await command(up.url, "drain", key=worker_name(index), by="demo")
             with suppress(AnabranchError):
                 await self._until(
-                    up, lambda p: p["live"] == 0 and not p["open"], _SETTLE_S, "somebody is still there"
+                    up, lambda p: p["live"] == 0 and not p["open"], _SETTLE_S, "the workers did not leave"
                 )
         self.state.phase = "measuring the final model"
         await command(up.url, "pause", value="measuring the final model", by="demo")
@@ -146,9 +145,7 @@ class Demo:
             await up.synchronizer.stopped.wait()
         await asyncio.to_thread(self._wait_children)
         with suppress(AnabranchError):
-            await self._until(
-                up, lambda p: p["live"] == 0, 5.0, "a member did not say farewell", needs_children=False
-            )
+            await self._until(up, lambda p: p["live"] == 0, 5.0, "a member did not leave", needs_children=False)
 
     async def _until(
         self,
@@ -170,14 +167,14 @@ class Demo:
         await asyncio.sleep(_TICK_S)
         if up.task.done():
             up.task.result()
-            raise AnabranchError("the synchronizer ended by itself")
+            raise AnabranchError("the synchronizer exited unexpectedly")
         self._look_after_children()
         self.state.picture = picture(up.synchronizer)
         self._show(self.state)
         return self.state.picture
 
     def _look_after_children(self) -> None:
-        """While all should be at work: one that has ended is said, and without any worker there is no demo."""
+        """Report children that exited early, and fail if no worker is left."""
         for child in self._children:
             status = child.process.poll()
             if status is not None and child.name not in self.state.ended and not self._stopping:
@@ -232,7 +229,7 @@ class Demo:
         self._children.append(start(name, ["anabranch", *arguments], self._logs / f"{name}.log", url))
 
     def _wait_children(self) -> None:
-        """Members leave by themselves when the run stops."""
+        """Wait for the members to exit after the run has stopped."""
         deadline = time.monotonic() + 10.0
         for child in self._children:
             child.wait(max(0.1, deadline - time.monotonic()))
@@ -259,10 +256,12 @@ class Demo:
         }
 
     def _answers(self) -> dict[str, str] | None:
-        """What the model said to the same question before and after; None without --adapter."""
+        """Return the model's answers before and after training, or None without --adapter."""
         try:
-            said = [json.loads(line) for line in (self._options.directory / ANSWERS).read_text("utf-8").splitlines()]
-            before, after = (said[place]["text"].strip() for place in (0, -1))
+            samples = [
+                json.loads(line) for line in (self._options.directory / ANSWERS).read_text("utf-8").splitlines()
+            ]
+            before, after = (samples[place]["text"].strip() for place in (0, -1))
         except (OSError, ValueError, LookupError):  # it was ended early, or its disk is full
             return None
         return {"question": question(ASKED), "before": before, "after": after}

@@ -10,12 +10,11 @@ from typing import Any
 
 from anabranch.errors import UsageError
 
-FORMULA = ("=", "+", "-", "@", "\t", "\r")  # how a text begins that spreadsheets would carry out
+FORMULA = ("=", "+", "-", "@", "\t", "\r")  # prefixes that spreadsheets evaluate as formulas
 
 
 def write_rows(path: Path, rows: Sequence[dict[str, Any]], columns: Sequence[str] = ()) -> None:
-    """All rows have the keys of the first; `columns`: what a table without any has. Raises UsageError for another
-    ending than .csv and .parquet."""
+    """Write rows with equal keys as .csv or .parquet. `columns` is the header of an empty table."""
     names = list(rows[0]) if rows else list(columns)
     if path.suffix == ".csv":
         with path.open("w", encoding="utf-8", newline="") as file:
@@ -39,12 +38,12 @@ def _inert(value: object) -> object:
     return f"'{value}" if isinstance(value, str) and value.startswith(FORMULA) else value
 
 
-#: What most events have; whatever else one says stands in `details` as JSON.
+#: Common event fields. All others go into the `details` column as JSON.
 EVENT_COLUMNS = ("id", "time", "kind", "reason", "name", "incarnation", "round", "fragment", "version", "tokens")
 
 
 def write_events(path: Path, events: Sequence[dict[str, Any]]) -> None:
-    """A tape: as it is (.jsonl), or a row for each event (.csv, .parquet)."""
+    """Write an event log as .jsonl, .csv or .parquet."""
     if path.suffix == ".jsonl":
         path.write_text("".join(f"{json.dumps(event)}\n" for event in events), encoding="utf-8")
         return

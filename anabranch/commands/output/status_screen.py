@@ -1,4 +1,4 @@
-"""What `anabranch status` shows, once or all the time."""
+"""The output of `anabranch status`, with and without `--watch`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from anabranch.orchestrator.core.status.view import needs_attention
 
 
 def print_status(console: Console, shown: dict[str, Any]) -> None:
-    """`anabranch status`."""
     for standing in _standing(shown).split("\n"):
         print_line(console, standing)
     if "members" not in shown:
@@ -23,7 +22,7 @@ def print_status(console: Console, shown: dict[str, Any]) -> None:
         epochs = f" of {data['epochs']}" if data["epochs"] else ""
         console.print(
             f"data: epoch {data['epoch']}{epochs}, {data['handed_out']} of {data['ranges']} ranges handed out, "
-            f"{data['leased']} in hand, {data['waiting']} to be redone, {data['done']} done",
+            f"{data['leased']} leased, {data['waiting']} to be redone, {data['done']} done",
             highlight=False,
         )
     if here := [member for member in shown["members"] if not member["gone"]]:
@@ -36,9 +35,9 @@ def print_status(console: Console, shown: dict[str, Any]) -> None:
 
 
 def _standing(shown: dict[str, Any]) -> Text:
-    """What it does, what is wrong, how fast it goes, what it waits for."""
+    """Format the phase, findings, throughput and open rounds."""
     first, *others = [sentence(finding) for finding in shown["findings"]] or [""]
-    if not first.startswith(shown["phase"]):  # it goes on in spite of that
+    if not first.startswith(shown["phase"]):  # the finding does not stop the run
         first, others = shown["phase"], [line for line in (first, *others) if line]
     text = Text.assemble("run ", (shown["run"], "bold"), f": {first}")
     for line in others:
@@ -59,15 +58,15 @@ def _standing(shown: dict[str, Any]) -> Text:
 
 
 def gone_lines(shown: dict[str, Any], most: int = 5) -> list[str]:
-    """Who is not here any more and why, the newest first; nobody who has come back."""
+    """List departed members that have not rejoined, with reasons, newest first."""
     here = {member["name"] for member in shown["members"] if not member["gone"]}
     gone = {item["name"]: item["gone"] for item in [*shown["departed"], *shown["members"]] if item["gone"]}
-    said = [f"gone: {reason}" for name, reason in reversed(gone.items()) if name not in here]
-    return [*said[:most], *([f"gone: {len(said) - most} more"] if len(said) > most else [])]
+    lines = [f"gone: {reason}" for name, reason in reversed(gone.items()) if name not in here]
+    return [*lines[:most], *([f"gone: {len(lines) - most} more"] if len(lines) > most else [])]
 
 
 def status_screen(shown: dict[str, Any], width: int, height: int) -> Group:
-    """`anabranch status --watch`: what needs attention first, as much of it as fits."""
+    """Render one screen of `--watch`, listing members that need attention first."""
     standing = _standing(shown)
     parts: list[Any] = [standing]
     if "members" in shown:

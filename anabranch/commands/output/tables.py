@@ -11,15 +11,15 @@ from anabranch.commands.operate import LEFT_OVER
 from anabranch.commands.output.wording import loss_text, quantity, share_text
 from anabranch.orchestrator.core.status.view import LEDGER, needs_attention
 
-NARROW = 100  # columns, below which tables leave something out
+NARROW = 100  # terminals narrower than this get fewer columns
 
 
 def members_table(members: list[dict[str, Any]], width: int) -> Table:
     """One row each; in a narrow terminal fewer columns instead of cut words."""
     wide = width >= NARROW
-    columns = ("member", "state", "steps", "step", "loss", "trained", "merged", "lately", "behind")
+    columns = ("member", "state", "steps", "step", "loss", "trained", "merged", "recent", "behind")
     table = Table(box=None, pad_edge=False)
-    for name in columns if wide else ("member", "state", "loss", "trained", "lately"):
+    for name in columns if wide else ("member", "state", "loss", "trained", "recent"):
         left = name in ("member", "state")
         table.add_column(name, justify="left" if left else "right", no_wrap=not left, overflow="fold")
     for member in members:
@@ -31,7 +31,7 @@ def members_table(members: list[dict[str, Any]], width: int) -> Table:
             "loss": loss + (" held out" if wide and evaluator else ""),
         }
         if not evaluator:
-            cells["lately"] = share_text((member["lately"] or {}).get("merged"))
+            cells["recent"] = share_text((member["lately"] or {}).get("merged"))
             cells["steps"], cells["step"] = str(member["steps"]), f"{member['step_s'] * 1000:.0f} ms"
             cells["trained"], cells["merged"] = quantity(member["processed"]), quantity(member["applied"])
             cells["behind"] = str(member["behind"])
@@ -40,12 +40,12 @@ def members_table(members: list[dict[str, Any]], width: int) -> Table:
 
 
 def network_lines(members: list[dict[str, Any]]) -> list[str]:
-    """Of workers on slow networks: why they are not called."""
+    """Explain why each slow-link worker is in push mode."""
     return [f"{member['name']} {why}" for member in members if (why := member.get("network"))]
 
 
 def serving_lines(members: list[dict[str, Any]]) -> list[str]:
-    """Of workers whose machines also serve requests: what they do about it, and how the requests fare."""
+    """Describe the sync state and late requests of workers that also serve inference."""
     lines = []
     for member in members:
         if (load := member.get("serving")) is None:
@@ -67,7 +67,7 @@ def ledger_table(rows: list[dict[str, Any]], width: int) -> Table:
     signs = dict.fromkeys(LEDGER[2:], "+ ") | {"applied": "= "}
     figures = [{name: f"{row.get(f'tokens_{name}', row.get(name, 0)):,.0f}" for name in LEDGER} for row in rows]
     table.add_column("worker", overflow="fold")
-    if width < 68 + max((len(row["name"]) for row in rows), default=0):  # what words and figures take
+    if width < 68 + max((len(row["name"]) for row in rows), default=0):  # width of the full table
         table.add_column("")
         table.show_header = False
         for row, cells in zip(rows, figures, strict=True):

@@ -1,4 +1,4 @@
-"""A terminal while a command works."""
+"""Console helpers and progress indicators."""
 
 from __future__ import annotations
 
@@ -16,20 +16,19 @@ BUSY_EVERY_S = 3.0
 
 
 def plain_console(**options: Any) -> Console:
-    """Where commands print: names, labels, reasons and paths are people's text, and `[red]` or `:bug:` in them is
-    neither a style nor a picture. `options`: of rich's Console."""
+    """Create a console that prints user text such as `[red]` or `:bug:` literally."""
     return Console(markup=False, emoji=False, **options)
 
 
 def print_line(console: Console, line: str | Text) -> None:
-    """Wrap it at words, but not one with a command: whoever copies that must get it as one line."""
+    """Print with word wrapping, except for lines with a command, which must stay copyable."""
     has_command = "anabranch " in (line if isinstance(line, str) else line.plain)
     console.print(line, soft_wrap=has_command, highlight=False)
 
 
 @contextmanager
 def busy(what: str) -> Iterator[None]:
-    """While a command works: a spinner with the time on a terminal, a line now and then elsewhere."""
+    """Show a spinner on a terminal, or periodic lines elsewhere, during the block."""
     console, done = plain_console(stderr=True), threading.Event()
     if console.is_terminal:
         columns = SpinnerColumn(), TextColumn("{task.description}"), TimeElapsedColumn()

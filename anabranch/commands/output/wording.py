@@ -1,4 +1,4 @@
-"""Figures and findings of a run in words, the same in the log and on a terminal."""
+"""Formats metrics and findings for both the log and the terminal."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ log = logging.getLogger("anabranch.run")
 SUMMARY_EVERY_S = 15.0
 
 LOOK_S = 1.0
-NEWS_AFTER_S = 60.0  # a finding that was away for so long is said again
+NEWS_AFTER_S = 60.0  # a finding is logged again after being absent this long
 
 
 def quantity(value: float | None) -> str:
@@ -39,12 +39,12 @@ def share_text(value: float | None) -> str:
 
 
 def sentence(finding: dict[str, str]) -> str:
-    """A finding of the diagnosis, as the log and `anabranch status` say it."""
+    """Format a finding with its remedy."""
     return f"{finding['says']}; {finding['remedy']}"
 
 
 def summary_line(shown: dict[str, Any]) -> str:
-    """How a run stands, in one line."""
+    """Summarize the run's status in one line."""
     if not shown.get("fragments"):
         return str(shown["phase"])
     heldout, rounds = shown["heldout"], shown["rounds"]
@@ -59,15 +59,14 @@ def summary_line(shown: dict[str, Any]) -> str:
 
 
 async def report(picture: Callable[[], dict[str, Any]]) -> None:
-    """A line in the log for whatever phase a run comes to be in, now and then for how it stands, and one for each
-    finding that is new."""
-    phase, said_at, said = "", 0.0, ""
-    seen: dict[str, float] = {}  # what a finding is about, without its figures: when it was there last
+    """Log phase changes, periodic summaries and new findings."""
+    phase, logged_at, logged = "", 0.0, ""
+    seen: dict[str, float] = {}  # when each finding was last seen, keyed by its text without numbers
     while True:
         shown, now = picture(), time.monotonic()
         line = summary_line(shown)
-        if shown["phase"] != phase or (line != said and now - said_at >= SUMMARY_EVERY_S):
-            phase, said_at, said = shown["phase"], now, line
+        if shown["phase"] != phase or (line != logged and now - logged_at >= SUMMARY_EVERY_S):
+            phase, logged_at, logged = shown["phase"], now, line
             log.info("· %s", line)
         for finding in shown.get("findings", ()):
             about = re.sub(r"\b[\d.,]+%?", "", finding["says"])

@@ -1,7 +1,7 @@
-"""Who may do what on the server: members by invitation, and one user for each thing that people do to a run.
+"""ACL users for invited members and for the synchronizer, reader and operator roles.
 
-Who a message is from is where it lies, so the server's own access control (ACL) says who may speak for whom. A user's
-name says the run, the member and the end of the invitation (`Invitation`): nothing is kept beside it.
+A message's stream identifies its sender, so the ACL prevents impersonation. The user name encodes the run, the member
+and the expiry time (`Invitation`), so no other state is needed.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from redis.asyncio import Redis
 
 USERS_FILE = "users.acl"
-# What a client says to begin with. By category: not every server has each of them. Tracking tells names of keys.
+# Handshake commands, by category because servers differ. Client tracking would reveal key names.
 _GREETING = ["+@connection", "-@dangerous", "-client|tracking", "+cluster|nodes"]
 
 
 def member_rules(keys: Keys, name: str) -> list[str]:
-    """Read what the run tells its members, upload under one name, speak in one's own streams, and knock."""
+    """Allow reading the run's shared state, writing the member's own blobs and streams, and requesting admission."""
     told = (keys.spec, keys.lease, keys.epoch, keys.state, keys.broadcast, *(f"{begins}*" for begins in keys.blobs))
     return [
         *(f"%R~{key}" for key in told),
@@ -37,12 +37,12 @@ def member_rules(keys: Keys, name: str) -> list[str]:
 
 
 def role_rules(keys: Keys) -> dict[str, list[str]]:
-    """What a synchronizer needs, whoever only looks (page, `status`), and whoever also gives orders."""
+    """Return the ACL rules of each role."""
     shown = (keys.spec, keys.lease, keys.epoch, keys.state, keys.ledger, keys.history, keys.broadcast, keys.tape)
     reader = [*(f"%R~{key}" for key in (*shown, keys.control, *(f"{begins}*" for begins in keys.blobs)))]
     reader += ["-@all", "+@read", *_GREETING, "+info", "+time"]
     return {
-        # It ends invitations that have expired, and nobody else can do that for it.
+        # The synchronizer needs the ACL commands to delete expired invitations.
         "synchronizer": [
             f"~{keys.everywhere}*",
             f"&{keys.prefix}*",
@@ -54,38 +54,38 @@ def role_rules(keys: Keys) -> dict[str, list[str]]:
 
 
 def role_user(run: str, role: str) -> str:
-    """No member's name begins so."""
+    """Return a user name that cannot collide with a member's."""
     return f"{run}~{SYNCHRONIZER}{role}"
 
 
 async def set_user(redis: Redis, user: str, password: str, rules: list[str]) -> None:
-    """Make a user, or another one of that name: the former one's connections are closed."""
+    """Create or replace a user, closing its existing connections."""
     await _acl(redis, "DELUSER", user)
     await _acl(redis, "SETUSER", user, "reset", "on", f">{password}", *rules)
 
 
 async def invited(redis: Redis, run: str) -> list[Invitation]:
-    """Everybody who may take part by an invitation."""
+    """List the run's invitations by name."""
     users: Any = await _acl(redis, "USERS")
     found = [Invitation.of_user(user.decode(errors="replace")) for user in users]
     return sorted((i for i in found if i is not None and i.run == run), key=lambda invitation: invitation.name)
 
 
 async def end(redis: Redis, invitations: list[Invitation]) -> None:
-    """Their connections are closed, and their passwords open nothing any more."""
+    """Delete the invitations' users, which closes their connections."""
     if invitations:
         await _acl(redis, "DELUSER", *(invitation.user for invitation in invitations))
         await keep_users(redis)
 
 
 async def clock(redis: Redis) -> int:
-    """The server's, by which invitations end whoever made them and whoever leads."""
+    """Return the server's time, the common reference for invitation expiry."""
     seconds, _ = await redis.time()
     return int(seconds)
 
 
 async def end_expired(redis: Redis, run: str) -> list[Invitation]:
-    """End what is over by now; what that was."""
+    """Delete and return the expired invitations."""
     there = [invitation for invitation in await invited(redis, run) if invitation.until is not None]
     now = await clock(redis) if there else 0
     over = [invitation for invitation in there if invitation.until is not None and invitation.until <= now]
@@ -94,7 +94,7 @@ async def end_expired(redis: Redis, run: str) -> list[Invitation]:
 
 
 async def keep_users(redis: Redis) -> bool:
-    """Over a restart of the server; False if it has no file for that, or we may not."""
+    """Persist the users across restarts. Returns False without an ACL file or the permission."""
     for command in (("ACL", "SAVE"), ("CONFIG", "REWRITE")):  # an aclfile, or users in the configuration file
         with suppress(CommandRefused):
             await redis.execute_command(*command)  # type: ignore[no-untyped-call]
@@ -106,10 +106,10 @@ async def _acl(redis: Redis, *words: str) -> Any:
     try:
         return await redis.execute_command("ACL", *words)  # type: ignore[no-untyped-call]
     except CommandRefused as error:
-        said = str(error).partition(": ")[2].partition(";")[0]
+        reason = str(error).partition(": ")[2].partition(";")[0]
         raise ServerError(
-            f"this URL may not manage the server's users (ACL {words[0]}: {said}): use one that may, or make them in "
-            "your provider's console as `anabranch acl` prints them; where there is neither, everybody shares one URL"
+            f"this URL may not manage the server's users (ACL {words[0]}: {reason}): use one that may, or add them "
+            "in your provider's console as `anabranch acl` prints them; otherwise all members must share one URL"
         ) from None
 
 
@@ -118,8 +118,7 @@ def new_password() -> str:
 
 
 def write_users(directory: Path, password: str) -> Path:
-    """The file of an embedded server's users: whoever is in it stays, and `default` is who has the run's password. A
-    file that does not say who `default` is would let everybody in."""
+    """Update the embedded server's ACL file, keeping its users. It must define `default`, or anyone could log in."""
     file = directory / USERS_FILE
     lines = file.read_text("utf-8").splitlines() if file.exists() else []
     default = f"user default on #{hashlib.sha256(password.encode()).hexdigest()} ~* &* +@all"

@@ -1,11 +1,10 @@
-"""Which node of a cluster has a run.
+"""Routes connections to the cluster node that owns a run's hash slot.
 
-All keys of a run lie in one slot, so one node at a time has them, and plain connections do: they go to that node, and
-look for it again when it says that the slot is elsewhere, when it is lost, and when it is silent for two seconds.
-Whether a server is a cluster's is asked once per process; connections to one that is none pay nothing.
+A run's keys share one slot, so plain connections suffice. They look up the owner again after a redirect, a disconnect
+or two seconds of silence. Cluster detection happens once per process, so standalone servers pay nothing.
 
-redis-py's own cluster client does not fit: its connections cannot be checked for the server's certificate and life,
-it asks any node for INFO, and it fails where we wait.
+redis-py's cluster client is unsuitable: it cannot verify certificates and server instances per connection, sends INFO
+to any node, and fails where this client must wait.
 """
 
 from __future__ import annotations
@@ -33,39 +32,40 @@ from redis.exceptions import (
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from anabranch.errors import AnabranchError, UnsuitableServer
+from anabranch.queue.client.internals import socket_of
 from anabranch.queue.client.url import Address, RunUrl
 from anabranch.queue.protocol.keys import Keys
 
-ASK_S = 1.0  # a node that has not answered by then is not waited for alone: the next one is asked, too
-SILENT_S = 2.0  # no read blocks for longer: then others are asked whether they have the run by now
+ASK_S = 1.0  # delay before the next node is queried in parallel
+SILENT_S = 2.0  # longer than any blocking read; after this, other nodes are asked for the owner
 _MOST_NODES = 100
 _SLOTS, _MOST_HOMES = 16384, 1 << 16
 
 T = TypeVar("T")
 
 Ask = Callable[[Address], Awaitable[str | None]]
-"""What that node says to CLUSTER NODES; None: it is no cluster's, or we may not ask."""
+"""Returns a node's CLUSTER NODES reply, or None if it is standalone or denies the command."""
 
 
 class Follower(Protocol):
-    """Connections that do not look for themselves."""
+    """Connections that rely on others to find the slot's owner."""
 
     def leave(self, node: Address) -> None:
-        """The run is at that node: drop what waits for another one. From any thread."""
+        """Abort transfers to any node other than the new owner. Thread-safe."""
 
 
 class Slot:
     """The slot of one run, shared by all connections of a process."""
 
     def __init__(self, run: str, hosts: Sequence[Address], home: int = 0) -> None:
-        self.homes: tuple[int, ...] | None = None  # of payloads, besides the run's own slot; None: not known yet
-        self.node: Address | None = None  # that has it; None: to be looked for
-        self.nodes: tuple[Address, ...] = ()  # of the cluster; empty: the server is none, or was not asked yet
+        self.homes: tuple[int, ...] | None = None  # additional payload slots; None until known
+        self.node: Address | None = None  # the owner; None if it must be looked up
+        self.nodes: tuple[Address, ...] = ()  # empty for a standalone server, or before the first lookup
         self.primaries: tuple[Address, ...] = ()
         self.asked_at = 0.0
         self._number = key_slot(Keys(run).at(home).encode())
-        self._hosts = tuple(hosts)  # of the URL
-        self._epoch = 0  # of the cluster's configuration, in which `node` came to have the slot
+        self._hosts = tuple(hosts)  # from the URL
+        self._epoch = 0  # the configuration epoch in which `node` became the owner
         self._suspect: Address | None = None  # did not answer last: asked after the others
         self._followers: WeakSet[Follower] = WeakSet()
         self._lock = Lock()  # threads with a loop of their own share this
@@ -75,25 +75,25 @@ class Slot:
             self._followers.add(follower)
 
     def doubt(self, node: Address) -> None:
-        """It did not do what it was asked: look again, unless another is known by now."""
+        """Force a new lookup after `node` failed, unless another owner is already known."""
         if self.nodes:
             self._suspect = node
             if self.node == node:
                 self.node = None
 
     async def find(self, ask: Ask) -> Address:
-        """Ask the nodes that we know until one says who has the run."""
+        """Query the known nodes until one names the slot's owner."""
         self.asked_at = time.monotonic()
         known = list(dict.fromkeys([*self.nodes, *self._hosts]))
         left = sorted(known, key=lambda node: node == self._suspect)
-        troubles: list[BaseException] = []
-        answered = 0  # by nodes that know of nobody who has it
+        errors: list[BaseException] = []
+        answered = 0  # replies that named no owner
         asked: set[asyncio.Task[Address | None]] = set()
         try:
             while left or asked:
                 if left:
                     asked.add(asyncio.create_task(self._hear(left.pop(0), ask), name="cluster: who has the run"))
-                # One that is frozen never answers: once others have, it is not waited for any longer.
+                # A frozen node never answers, so stop waiting once others have.
                 done, asked = await asyncio.wait(
                     asked, timeout=ASK_S if left or answered else None, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -101,7 +101,7 @@ class Slot:
                     break
                 for task in done:
                     if (error := task.exception()) is not None:
-                        troubles.append(error)
+                        errors.append(error)
                     elif (node := task.result()) is not None:
                         return node
                     else:
@@ -111,40 +111,40 @@ class Slot:
                 task.cancel()
             await asyncio.gather(*asked, return_exceptions=True)
         if answered == len(known):
-            self._epoch = 0  # what we knew is of a cluster that was made anew: its epochs begin again
-        for trouble in troubles:  # no other time will be better, unless it is one node alone that refuses us
-            if len(known) == 1 or (not answered and isinstance(trouble, AnabranchError | AuthenticationError)):
-                raise trouble
-        why = f": {troubles[-1]}" if troubles else ""
+            self._epoch = 0  # the cluster was recreated, and its epochs restarted
+        for failure in errors:  # retrying cannot help, unless only one of several nodes refuses
+            if len(known) == 1 or (not answered and isinstance(failure, AnabranchError | AuthenticationError)):
+                raise failure
+        why = f": {errors[-1]}" if errors else ""
         raise RedisConnectionError(f"no node of the cluster has the run at the moment{why}")
 
     async def _hear(self, node: Address, ask: Ask) -> Address | None:
-        """Who has the run as far as that node knows; None if nobody has, or we know better."""
+        """Return the owner according to `node`, or None if it has none or is out of date."""
         try:
-            said = await ask(node)
-        except BusyLoadingError:  # it does not say before it has its data
+            reply = await ask(node)
+        except BusyLoadingError:  # it cannot answer while loading
             if len(self._hosts) == 1 and not self.nodes:
                 return node
             raise
-        if said is None:
+        if reply is None:
             if len(self._hosts) > 1:
                 raise UnsuitableServer(
-                    f"{node[0]}:{node[1]} is no node of a cluster: name one host, and not several. If it is one, the "
-                    "URL's user may not ask it who has the run, and needs +cluster|nodes"
+                    f"{node[0]}:{node[1]} is not a cluster node: name only one host. If it is one, the URL's user "
+                    "needs +cluster|nodes"
                 )
             self.node = node
             return node
-        if (found := self._learn(said, node)) is not None:
+        if (found := self._learn(reply, node)) is not None:
             with self._lock:
                 followers = list(self._followers)
             for follower in followers:
                 follower.leave(found)
         return found
 
-    def _learn(self, said: str, asked: Address) -> Address | None:
-        """Nodes differ for a moment about who has a slot: what was decided in a later epoch stands."""
+    def _learn(self, reply: str, asked: Address) -> Address | None:
+        """Parse CLUSTER NODES. Nodes may briefly disagree about the owner; the later epoch wins."""
         nodes, primaries, found = [], [], None
-        for line in said.splitlines():
+        for line in reply.splitlines():
             _, place, flags, _, _, _, epoch, _, *slots = line.split()
             if {"handshake", "noaddr"} & set(flags.split(",")):
                 continue
@@ -159,25 +159,25 @@ class Slot:
                 continue  # one that has failed keeps its slots until a replica takes them
             if int(epoch) >= self._epoch:
                 self.node, self._epoch, found = node, int(epoch), node
-        if primaries or not self.nodes:  # one that came back without its data knows nobody but itself
+        if primaries or not self.nodes:  # a node that restarted without its data lists only itself
             self.nodes, self.primaries = tuple(nodes[:_MOST_NODES]), tuple(primaries)
         return found
 
     def _is_in(self, part: str) -> bool:
-        """Whether a part like `0-5460` has the slot; one like `[93->-ID]` says that it is on its way."""
+        """Whether a range like `0-5460` contains the slot. Migration markers like `[93->-ID]` do not."""
         low, _, high = part.partition("-")
         return low.isdecimal() and int(low) <= self._number <= int(high or low)
 
 
 @lru_cache(maxsize=256)
 def slot_of(url: RunUrl, home: int = 0) -> Slot:
-    """The process's one."""
+    """Return the process-wide `Slot`."""
     return Slot(url.run, url.hosts, home)
 
 
 def homes_over(run: str, nodes: int) -> tuple[int, ...]:
-    """Homes for payloads, so that each of so many nodes has one, or the run itself. Slots of plain numbers scatter,
-    and most would land on few nodes: so each home is the first number whose slot is in its share of all."""
+    """Pick one payload slot for each node but the run's own. Consecutive numbers would hash unevenly, so take the
+    first number that falls into each node's share of the slots."""
     keys = Keys(run)
     share = key_slot(keys.at(0).encode()) * nodes // _SLOTS
     free = set(range(nodes)) - {share}
@@ -195,15 +195,15 @@ class Following(AbstractConnection):
     """redis-py's asyncio connection that goes to the node that has the run: see `following`."""
 
     slot: Slot
-    kind: type[Any]  # without this
-    greet: staticmethod[..., Awaitable[None]]  # whoever is asked who has the run
+    kind: type[Any]  # the underlying connection class
+    greet: staticmethod[..., Awaitable[None]]  # handshake for lookups
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self._options = options
 
     async def connect_check_health(self, check_health: bool = True, retry_socket_connect: bool = True) -> None:
-        """Every way to connect ends here; a command that is repeated does not pass `connect`."""
+        """Route the connection here, because retried commands bypass `connect`."""
         if self.is_connected:
             if not self.slot.nodes or self.slot.node in (None, self._node):
                 return
@@ -225,10 +225,10 @@ class Following(AbstractConnection):
             return await (self._unless_moved(reading) if self.slot.nodes else reading)
         except (MovedError, AskError) as error:
             if not self.slot.nodes and self.slot.node is not None:
-                raise  # we may not ask it who has the run; else it could not say, because it was loading its data
+                raise  # lookups are not permitted; otherwise the node was merely loading
             self.slot.doubt(self._node)
             await self.disconnect(nowait=True)
-            raise RedisConnectionError(f"the run is at {error.host}:{error.port} by now") from None
+            raise RedisConnectionError(f"the run has moved to {error.host}:{error.port}") from None
         except ClusterDownError:  # if only this node is cut off, the others go on without it
             self.slot.doubt(self._node)
             await self.disconnect(nowait=True)
@@ -242,18 +242,18 @@ class Following(AbstractConnection):
         return self.host, self.port
 
     async def ask(self, node: Address) -> str | None:
-        """`Ask`, by a connection like this one."""
+        """Implement `Ask` with a temporary connection."""
         there = {"host": node[0], "port": node[1], "redis_connect_func": self.greet, "retry": None}
         connection = self.kind(**{**self._options, **there})
         try:
             await connection.connect()
             await connection.send_command("CLUSTER", "NODES")
-            said: bytes = await connection.read_response()
+            reply: bytes = await connection.read_response()
         except ResponseError:
             return None
         finally:
             await connection.disconnect(nowait=True)
-        return said.decode()
+        return reply.decode()
 
     async def _unless_moved(self, doing: Coroutine[Any, Any, T]) -> T:
         """Wait for this node as long as the run is there."""
@@ -282,11 +282,11 @@ class Following(AbstractConnection):
             if not patience.expired():
                 raise
             await self.disconnect(nowait=True)
-            raise RedisConnectionError("the run is at another node by now") from None
+            raise RedisConnectionError("the run has moved to another node") from None
 
 
 def following(kind: type[Any], slot: Slot, greet: Callable[[Any], Awaitable[None]]) -> type[Any]:
-    """A `kind` of connection that is `Following`, too."""
+    """Mix `Following` into a connection class."""
     return type("Following", (Following, kind), {"slot": slot, "kind": kind, "greet": staticmethod(greet)})
 
 
@@ -295,9 +295,9 @@ def following_plainly(kind: type[Any], slot: Slot) -> type[Any]:
 
     class Following(kind):  # type: ignore[misc]
         def connect(self) -> None:
-            if slot.nodes and self._sock is None:
-                if (node := slot.node) is None:  # looked at once: others may doubt it at any moment
-                    raise RedisConnectionError("where the run is has to be found first")
+            if slot.nodes and socket_of(self) is None:
+                if (node := slot.node) is None:  # read once: another thread may reset it
+                    raise RedisConnectionError("the run's node is not known yet")
                 self.host, self.port = node
             super().connect()
 

@@ -1,4 +1,4 @@
-"""Connections to a server, each bound to one life of it."""
+"""`RunClient`: a Redis client with certificate pinning, restart detection and cluster routing."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from anabranch.errors import CommandRefused, InvitationOver, ServerChanged, ServerUnreachable, WrongCertificate
 from anabranch.queue.client.cluster import Slot, following, following_plainly, slot_of
-from anabranch.queue.client.reply_limit import limited_parser
+from anabranch.queue.client.internals import limited_parser, socket_of, tls_of
 from anabranch.queue.client.server_errors import (
     is_passing,
     largest,
@@ -34,18 +34,18 @@ from anabranch.queue.payloads.wire import Wires
 
 log = logging.getLogger("anabranch.server")
 
-#: What a lost or silent connection raises; everybody who talks to Redis retries on these.
+#: Errors of a lost or silent connection, which callers retry.
 OUTAGE = (RedisConnectionError, RedisTimeoutError, OSError)
 
 CONNECT_S = 10.0
 
 LEAST_BULK_BYTES = 512 * 1024  # every server takes values of this length: its limits are at least 1 MiB
 
-_AROUND_BYTES = 64 * 1024  # of a command besides its value; a query buffer has to hold all of it
+_AROUND_BYTES = 64 * 1024  # command overhead, which must also fit in the query buffer
 
 
 async def _greet(connection: Any) -> None:
-    """redis-py's greeting, without the connection's name for a user that may not give one."""
+    """Run redis-py's handshake, omitting the client name if the user may not set one."""
     try:
         await connection.on_connect()
     except NoPermissionError:
@@ -66,25 +66,26 @@ def _greet_plainly(connection: Any) -> None:
         connection.on_connect()
 
 
-class _Door:
-    """What happens before and with a greeting: the certificate is looked at before a password is sent, and an
-    invitation that is over ends whoever holds it instead of being tried again for ever."""
+class _Guard:
+    """Verifies the certificate before sending a password, and makes an ended invitation a permanent error."""
 
     def __init__(self, url: RunUrl) -> None:
         self._url = url
         self._invitation = url.invitation
         self._known = False  # the right server has answered before
+        self.reached = False  # a connection was accepted
 
     @property
     def tls(self) -> dict[str, Any]:
-        """What redis-py has to know of it: with a certificate's digest no authority, name or date counts."""
+        """TLS options for redis-py. A pinned digest replaces the CA, host name and date checks."""
         return {"ssl_cert_reqs": "none", "ssl_check_hostname": False} if self._url.cert else {}
 
-    def guard(self, greet: Callable[[Any], Awaitable[None]]) -> Callable[[Any], Awaitable[None]]:
+    def wrap(self, greet: Callable[[Any], Awaitable[None]]) -> Callable[[Any], Awaitable[None]]:
         async def guarded(connection: Any) -> None:
+            self.reached = True
             try:
                 if self._url.cert:
-                    self._check(connection._writer.get_extra_info("ssl_object"))
+                    self._check(tls_of(connection))
                     self._known = True
                 await greet(connection)
             except (AuthenticationError, WrongCertificate) as error:
@@ -93,13 +94,13 @@ class _Door:
 
         return guarded
 
-    def guard_plainly(self, greet: Callable[[Any], None]) -> Callable[[Any], None]:
-        """`guard` of a blocking connection. Its errors are nobody's business: who asked tries again by the other."""
+    def wrap_plainly(self, greet: Callable[[Any], None]) -> Callable[[Any], None]:
+        """`wrap` for blocking connections. Failures are retried, and reported, on the async connection."""
 
         def guarded(connection: Any) -> None:
             if self._url.cert:
                 try:
-                    self._check(connection._sock)
+                    self._check(socket_of(connection))
                 except WrongCertificate as error:
                     connection.disconnect()
                     raise RedisConnectionError(str(error)) from None
@@ -108,12 +109,12 @@ class _Door:
         return guarded
 
     def _check(self, tls: Any) -> None:
-        """The handshake has proved that whoever answers has the key of the certificate that it showed."""
+        """Compare the digest. The TLS handshake has already proved that the peer holds the certificate's key."""
         shown = hashlib.sha256(tls.getpeercert(True)).hexdigest()
         if shown != self._url.cert:
             raise WrongCertificate(
-                f"{self._url.redacted}: somebody else answers there, with certificate {shown}; no password was sent. "
-                "Ask for a new line to join with"
+                f"{self._url.redacted}: the server presented an unexpected certificate {shown}; no password was "
+                "sent. Ask for a new join command"
             )
 
     def _over(self, error: Exception) -> Exception:
@@ -122,24 +123,24 @@ class _Door:
         invitation = self._invitation
         if invitation is None or not isinstance(error, AuthenticationError):
             return error
-        why = "was revoked" if invitation.until is None else f"is over (it held {invitation.ends}, or was revoked)"
+        why = "was revoked" if invitation.until is None else f"has expired or was revoked (valid {invitation.ends})"
         return InvitationOver(
-            f"the invitation of {invitation.name} to run {invitation.run} {why}: ask whoever runs it for another one"
+            f"the invitation of {invitation.name} to run {invitation.run} {why}: ask the operator for a new one"
         )
 
 
 class ServerLife:
-    """One life of a server process, told by its `run_id`.
+    """One instance of a server process, identified by its `run_id`.
 
-    Connections bound to it refuse to talk to a later one: a server that was started again, or another that took
-    over, may lack writes it acknowledged, and whoever leads has to look at that before it writes anything.
+    Connections bound to it reject any other instance. After a restart or failover, acknowledged writes may be
+    missing, and the leader must check for that before it writes.
     """
 
     def __init__(self) -> None:
-        self.run_id: str | None = None  # None: not connected yet, or the server does not say
+        self.run_id: str | None = None  # None before connecting, or if INFO is denied
 
     async def greet(self, connection: Any) -> None:
-        """redis-py's `redis_connect_func`: the usual greeting, then the question who answers."""
+        """Run the handshake and verify the instance (redis-py's `redis_connect_func`)."""
         await _greet(connection)
         await connection.send_command("INFO", "server")
         try:
@@ -148,7 +149,7 @@ class ServerLife:
             reply = None
         if not self._is_this(reply):
             await connection.disconnect()
-            raise ServerChanged("the server was started again, or another one took its place")
+            raise ServerChanged("the server was restarted or replaced")
 
     def greet_plainly(self, connection: Any) -> None:
         """`greet` on a blocking connection."""
@@ -160,10 +161,10 @@ class ServerLife:
             reply = None
         if not self._is_this(reply):
             connection.disconnect()
-            raise RedisConnectionError("another life of the server")
+            raise RedisConnectionError("the server instance has changed")
 
     def _is_this(self, reply: object) -> bool:
-        """Whether INFO comes from the same life as the first time. Always true if INFO is not permitted."""
+        """Whether INFO comes from the instance seen first. Always true if INFO is not permitted."""
         found = re.search(rb"^run_id:(\w+)", reply, re.MULTILINE) if isinstance(reply, bytes) else None
         run_id = found[1].decode() if found is not None else None
         if self.run_id is None:
@@ -171,20 +172,43 @@ class ServerLife:
         return run_id == self.run_id
 
 
-class _Client(Redis):
-    """A client that raises `CommandRefused` for error replies that do not pass by themselves."""
+class RunClient(Redis):
+    """The client of one run, created by `connect`. Permanent error replies raise `CommandRefused`."""
 
-    wires: Wires  # for payloads
-    reached: asyncio.Event  # a connection was taken, whether it was answered or not
-    url: RunUrl
-    slot: Slot | None  # where the run is; None: at the one address that was named
-    at_home: Callable[..., _Client]  # makes a client for another home of payloads
-    homes: dict[int, Redis]
+    def __init__(
+        self,
+        pool: _Pool,
+        url: RunUrl,
+        wires: Wires,
+        slot: Slot | None,
+        guard: _Guard,
+        clone: Callable[..., RunClient],
+    ) -> None:
+        super().__init__(connection_pool=pool)
+        self.auto_close_connection_pool = True
+        self.url = url
+        self.wires = wires  # blocking connections for payloads
+        self.slot = slot  # None if the client is bound to one address
+        self._guard = guard
+        self._clone = clone
+        self._homes: dict[int, RunClient] = {}
+
+    @property
+    def was_reached(self) -> bool:
+        """Whether the server has accepted a connection, even without replying."""
+        return self._guard.reached
+
+    def at_home(self, home: int) -> RunClient:
+        """Return the client of a payload slot. Payloads are verified by hash, so any server instance will do."""
+        if home not in self._homes:
+            self._homes[home] = client = self._clone(home=home)
+            client.wires.share_line(self.wires)
+        return self._homes[home]
 
     async def aclose(self, close_connection_pool: bool | None = None) -> None:
         self.wires.close()
         async with AsyncExitStack() as stack:
-            for client in self.homes.values():
+            for client in self._homes.values():
                 stack.push_async_callback(client.aclose)
             await super().aclose(close_connection_pool)
 
@@ -213,8 +237,7 @@ class _Client(Redis):
 
 
 async def at_once(redis: Redis, commands: Sequence[Sequence[Any]]) -> list[Any]:
-    """Replies to these commands, in one round trip. The first error is raised as that of a single command is:
-    redis-py would write around its words, and nobody could tell any more what passes by itself."""
+    """Pipeline commands, and raise the first error unchanged. redis-py would reword it, hiding if it is transient."""
     async with redis.pipeline(transaction=False) as pipeline:
         for command in commands:
             pipeline.execute_command(*command)
@@ -226,23 +249,23 @@ async def at_once(redis: Redis, commands: Sequence[Sequence[Any]]) -> list[Any]:
 
 
 class Limit(NamedTuple):
-    """The longest value that a server takes, and which setting of it says so."""
+    """The largest value that a server accepts, and the setting that limits it."""
 
     bytes: int
     setting: str
 
 
 async def value_limit(redis: Redis) -> Limit | None:
-    """None if the server does not say."""
+    """Read the limit, or return None if it is unavailable."""
     try:
         async with asyncio.timeout(CONNECT_S):
             found: Any = await redis.config_get("proto-max-bulk-len", "client-query-buffer-limit")
     except (CommandRefused, RedisError, OSError):
         return None
-    said = {_plain(name): int(_plain(value)) for name, value in found.items()}
+    config = {_plain(name): int(_plain(value)) for name, value in found.items()}
     limits = [
         Limit(size - (_AROUND_BYTES if name == "client-query-buffer-limit" else 0), name)
-        for name, size in said.items()
+        for name, size in config.items()
         if size > 0
     ]
     return min(limits, default=None)
@@ -254,7 +277,7 @@ def _plain(word: bytes | str) -> str:
 
 @contextmanager
 def plainly(url: RunUrl) -> Iterator[None]:
-    """In this block an outage is a `ServerError` of one line, for callers that do not wait for the server."""
+    """Convert outages to a one-line `ServerUnreachable`, for callers that do not retry."""
     try:
         yield
     except (RedisError, TimeoutError, ConnectionResetError) as error:
@@ -282,107 +305,92 @@ def connect(
     most_bytes: int | None = None,
     node: Address | None = None,
     home: int = 0,
-) -> Redis:
-    """A client for `url` with at most so many connections; none is opened until the first command.
+) -> RunClient:
+    """Create a client that connects lazily and returns bytes. `retries.persist` supplies timeouts, and explains why.
 
-    Bytes in, bytes out. There is no socket timeout: `retries.persist` bounds every try (it says why). `life`: raise
-    `ServerChanged` instead of talking to another life of the server. `most_bytes`: of one reply, else `ReplyTooLong`.
-    `node`: of a cluster, by itself; else the one that has the run, whichever that is at the time, or its payloads of
-    that `home`.
+    Args:
+        life: Raise `ServerChanged` instead of connecting to another server instance.
+        most_bytes: The reply size above which `ReplyTooLong` is raised.
+        node: A fixed cluster node. By default, the client follows the owner of the run or of payload slot `home`.
     """
     if node is not None:
         url = url.at(node)
-    reached, greet, door = asyncio.Event(), _greet if life is None else life.greet, _Door(url)
+    greet, guard = _greet if life is None else life.greet, _Guard(url)
     pool = _Pool.from_url(
         url.server,
         client_name=name,
         max_connections=connections,
-        timeout=None,  # of waiting for a free connection
+        timeout=None,  # wait indefinitely for a free connection
         socket_timeout=None,
         socket_connect_timeout=CONNECT_S,
         protocol=2,
         retry=Retry(ExponentialWithJitterBackoff(base=0.05, cap=1.0), retries),
         **({} if url.server.startswith("unix:") else {"socket_keepalive": True}),
-        redis_connect_func=_noting(reached, door.guard(greet)),
-        **door.tls,
+        redis_connect_func=guard.wrap(greet),
+        **guard.tls,
         **({} if most_bytes is None else {"parser_class": limited_parser(most_bytes)}),
     )
-    client = cast("_Client", _Client.from_pool(pool))
-    client.reached = reached
-    greet_plainly = door.guard_plainly(_greet_plainly if life is None else life.greet_plainly)
-    client.wires = Wires(url, name, greet_plainly, CONNECT_S, door.tls)
-    client.url, client.slot = url, (slot := slot_of(url, home) if node is None and url.hosts else None)
-    client.homes = {}
-    client.at_home = cast("Any", partial(connect, url, name=name, retries=retries, connections=connections))
+    greet_plainly = guard.wrap_plainly(_greet_plainly if life is None else life.greet_plainly)
+    wires = Wires(url, name, greet_plainly, CONNECT_S, guard.tls)
+    slot = slot_of(url, home) if node is None and url.hosts else None
     if slot is not None:
-        pool.connection_class = following(pool.connection_class, slot, _noting(reached, door.guard(_greet)))
-        client.wires.follow(slot, lambda kind: following_plainly(kind, slot))
-    return client
+        pool.connection_class = following(pool.connection_class, slot, guard.wrap(_greet))
+        wires.follow(slot, lambda kind: following_plainly(kind, slot))
+    clone = partial(connect, url, name=name, retries=retries, connections=connections)
+    return RunClient(pool, url, wires, slot, guard, clone)
 
 
-def _noting(reached: asyncio.Event, greet: Callable[[Any], Awaitable[None]]) -> Callable[[Any], Awaitable[None]]:
-    """A greeting that first notes that a connection was taken."""
+# The functions below also accept a plain redis-py client, which behaves like a client of a standalone server.
 
-    async def noting(connection: Any) -> None:
-        reached.set()
-        await greet(connection)
 
-    return noting
+def _slot(redis: Redis) -> Slot | None:
+    return redis.slot if isinstance(redis, RunClient) else None
 
 
 def url_of(redis: Redis) -> RunUrl:
-    """Where a client that `connect` made goes; of a node of a cluster, that one."""
-    return cast("_Client", redis).url
+    """Return the address of a client that `whole_cluster` yielded for a `RunClient`."""
+    return cast("RunClient", redis).url
 
 
 def wires_of(redis: Redis) -> Wires | None:
-    """For payloads: the blocking connections of a client that `connect` made."""
-    return redis.wires if isinstance(redis, _Client) else None
+    return redis.wires if isinstance(redis, RunClient) else None
 
 
 def homes_of(redis: Redis) -> tuple[int, ...]:
-    """Of payloads, besides the run's own slot; empty where there is no cluster."""
+    """Return the payload slots besides the run's own. Empty outside a cluster."""
     return settled_homes(redis) or ()
 
 
 def settle(redis: Redis, homes: Sequence[int]) -> None:
-    """Have the process know where payloads lie, as the run's record says."""
-    if isinstance(redis, _Client) and redis.slot is not None:
-        redis.slot.homes = tuple(homes)
+    """Record the run's payload slots for the whole process."""
+    if slot := _slot(redis):
+        slot.homes = tuple(homes)
 
 
 def settled_homes(redis: Redis) -> tuple[int, ...] | None:
-    """`homes_of`; None if no record of the run was seen in this process."""
-    return redis.slot.homes if isinstance(redis, _Client) and redis.slot is not None else None
+    """Like `homes_of`, but None until this process has read the run's record."""
+    return slot.homes if (slot := _slot(redis)) else None
 
 
 def node_of(redis: Redis) -> str:
-    """The node that has what this client is for, as far as is known; empty if nobody does."""
-    node = redis.slot.node if isinstance(redis, _Client) and redis.slot is not None else None
+    """Return the slot owner's `host:port`, or "" if unknown."""
+    node = slot.node if (slot := _slot(redis)) else None
     return f"{node[0]}:{node[1]}" if node is not None else ""
 
 
 def primaries_of(redis: Redis) -> int:
-    """How many nodes of a cluster have slots; 0 where there is none."""
-    return len(redis.slot.primaries) if isinstance(redis, _Client) and redis.slot is not None else 0
+    """Count the cluster's primaries. Returns 0 for a standalone server."""
+    return len(slot.primaries) if (slot := _slot(redis)) else 0
 
 
 def at_home(redis: Redis, home: int) -> Redis:
-    """The client's own client for a home of payloads. What is there is known by its hash, so any life of that server
-    will do."""
-    if home == 0 or not isinstance(redis, _Client):
-        return redis
-    if home not in redis.homes:
-        redis.homes[home] = client = redis.at_home(home=home)
-        client.wires.share_line(redis.wires)
-    return redis.homes[home]
+    return redis.at_home(home) if home and isinstance(redis, RunClient) else redis
 
 
 @asynccontextmanager
 async def whole_cluster(redis: Redis, *, primaries: bool = False) -> AsyncIterator[list[Redis]]:
-    """A client for each node of the cluster whose node answered `redis`; that alone if its server is none.
-    `primaries`: for those that have slots."""
-    if not isinstance(redis, _Client) or redis.slot is None or not redis.slot.nodes:
+    """Yield a client for each cluster node (or each primary), or just `redis` for a standalone server."""
+    if not isinstance(redis, RunClient) or redis.slot is None or not redis.slot.nodes:
         yield [redis]
         return
     pool: Any = redis.connection_pool
@@ -393,12 +401,7 @@ async def whole_cluster(redis: Redis, *, primaries: bool = False) -> AsyncIterat
         await pool.release(connection)
     nodes = redis.slot.primaries if primaries else redis.slot.nodes
     async with AsyncExitStack() as stack:
-        clients = [connect(redis.url, name="anabranch-operator", node=node) for node in nodes]
+        clients: list[Redis] = [connect(redis.url, name="anabranch-operator", node=node) for node in nodes]
         for client in clients:
             stack.push_async_callback(client.aclose)
         yield clients
-
-
-def was_reached(redis: Redis) -> bool:
-    """Whether the server took a connection of this client, answered or not."""
-    return isinstance(redis, _Client) and redis.reached.is_set()

@@ -1,4 +1,4 @@
-"""Whether a server answers, and is fit to hold a run: its version, its memory's policy, its clients."""
+"""Preflight checks of a server's availability, version, eviction policy and client limit."""
 
 from __future__ import annotations
 
@@ -10,25 +10,22 @@ from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError, RedisError
 
 from anabranch.errors import CommandRefused, ServerUnreachable, UnsuitableServer
-from anabranch.queue.client.connection import CONNECT_S, was_reached
+from anabranch.queue.client.connection import CONNECT_S, RunClient
 from anabranch.queue.client.server_errors import out_of_reach
 from anabranch.queue.client.url import RunUrl
 
 log = logging.getLogger("anabranch.server")
 
-SAID_AFTER_S, SAID_AGAIN_S = 2.5, 10.0  # of a server that is waited for
+SAID_AFTER_S, SAID_AGAIN_S = 2.5, 10.0  # when a wait is first logged, and then repeated
 
-_LOADS = "takes connections and does not answer, as a server that loads its data"
+_LOADS = "accepts connections but does not answer; it may be loading its data"
 
 OLDEST_REDIS = (7, 0)
 
 
 async def check_server(redis: Redis, url: RunUrl, *, patient: bool = False) -> dict[str, Any]:
-    """Read INFO (managed servers block CONFIG) and refuse a server that is too old or may evict keys.
-
-    Whether it is cannot be told where INFO is not permitted: then {}. `patient`: wait for one that is still loading
-    its data, and say so.
-    """
+    """Reject a server that is too old or may evict keys, using INFO because managed servers block CONFIG. Returns
+    INFO, or {} if it is denied. `patient` waits for a server that is loading its data."""
     try:
         info = await answer(redis, url, patient=patient)
         while patient and int(info.get("loading", 0)):
@@ -49,13 +46,13 @@ async def check_server(redis: Redis, url: RunUrl, *, patient: bool = False) -> d
 
 
 async def answer(redis: Redis, url: RunUrl, *, patient: bool = False) -> dict[str, Any]:
-    """What INFO says. A server that is loading its data takes connections at once and may answer much later."""
+    """Read INFO. A loading server accepts connections immediately, but may reply much later."""
     loop = asyncio.get_running_loop()
     began, wait_s = loop.time(), SAID_AFTER_S
     asking = asyncio.ensure_future(redis.info())
     try:
         while not (await asyncio.wait({asking}, timeout=wait_s))[0]:
-            waited_s, reached = loop.time() - began, was_reached(redis)
+            waited_s, reached = loop.time() - began, isinstance(redis, RunClient) and redis.was_reached
             silent = f"{url.redacted} " + (_LOADS if reached else "does not answer")
             limited = not patient or not reached
             if limited and waited_s >= CONNECT_S:
@@ -69,13 +66,13 @@ async def answer(redis: Redis, url: RunUrl, *, patient: bool = False) -> dict[st
 
 
 def loading(info: dict[str, Any]) -> str:
-    """How far a server is that loads its data."""
+    """Describe a server's loading progress."""
     done, left_s = float(info.get("loading_loaded_perc", 0)), float(info.get("loading_eta_seconds", 0))
     return f"it is still loading its data, {done:.0f} % so far, about {left_s:.0f} s left"
 
 
 async def look(redis: Redis) -> dict[str, Any]:
-    """What INFO says about version, memory, clients and replicas; {} if it is not permitted."""
+    """Read the INFO sections that the synchronizer monitors, or {} if denied."""
     try:
         info: dict[str, Any] = await redis.info("server", "memory", "clients", "stats", "replication")
     except CommandRefused as error:
@@ -92,7 +89,7 @@ def judge_server(info: dict[str, Any], where: str) -> None:
 
 
 def unfit(info: dict[str, Any]) -> str | None:
-    """Why the server that INFO describes must not hold a run, and what to set; None if it may."""
+    """Return the problem and remedy for an unsuitable server, or None."""
     version = str(info.get("redis_version", "0"))
     numbers = tuple(int(part) for part in version.split(".")[:2] if part.isdecimal())
     if "valkey_version" not in info and numbers < OLDEST_REDIS:
@@ -108,6 +105,6 @@ def unfit(info: dict[str, Any]) -> str | None:
 
 
 def crowded(info: dict[str, Any]) -> str | None:
-    """That the server takes no more clients; None if it does."""
+    """Return a message if the server has reached `maxclients`."""
     connected, most = int(info.get("connected_clients", 0)), int(info.get("maxclients", 0))
-    return f"the server takes no more clients (maxclients {most})" if 0 < most <= connected else None
+    return f"the server accepts no more clients (maxclients {most})" if 0 < most <= connected else None

@@ -17,63 +17,62 @@ from anabranch.queue.client.server_errors import is_passing, words
 
 FIRST_S, LONGEST_S = 0.05, 2.0
 REPLY_S = 15.0  # a server that has not answered by then is out; blocking reads ask for far less
-SILENT_S = 2.3  # without an answer is said, and waited on: a slow network is no outage
-#: What may be worth waiting for; of a `ResponseError` only those that `is_passing`.
+SILENT_S = 2.3  # silence is logged after this, but not treated as an outage
+#: Retryable errors. A `ResponseError` is retried only if it `is_passing`.
 STALL = (*OUTAGE, ResponseError)
 
 T = TypeVar("T")
 
 
 class Outages:
-    """What one process cannot do at the moment. Many tasks meet the same outage; the log says it once."""
+    """Tracks a process's current outages, so that one shared by many tasks is logged once."""
 
     def __init__(self, log: logging.Logger) -> None:
         self._log = log
         self._failing: dict[object, str] = {}
         self._noted: dict[str, str] = {}
-        self._reasons = set[str]()  # which of these are why something fails
+        self._reasons = set[str]()  # the keys of `_noted` that are root causes
 
     def __bool__(self) -> bool:
         return bool(self._failing)
 
     @property
     def why(self) -> str | None:
-        """What the trouble is, in one sentence; None while there is none."""
+        """The most informative current problem, or None."""
         reasons = [trouble for what, trouble in self._noted.items() if what in self._reasons]
         return next(iter([*reasons, *self._failing.values(), *self._noted.values()]), None)
 
     @property
     def noted(self) -> str | None:
-        """What was found to be wrong while the server itself answers."""
+        """A problem detected while the server is still responding, or None."""
         return next(iter(self._noted.values()), None)
 
     def note(self, what: str, trouble: str | None, *, is_reason: bool = False) -> None:
-        """Note trouble that was found without a command that failed; None: there is none. `is_reason`: commands that
-        fail meanwhile most likely do because of it, and it says more than they."""
+        """Set or clear a problem found without a failed command. `is_reason` marks it as the likely root cause."""
         if is_reason:
             self._reasons.add(what)
         if trouble is None:
             if self._noted.pop(what, None) is not None:
-                self._log.info("%s: well again", what)
+                self._log.info("%s: recovered", what)
         elif self._noted.get(what) != trouble:
             self._log.warning("%s", trouble)
             self._noted[what] = trouble
 
     def begin(self, who: object, what: str, error: BaseException, waited_s: float | None) -> None:
         if not self._failing:
-            silent = "no answer" if waited_s is None else f"no answer in {waited_s:g} s"  # None: of a payload
-            said = str(error).rstrip(".") or silent
-            self._log.warning("cannot %s: %s; trying again", what, said)
+            silent = "no answer" if waited_s is None else f"no answer in {waited_s:g} s"  # None for payloads
+            reason = str(error).rstrip(".") or silent
+            self._log.warning("cannot %s: %s; trying again", what, reason)
         self._failing[who] = words(error)
 
     @contextmanager
     def waiting(self, who: object, what: str) -> Iterator[None]:
-        """Say within three seconds that the server does not answer what is awaited in this block."""
+        """Report an outage within three seconds if the block gets no reply."""
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 
         def look_again() -> None:
-            """A process that was stopped itself finds the answer now, before the next turn."""
+            """Wait briefly again: if this process was suspended, the reply may already have arrived."""
             nonlocal timer
             timer = loop.call_later(SILENT_S / 10, self.begin, who, what, TimeoutError(), SILENT_S)
 
@@ -90,7 +89,7 @@ class Outages:
                 self._log.info("can %s again", what)
 
     def forget(self, who: object) -> None:
-        """Forget the trouble of a task that was cancelled or failed in another way, or what was noted by name."""
+        """Silently drop the outage of a finished task, or a named problem."""
         self._failing.pop(who, None)
         if isinstance(who, str):
             self._noted.pop(who, None)
@@ -106,10 +105,9 @@ async def persist(
     outages: Outages | None = None,
     longest_s: float = math.inf,
 ) -> T:
-    """Await `action()` until it gives a result. `on_state(True)` after one, `on_state(False)` after a stall.
+    """Retry `action()` until it succeeds, and report each attempt's success to `on_state`.
 
-    `outages` is shared by the tasks of a process, so that an outage is logged once. `longest_s`: between two tries
-    (give or take a half), where that has to be less than `LONGEST_S`.
+    `outages` deduplicates logging across tasks. `longest_s` lowers the backoff cap, before ±50 % jitter.
 
     `timeout_s` bounds each try (None: the action bounds itself). It is asyncio's timeout, not redis-py's
     `socket_timeout`: that one sends through `asyncio.wait_for`, which on Python 3.11 loses a cancellation that

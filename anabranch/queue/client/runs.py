@@ -1,8 +1,4 @@
-"""What a server holds of runs, and taking one of them off it.
-
-Everything is looked for with SCAN in bounded steps and removed with UNLINK: a server with millions of keys goes on
-answering meanwhile.
-"""
+"""Measures and deletes a run's keys. Bounded SCAN and UNLINK calls keep a large server responsive."""
 
 from __future__ import annotations
 
@@ -24,10 +20,10 @@ _UNLINKED = 100  # at once
 
 @dataclass(frozen=True)
 class Holding:
-    """What the server holds of one run."""
+    """A run's storage usage on a server."""
 
     keys: int
-    bytes: int | None  # None: the server does not say
+    bytes: int | None  # None if MEMORY USAGE is unavailable
 
     def with_(self, other: Holding) -> Holding:
         size = None if self.bytes is None or other.bytes is None else self.bytes + other.bytes
@@ -35,7 +31,7 @@ class Holding:
 
 
 async def holdings(redis: Redis, run: str | None = None) -> dict[str, Holding]:
-    """Of one run or of all, by name; `CommandRefused` if we may not look."""
+    """Return the usage of one run or all runs, by name. Raises `CommandRefused` if SCAN is denied."""
     found: dict[str, Holding] = {}
     async for names in _names(redis, Keys(run).everywhere if run is not None else RUNS):
         for name, size in zip(names, await _sizes(redis, names), strict=True):
@@ -45,12 +41,12 @@ async def holdings(redis: Redis, run: str | None = None) -> dict[str, Holding]:
 
 
 async def heard_lately(redis: Redis, keys: Keys, within_s: float) -> list[str]:
-    """Workers whose last heartbeat is no older, by the server's own clock, which wrote when it came."""
+    """List workers with a heartbeat in the last `within_s`, by the server's clock."""
     seconds, microseconds = await redis.time()
     oldest_ms, found = 1000 * (seconds + microseconds / 1e6 - within_s), []
     async for names in _names(redis, keys.progress("")):
         for name in names:
-            with suppress(CommandRefused):  # somebody made something else of it
+            with suppress(CommandRefused):  # the key is not a stream
                 last: Any = await redis.xrevrange(name, count=1)
                 if last and int(last[0][0].partition(b"-")[0]) >= oldest_ms:
                     found.append(name.decode().removeprefix(keys.progress("")))
@@ -58,46 +54,46 @@ async def heard_lately(redis: Redis, keys: Keys, within_s: float) -> list[str]:
 
 
 @dataclass
-class Held:
-    """What one member has on the server, besides an inbox, which is emptied as it is read."""
+class MemberUsage:
+    """A member's storage usage, excluding its inbox, which is emptied as it is read."""
 
     size: int = 0  # in bytes
     names: list[bytes] = field(default_factory=list)
 
 
-async def held_by_members(redis: Redis, keys: Keys) -> dict[str, Held]:
-    """By name: payloads and reports."""
-    found: dict[str, Held] = {}
+async def held_by_members(redis: Redis, keys: Keys) -> dict[str, MemberUsage]:
+    """Measure the payloads and heartbeats of each member."""
+    found: dict[str, MemberUsage] = {}
     async for names in _names(redis, keys.everywhere):
         owners = {name: owner for name in names if (owner := _member(name, keys))}
         for (name, owner), size in zip(owners.items(), await _sizes(redis, list(owners)), strict=True):
-            held = found.setdefault(owner, Held())
+            held = found.setdefault(owner, MemberUsage())
             held.size += size or 0
             held.names.append(name)
     return found
 
 
 def _member(name: bytes, keys: Keys) -> str:
-    """Whose payload or report that key is; empty if it is neither, or the synchronizer's."""
+    """Return the member that owns a payload or heartbeat key, or ""."""
     _, kind, owner, *_ = [*name.decode(errors="replace").removeprefix(keys.everywhere).split(":"), "", ""]
     return owner if kind in ("blob", "progress") and not owner.startswith(SYNCHRONIZER) else ""
 
 
 async def unlink(redis: Redis, names: list[bytes]) -> None:
-    """One by one, since they may lie in several slots."""
+    """Delete keys individually, since they may be in different slots."""
     for start in range(0, len(names), _UNLINKED):
         await at_once(redis, [("UNLINK", name) for name in names[start : start + _UNLINKED]])
 
 
 async def remove_payloads(redis: Redis, keys: Keys) -> None:
-    """Of one run, from a server that may have nothing else of it."""
+    """Delete a run's payloads from a server."""
     for prefix in keys.blobs:
         async for names in _names(redis, prefix):
             await unlink(redis, names)
 
 
 async def remove_run(redis: Redis, keys: Keys) -> None:
-    """Every key of one run. What names it goes last: if this is cut off the run can still be seen, and removed."""
+    """Delete all of a run's keys. The identifying ones go last, so that an interrupted removal can be repeated."""
     last = {name.encode() for name in (keys.spec, keys.state, keys.epoch, keys.lease)}
     async for names in _names(redis, keys.everywhere):
         await unlink(redis, [name for name in names if name not in last])
@@ -105,14 +101,14 @@ async def remove_run(redis: Redis, keys: Keys) -> None:
 
 
 async def lasting(redis: Redis, prefix: str) -> AsyncIterator[list[bytes]]:
-    """Payloads under this prefix that have no time to live."""
+    """Yield the payload keys under this prefix that have no TTL."""
     async for names in _names(redis, f"{prefix}blob:"):
         lives = await at_once(redis, [("PTTL", name) for name in names])
         yield [name for name, left_ms in zip(names, lives, strict=True) if left_ms == -1]
 
 
 async def _names(redis: Redis, prefix: str) -> AsyncIterator[list[bytes]]:
-    """Keys that begin with this, some at a time. One may come twice."""
+    """Yield batches of keys with this prefix, without the duplicates that SCAN may return."""
     cursor, seen = 0, set[bytes]()
     while True:
         reply: Any = await redis.scan(cursor, match=f"{prefix}*", count=STEP)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from anabranch.queue.protocol.keys import Keys
     from anabranch.queue.protocol.messages import Claim
 
-WAIT_MS = 500  # for a replica to have what a commit will name; then the run goes on without
+WAIT_MS = 500  # time for a payload to replicate before the commit proceeds anyway
 _ARGUMENTS = 2000  # per operation: Lua's unpack has a limited stack
 
 Value = bytes | str | int
@@ -49,8 +49,8 @@ class Transaction:
 
     def __post_init__(self) -> None:
         self.script_keys = [self.keys.epoch, self.keys.state, self.keys.broadcast]
-        self.kept: list[Claim] = []  # in other slots: has to be there, and to stay, before this is written
-        self.released: list[tuple[Claim, float]] = []  # the same, and may go after it, in so many seconds
+        self.kept: list[Claim] = []  # blobs in other slots that must be persisted before this write
+        self.released: list[tuple[Claim, float]] = []  # blobs in other slots to expire after it, with their TTLs
         self._indexes = {name: position for position, name in enumerate(self.script_keys, start=1)}  # Lua's, from 1
 
     def _add(self, name: str, key: str, *arguments: Value) -> None:
@@ -140,7 +140,7 @@ def chunk_keys(keys: Keys, claim: Claim) -> list[str]:
 
 @dataclass(frozen=True)
 class Written:
-    """What a fenced write answered: the last broadcast number, and whether it was a repeat."""
+    """The result of a fenced write: the last broadcast number, and whether it was a repeat."""
 
     broadcast: int
     repeat: bool
@@ -148,7 +148,7 @@ class Written:
 
 @dataclass(frozen=True)
 class Released:
-    """A payload in another slot that nothing names since a write was stored (`time.monotonic`)."""
+    """A payload in another slot that has been unreferenced `since` a `time.monotonic` value."""
 
     claim: Claim
     ttl_s: float
@@ -157,7 +157,7 @@ class Released:
 
 @dataclass(frozen=True)
 class Holder:
-    """Who holds the lease, and for how many seconds more unless it is renewed."""
+    """The lease's owner and remaining time."""
 
     owner: str
     left_s: float
@@ -176,9 +176,9 @@ class FencedWriter:
         self._set_aside = redis.register_script(load_script("set_aside"))
         self._number = 0
         self._unanswered: Transaction | None = None
-        self.released: list[Released] = []  # by what was written; somebody else lets them run out
+        self.released: list[Released] = []  # housekeeping expires these
         self.lasting = set[str]()  # payloads in other slots that `keep` found, until a write names them
-        self.alone = set[int]()  # homes of payloads that have no replica to wait for
+        self.alone = set[int]()  # payload slots without a replica to wait for
         self.epoch = 0
 
     @property
@@ -186,7 +186,7 @@ class FencedWriter:
         return f"{self.epoch}:{self._owner}"
 
     async def acquire(self, lease_s: float) -> Holder | None:
-        """Try to become leader, under a new epoch: None on success, else who holds the lease and for how long."""
+        """Try to become leader in a new epoch. Returns None on success, or else the current holder."""
         answer = await self._acquire(
             keys=[self._keys.lease, self._keys.epoch, self._keys.state],
             args=[self._owner, int(lease_s * 1000)],
@@ -223,7 +223,7 @@ class FencedWriter:
         return await self._send(transaction)
 
     async def keep(self, claim: Claim) -> None:
-        """Take the TTL off a payload in another slot, on a replica, too: what `state` names outlives a fail-over.
+        """Remove the TTL of a payload in another slot and replicate that, so that it survives a failover. Raises
         `WriteRefused` if a chunk is missing."""
         names, home = chunk_keys(self._keys, claim), home_of(claim.id)
         commands: list[tuple[Value, ...]] = [(word, name) for name in names for word in ("EXISTS", "PERSIST")]

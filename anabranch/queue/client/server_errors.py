@@ -1,7 +1,6 @@
-"""What a server's error replies mean: which pass by themselves, and what is said about the others.
+"""Classifies server errors as transient or permanent, and formats them with a remedy.
 
-redis-py cuts the first word off replies that it has a class for (NOPERM, READONLY, MASTERDOWN …) and leaves it on
-others.
+redis-py strips the error code from replies that it has a class for (NOPERM, READONLY …), and keeps it on others.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from redis.exceptions import (
 
 from anabranch.errors import CommandRefused
 
-#: Errors of a server that pass by themselves: failing over, loading, out of disk, busy, without replicas.
+#: Transient errors: failover, loading, a full disk, a busy server, or missing replicas.
 _PASSING = (
     "READONLY",
     "LOADING",
@@ -43,7 +42,7 @@ _PASSING = (
     "OOM",
     "UNBLOCKED",
 )
-#: What redis-py cut off. A class that derives from another comes before it.
+#: The codes that redis-py strips. Subclasses precede their bases.
 _CLASSES = {
     NoPermissionError: "NOPERM",
     ReadOnlyError: "READONLY",
@@ -82,21 +81,21 @@ _WORDS = {
     "NOREPLICAS": "the server refuses writes: too few replicas are in sync (min-replicas-to-write)",
     "MISCONF": "the server refuses writes: it cannot save to its disk (MISCONF: full, or not writable)",
     "READONLY": (_REPLICA := "the server refuses writes: it is a replica, by a fail-over or the URL"),
-    "UNBLOCKED": _REPLICA,  # what a command that waited is told when its server becomes one
+    "UNBLOCKED": _REPLICA,  # sent to blocked commands when a primary is demoted
     "OOM": "the server refuses writes: its maxmemory is used up",
     "LOADING": "the server is loading its data",
-    "BUSY": "the server is busy with a script of somebody's",
-    "MASTERDOWN": "the server has lost its master and answers nothing until one is there, as in a fail-over",
+    "BUSY": "the server is busy running a script",
+    "MASTERDOWN": "the server has lost its master and is unavailable until the fail-over ends",
     "CLUSTERDOWN": (_CLUSTER := "the cluster is failing over, lacks nodes, or moves the run"),
     "TRYAGAIN": _CLUSTER,
 }
 NO_ANSWER = "Redis does not answer"
 _CROWDED = "max number of clients"  # from a plain server a connection error, from a cluster's node a refusal
-_NO_MORE_CLIENTS = "the server takes no more clients (maxclients)"
+_NO_MORE_CLIENTS = "the server accepts no more clients (maxclients)"
 
 _CERTIFICATE = (
     "the server's certificate is not trusted here ({why}): end the URL with &ssl_ca_certs=FILE, the certificate of "
-    "whoever signed it, or trust any with &ssl_cert_reqs=none"
+    "its issuer, or trust any with &ssl_cert_reqs=none"
 )
 _OTHER_NAME = (
     "the server's certificate is not trusted here ({why}): name the host in the URL as its certificate does; nodes "
@@ -105,49 +104,48 @@ _OTHER_NAME = (
 
 
 def words(error: BaseException) -> str:
-    """What an outage is, in one sentence: page, health check, log and `anabranch status` say the same."""
+    """Describe an outage in one sentence, for the status page, health check, log and `anabranch status`."""
     if isinstance(error, AuthenticationError):
-        return f"the server does not take our password: {error}"
+        return f"the server rejected the password: {error}"
     if isinstance(error, RedisError):
         text = str(error)
         if _CROWDED in text:
             return _NO_MORE_CLIENTS
         if (found := re.search(r"certificate verify failed: (.+?)\.? \(_ssl", text)) is not None:
             return (_OTHER_NAME if "not valid for" in found[1] else _CERTIFICATE).format(why=found[1])
-        if (said := _WORDS.get(code_of(error))) is not None:
-            return said
+        if (message := _WORDS.get(code_of(error))) is not None:
+            return message
         if isinstance(error, ResponseError):
-            return f"the server refuses for now: {' '.join(str(error).split()):.120}"
+            return f"the server is temporarily refusing commands: {' '.join(str(error).split()):.120}"
     return NO_ANSWER
 
 
 def out_of_reach(error: BaseException, silent: str = "no answer") -> str:
-    """`words` for somebody who does not wait: with what was said, and what to look at. `silent`: for an error without
-    words."""
+    """Like `words`, with details and advice for callers that do not retry. `silent` replaces an empty message."""
     if (what := words(error)) != NO_ANSWER:
         return what
-    said = " ".join(str(error).split()) or silent
-    return f"{said.rstrip('.')}; is the server running, and the address right?"
+    message = " ".join(str(error).split()) or silent
+    return f"{message.rstrip('.')}; is the server running, and the address right?"
 
 
 def refused(error: RedisError, command: Sequence[Any]) -> CommandRefused:
-    """An error reply as one line: which command, what the server says, and what to do about it."""
-    said, code = " ".join(str(error).split()), code_of(error)
+    """Format an error reply with its command and a remedy."""
+    message, code = " ".join(str(error).split()), code_of(error)
     if code in _CLUSTERS:
-        said = f"{code} {said}"  # which without that word says little
-    return CommandRefused(f"the server refuses {named(command)}: {said}; {_advice(code, said)}", code)
+        message = f"{code} {message}"  # these replies are meaningless without their code
+    return CommandRefused(f"the server refuses {named(command)}: {message}; {_advice(code, message)}", code)
 
 
 def too_large(command: Sequence[Any], limit: int, setting: str) -> CommandRefused:
-    """The error for a value that is longer than `limit` bytes, which `setting` of the server says."""
-    said = f"a value of {largest(command):,} bytes, and its {setting} allows {limit:,}"
-    return CommandRefused(f"the server refuses {named(command)}: {said}; raise it (CONFIG SET {setting})")
+    """Build the error for a value above the `limit` that `setting` imposes."""
+    message = f"a value of {largest(command):,} bytes, and its {setting} allows {limit:,}"
+    return CommandRefused(f"the server refuses {named(command)}: {message}; raise it (CONFIG SET {setting})")
 
 
 def perhaps_too_large(command: Sequence[Any]) -> str:
-    """What to say if a connection ends each time with this command and the server's limit cannot be read."""
+    """Suggest a size limit as the cause of a disconnect, when the limit cannot be read."""
     limits = "proto-max-bulk-len or client-query-buffer-limit"
-    return f"if it ends so each time, {limits} may be below the {largest(command):,} bytes of this value"
+    return f"if this keeps happening, {limits} may be below the {largest(command):,} bytes of this value"
 
 
 def named(command: Sequence[Any]) -> str:
@@ -167,15 +165,15 @@ def largest(command: Sequence[Any]) -> int:
 
 
 def _text(word: Any) -> str:
-    """A word of a command; "" for a value that says nothing to people."""
+    """Format a command argument, or return "" for binary or long values."""
     if isinstance(word, bytes | bytearray | memoryview):
         return ""
     text = str(word)
     return text if len(text) <= 200 and text.isprintable() else ""
 
 
-def _advice(code: str, said: str) -> str:
-    lower = said.lower()
+def _advice(code: str, message: str) -> str:
+    lower = message.lower()
     if code == "NOPERM" or "no permissions" in lower or "acl failure" in lower or "can't run this command" in lower:
         return f"the URL's user needs that permission: {PERMISSIONS}"
     if code == "WRONGTYPE":
@@ -185,9 +183,9 @@ def _advice(code: str, said: str) -> str:
     if "unknown command" in lower or "unknown subcommand" in lower:
         return "use Redis 7.0 or newer, or Valkey, with all commands enabled (rename-command, a proxy's list)"
     if code in _CLUSTERS:
-        return "this is one node of a cluster, and whoever may ask it (+cluster|nodes) finds the one that has the run"
+        return "this is one node of a cluster; the URL's user needs +cluster|nodes to find the run's node"
     if code == "DENIED":
         return "give the server a password, or turn its protected-mode off"
     if "db index is out of range" in lower:
-        return "the number after the host names a database that the server has not (`databases`)"
+        return "the number after the host names a database that the server does not have (`databases`)"
     return "look at the server's log and settings"

@@ -1,6 +1,4 @@
-"""Reading streams with cursors of our own (no consumer group: a commit deletes what it consumed), and putting an
-operator's commands on the control stream.
-"""
+"""Reads streams with local cursors, and sends operator commands. Commits delete entries, so no groups are needed."""
 
 from __future__ import annotations
 
@@ -27,8 +25,8 @@ if TYPE_CHECKING:
 
 START = b"0-0"
 _COUNT = 256  # entries per stream and read: bounds what one reply can hold
-_LONGEST_BYTES = 2 * messages.ENVELOPE_LIMIT  # of an entry; what is above the limit says so itself
-_AT_ONCE_BYTES = 4 * 2**20  # read sparingly
+_LONGEST_BYTES = 2 * messages.ENVELOPE_LIMIT  # largest entry fetched; decoding rejects smaller oversized ones
+_AT_ONCE_BYTES = 4 * 2**20  # reply budget of `_read_sparingly`
 
 
 @dataclass(frozen=True)
@@ -38,11 +36,11 @@ class Entry:
     stream: str
     id: bytes
     fields: dict[bytes, bytes]
-    too_long: int = 0  # bytes that it has, and that nobody read
+    too_long: int = 0  # the size of an entry that was too large to fetch
 
 
 class _Allowance:
-    """How many entries of one stream may be read now: so many a second, and what was not used for some seconds."""
+    """A token bucket that limits the entries read from one stream."""
 
     SAVED_S = 10.0
 
@@ -70,7 +68,7 @@ class StreamReader:
     """
 
     def __init__(self, most_per_s: float = math.inf) -> None:
-        """`most_per_s`: entries of one stream. Who writes more is read later, and the others as ever."""
+        """`most_per_s` throttles each stream separately, so that a flood does not delay the others."""
         self._cursors: dict[str, bytes] = {}
         self._most_per_s = most_per_s
         self._allowances: dict[str, _Allowance] = {}
@@ -83,7 +81,7 @@ class StreamReader:
         """Add a stream; its entries after `after` will be read. A stream already followed keeps its cursor."""
         self._cursors.setdefault(stream, after)
         if self._most_per_s < math.inf and stream not in self._allowances:
-            # Who leaves and comes back has no other one than before.
+            # Keep depleted buckets, so that rejoining does not reset the limit.
             self._allowances = {s: a for s, a in self._allowances.items() if s in self._cursors or not a.is_whole()}
             self._allowances[stream] = _Allowance(self._most_per_s)
 
@@ -94,8 +92,8 @@ class StreamReader:
         self._cursors.pop(stream, None)
 
     async def forget_damaged(self, redis: Redis) -> list[str]:
-        """Forget streams whose key is something else by now; one of those fails the read of all."""
-        followed = list(self._cursors)  # others come meanwhile
+        """Drop streams whose key has the wrong type, since one of them fails the whole read."""
+        followed = list(self._cursors)  # copy: streams may be added while awaiting
         damaged = [stream for stream in followed if await redis.type(stream) not in (b"stream", b"none")]
         for stream in damaged:
             self.forget(stream)
@@ -123,8 +121,8 @@ class StreamReader:
         return allowance is None or allowance.any_left()
 
     async def _read_sparingly(self, redis: Redis, streams: list[str]) -> list[Entry]:
-        """The same, a little at a time, and of entries that are longer than a message may be only how long."""
-        random.shuffle(streams)  # nobody is always the last
+        """Read within a byte budget, fetching only the size of oversized entries."""
+        random.shuffle(streams)  # avoid starvation
         script = redis.register_script(load_script("read_sparingly"))
         cursors = [self._cursors[stream] for stream in streams]
         reply: Any = await script(keys=streams, args=[_LONGEST_BYTES, _AT_ONCE_BYTES, *cursors])
@@ -136,7 +134,7 @@ class StreamReader:
         return entries
 
     def _is_next(self, stream: str, entry: bytes) -> bool:
-        """Whether it is after the cursor, which then moves there."""
+        """Advance the cursor if the entry is new, and return whether it was."""
         cursor = self._cursors.get(stream)
         if cursor is None or order(entry) <= order(cursor):
             return False
@@ -159,9 +157,9 @@ async def last_id(redis: Redis, stream: str) -> bytes:
 
 
 def setting(spec: RunSpec, key: str, value: Any) -> tuple[str, Any]:
-    """Key and value of a `set`, as a message can say them; `SpecError` if the run would refuse them."""
+    """Validate a `set` command and convert it to its wire form. Raises `SpecError`."""
     spec.changed(key, value)
-    if key == "rounds.adaptive":  # no message has a truth value, and this one follows from what H is set to
+    if key == "rounds.adaptive":  # the wire format has no booleans, so express it through H
         return "rounds.inner_steps", AUTO if value else spec.rounds.inner_steps
     return key, value
 
@@ -169,15 +167,14 @@ def setting(spec: RunSpec, key: str, value: Any) -> tuple[str, Any]:
 async def send_command(
     redis: Redis, keys: Keys, action: str, *, key: str = "", value: Any = None, by: str = ""
 ) -> str:
-    """Put an operator's command on the control stream; its id, which events on the tape carry that follow from it.
-    `UsageError` for what no message can say."""
+    """Queue an operator command. Returns the id that its events carry. Raises `UsageError` for an invalid value."""
     identity = secrets.token_hex(8)
     try:
         command = messages.Command.model_validate(
             {"id": identity, "action": action, "key": key, "value": value, "by": by}
         )
     except ValidationError:
-        said = f"{action} {key} = {value!r:.60}"
-        raise UsageError(f"{said}: a number, a text or a list of numbers is expected") from None
+        request = f"{action} {key} = {value!r:.60}"
+        raise UsageError(f"{request}: a number, a text or a list of numbers is expected") from None
     await redis.xadd(keys.control, {"m": messages.encode(command, keys.run)})
     return identity

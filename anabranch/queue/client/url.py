@@ -16,9 +16,9 @@ from anabranch.spec import ID_ALLOWED, ID_PATTERN
 
 _FORM = "redis[s]://[user:password@]host[:port]/DB?run=NAME or unix:///path/to.sock?db=0&run=NAME"
 _PORT = 6379
-URL_VARIABLE = "ANABRANCH_URL"  # the run to join where nobody names one
+URL_VARIABLE = "ANABRANCH_URL"  # the default run URL
 _LIMITS = ("max_upload", "max_download")
-_OWN_CERTIFICATE = ("ssl_certfile", "ssl_keyfile")  # of a client, where the server asks for one
+_OWN_CERTIFICATE = ("ssl_certfile", "ssl_keyfile")  # the client certificate, for mutual TLS
 _OPTIONS = frozenset({"run", "db", "cert", "ssl_ca_certs", "ssl_cert_reqs", *_OWN_CERTIFICATE, *_LIMITS})
 _PASSWORD = re.compile(r"(\w://[^\s:/@'\"]*:)[^\s]*@")
 _OPTION = re.compile(r"(?<=[?&])([^=&]*)=[^&]*")
@@ -30,21 +30,18 @@ Address = tuple[str, int]
 
 @dataclass(frozen=True)
 class RunUrl:
-    """A parsed run URL. `server` is what redis-py takes; `run` is the run's name. `max_upload` and `max_download` are
-    what payloads may take of this machine's line, as `20Mbit`; empty: all of it. `cert`: SHA-256 of the one
-    certificate that the server may show; empty: as `ssl_…` says. `others`: further nodes of a cluster, as
-    `host:port,…`, for when the one in `server` is down."""
+    """A parsed run URL."""
 
-    server: str
+    server: str  # in redis-py's format
     run: str
-    max_upload: str = ""
+    max_upload: str = ""  # payload rate limit, such as `20Mbit`; empty: unlimited
     max_download: str = ""
-    cert: str = ""
-    others: str = ""
+    cert: str = ""  # pinned SHA-256 of the server's certificate; empty: use the `ssl_…` options
+    others: str = ""  # fallback cluster nodes, as `host:port,…`
 
     @classmethod
     def parse(cls, text: str) -> RunUrl:
-        """Parse `text`; `UrlError` says what is wrong with it (never repeating a password)."""
+        """Parse `text`. Raises `UrlError`, which never contains the password."""
         text = values.unquoted(text)
         if not text:
             raise UrlError(f"no run URL: give {_FORM}, or set {URL_VARIABLE}")
@@ -68,11 +65,9 @@ class RunUrl:
         pairs = parse_qsl(parts.query, keep_blank_values=True)
         options = dict(pairs)
         if twice := next((name for name, _ in pairs if sum(name == other for other, _ in pairs) > 1), None):
-            raise UrlError(f"{_redact(text)!r}: {twice} is there twice")
+            raise UrlError(f"{_redact(text)!r}: {twice} appears twice")
         if unknown := sorted(set(options) - _OPTIONS):
-            place = (
-                "; a password stands before the host, as in redis://:PASSWORD@host" if "pass" in unknown[0] else ""
-            )
+            place = "; a password goes before the host, as in redis://:PASSWORD@host" if "pass" in unknown[0] else ""
             raise UrlError(
                 f"{_redact(text)!r}: unknown option {unknown[0]!r}; allowed: {', '.join(sorted(_OPTIONS))}{place}"
             )
@@ -108,26 +103,26 @@ class RunUrl:
 
     @property
     def hosts(self) -> tuple[Address, ...]:
-        """Where the server, or a node of a cluster, is said to listen; empty for a socket in the file system."""
+        """The listed server or cluster addresses. Empty for a Unix socket."""
         if self.server.startswith("unix:"):
             return ()
         places = [urlsplit(place) for place in (self.server, *(f"//{other}" for other in self.others.split(",")))]
         return tuple((place.hostname, place.port or _PORT) for place in places if place.hostname)
 
     def at(self, node: Address) -> RunUrl:
-        """The same for one node of a cluster."""
+        """Return the URL of one cluster node."""
         parts, host = urlsplit(self.server), f"[{node[0]}]" if ":" in node[0] else node[0]
         user, at, _ = parts.netloc.rpartition("@")
         return replace(self, server=urlunsplit(parts._replace(netloc=f"{user}{at}{host}:{node[1]}")), others="")
 
     @property
     def invitation(self) -> Invitation | None:
-        """What this URL invites to; None: it is no invitation."""
+        """The invitation encoded in the user name, if any."""
         found = Invitation.of_user(unquote(urlsplit(self.server).username or ""))
         return found if found is not None and found.run == self.run else None
 
     def with_user(self, user: str, password: str) -> RunUrl:
-        """The same place for somebody else."""
+        """Return the URL with other credentials."""
         parts = urlsplit(self.server)
         place = f"{quote(user)}:{quote(password, safe='')}@{parts.netloc.rpartition('@')[2]}"
         if parts.scheme == "unix":  # urlunsplit would drop an empty authority
@@ -135,21 +130,20 @@ class RunUrl:
         return replace(self, server=urlunsplit(parts._replace(netloc=place)))
 
     def without_certificate(self) -> RunUrl:
-        """Without the client's own certificate: somebody else has another one."""
+        """Return the URL without the client certificate, for sharing."""
         parts = urlsplit(self.server)
         kept = urlencode([item for item in parse_qsl(parts.query) if item[0] not in _OWN_CERTIFICATE])
         return self if kept == parts.query else replace(self, server=urlunsplit(parts._replace(query=kept)))
 
     def limited(self, max_upload: str | None, max_download: str | None) -> RunUrl:
-        """With other limits where one is given. Raises `UrlError` for one that is no rate."""
+        """Override the given rate limits. Raises `UrlError` for an invalid rate."""
         given = {name: value for name, value in zip(_LIMITS, (max_upload, max_download), strict=True) if value}
         for name, value in given.items():
             _check_rate(name, value)
         return replace(self, **given)
 
     def beside(self, address: str) -> RunUrl:
-        """The same run on a second server: a URL, or another port of this one's machine, with the same password.
-        Whoever is invited has the same user on both."""
+        """Return the run's URL on a second server, given as a URL or a port on this host. Invitations carry over."""
         parts = urlsplit(self.server)
         if not address.isdecimal():
             other = RunUrl.parse(address)
@@ -175,8 +169,7 @@ class RunUrl:
 
 @dataclass(frozen=True)
 class Invitation:
-    """Who may take part in which run until when. All of it stands in the name of the server's user, so that nothing
-    has to be kept beside: a server that still has the user still knows its end."""
+    """A member's right to join a run. It is encoded in the ACL user name, so the expiry lasts as long as the user."""
 
     run: str
     name: str
@@ -184,16 +177,16 @@ class Invitation:
 
     @property
     def user(self) -> str:
-        """`~` is in no name, and needs no quoting in a URL."""
+        """The ACL user name. `~` cannot occur in names and needs no URL quoting."""
         return "~".join([self.run, self.name, *([str(self.until)] if self.until is not None else [])])
 
     @classmethod
     def of_user(cls, user: str) -> Invitation | None:
-        """The inverse of `user`; None for somebody who was not invited."""
+        """Parse a user name, or return None if it is not an invitation."""
         run, *rest = user.split("~")
         if len(rest) not in (1, 2) or not all(re.fullmatch(ID_PATTERN, name) for name in (run, rest[0])):
             return None
-        if rest[0].startswith(SYNCHRONIZER):  # another user of ours
+        if rest[0].startswith(SYNCHRONIZER):  # a role user
             return None
         if not all(end.isdecimal() and end.isascii() for end in rest[1:]):
             return None
@@ -201,7 +194,7 @@ class Invitation:
 
     @property
     def ends(self) -> str:
-        """For people, in the time of this machine."""
+        """The expiry as text, in local time."""
         if self.until is None:
             return "until it is revoked"
         return f"until {time.strftime('%Y-%m-%d %H:%M', time.localtime(self.until))}"
@@ -221,12 +214,12 @@ def without_secret(address: str) -> str:
 
 
 def without_passwords(text: str) -> str:
-    """A message that may quote URLs of any kind."""
+    """Redact the passwords of all URLs in a message."""
     return _PASSWORD.sub(r"\1***@", text)
 
 
 def bytes_per_s(rate: str) -> float | None:
-    """Of a rate like `20Mbit`; None for an empty one, or what is none."""
+    """Parse a rate like `20Mbit`. Returns None if it is empty or invalid."""
     with suppress(ValueError):
         return values.bytes_per_s(rate)
     return None
@@ -251,13 +244,15 @@ def _check_network(host: str | None, path: str, text: str) -> None:
 
 
 def _check_other(place: str, text: str) -> None:
-    """A further host of a cluster."""
+    """Validate an additional cluster host."""
     try:
         host = urlsplit(f"//{place}").hostname
     except ValueError:  # an unclosed [ of an IPv6 address
         host = None
     if not host:
-        raise UrlError(f"{_redact(text)!r}: {place!r} is no host; expected {_FORM}, with a cluster's as host:port,…")
+        raise UrlError(
+            f"{_redact(text)!r}: {place!r} is not a host; expected {_FORM}, with cluster nodes as host:port,…"
+        )
     _check_network(host, "", f"//{place}")
 
 

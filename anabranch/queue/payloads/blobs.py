@@ -1,7 +1,7 @@
-"""Payloads as claim checks: chunks under blob keys, verified by BLAKE3 on the way out.
+"""Stores payloads as chunks under blob keys, referenced by a `Claim` and verified with BLAKE3.
 
-Uploads carry a TTL that the owner refreshes until it learns the outcome. A slow network may need longer than that for
-one payload: so whoever sends or fetches one refreshes it meanwhile, too.
+The owner refreshes an upload's TTL until it learns the outcome. Transfers refresh it too, since a slow one may
+outlast it.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ if TYPE_CHECKING:
     from anabranch.queue.protocol.keys import Keys
 
 CHUNK_BYTES = 4 * 1024 * 1024
-_MOST_CHUNKS = 1024  # of one blob: its claim has to fit into an envelope
+_MOST_CHUNKS = 1024  # per blob, so that its reference fits in an envelope
 _CHUNK_S = 180.0  # for one chunk: two at a time come through at 0.4 Mbit/s
-_CONCURRENT = 4  # chunks at a time where they do not go by wire
-_KEEP_S = 60.0  # what is being fetched stays at least so long
-_REFRESHES = 3.0  # of a payload in its time to live
+_CONCURRENT = 4  # parallel chunks on the fallback path
+_KEEP_S = 60.0  # minimum TTL during a download
+_REFRESHES = 3.0  # refreshes per TTL
 
 
 def make_claim(
@@ -47,10 +47,10 @@ def make_claim(
     most_bytes: int | None = None,
     hashes: list[bytes] | None = None,
 ) -> Claim:
-    """A claim check of `data`. `hashes`: of its chunks, where they are known; to compute them is CPU-bound.
+    """Build a blob reference. CPU-bound unless the chunk `hashes` are given.
 
-    `most_bytes`: of one chunk, as the server allows (None: unknown). A blob that then has too many chunks for its
-    claim gets larger ones all the same: the server's refusal names its setting.
+    `most_bytes` is the server's value limit. It is exceeded if there would be too many chunks; the server's error
+    then names the setting to raise.
     """
     data, chunk_bytes = data.cast("B"), _chunk_bytes(data.nbytes, most_bytes)
     hashes = hashes or [_hash(part) for part in _chunks(data, chunk_bytes)]
@@ -66,7 +66,7 @@ def make_claim(
 
 
 def digest_of(data: memoryview, chunk_bytes: int) -> bytes:
-    """What the claim of these bytes says, in chunks of that size."""
+    """Compute the digest that a blob reference would have with this chunk size."""
     return _hash(b"".join(_hash(part) for part in _chunks(data.cast("B"), chunk_bytes)))
 
 
@@ -79,7 +79,7 @@ def _hash(part: memoryview | bytes) -> bytes:
 
 
 def check_claim(claim: Claim, limit_bytes: int) -> None:
-    """Size and consistency of a claim, before a byte is fetched."""
+    """Validate a reference's size and consistency before fetching."""
     if claim.bytes > limit_bytes:
         raise BlobCorrupt(f"blob of {claim.bytes} bytes, at most {limit_bytes} expected")
     if len(claim.hashes) != max(1, -(-claim.bytes // claim.chunk_bytes)):
@@ -96,10 +96,10 @@ class RedisBlobs:
         self._keys = keys
         self._wires = wires_of(redis)
         self._homes: dict[int, RedisBlobs] = {0: self}
-        self._given = Counter[int]()  # bytes, by home
+        self._uploaded = Counter[int]()  # bytes uploaded, by payload slot
 
     def _at(self, home: int) -> RedisBlobs:
-        """Those at one home; `BlobMissing` for one that the run does not have, whoever names it."""
+        """Return the store of a payload slot. Raises `BlobMissing` if the run has no such slot."""
         if home not in self._homes:
             if home not in homes_of(self._redis):
                 raise BlobMissing(f"the run keeps no payloads in {self._keys.at(home)}")
@@ -109,12 +109,11 @@ class RedisBlobs:
         return self._homes[home]
 
     def _next_home(self, size: int) -> int:
-        """The one that we gave least so far. A model has few payloads, of different size: by lot, one node would soon
-        have twice as much as another."""
+        """Pick the least used slot. Payloads are few and uneven, so random placement would be unbalanced."""
         if size <= INLINE_BYTES or not (homes := homes_of(self._redis)):
             return 0
-        home = min((0, *homes), key=lambda home: (self._given[home], secrets.randbits(32)))
-        self._given[home] += size
+        home = min((0, *homes), key=lambda home: (self._uploaded[home], secrets.randbits(32)))
+        self._uploaded[home] += size
         return home
 
     async def put(self, owner: str, data: memoryview, codec: str, ttl_s: float) -> Claim:
@@ -161,9 +160,7 @@ class RedisBlobs:
             await self._carry(parts, job, plainly)
 
     async def get(self, claim: Claim, limit_bytes: int, keep_s: float = _KEEP_S) -> memoryview:
-        """Fetch and verify; `BlobCorrupt` when the claim is over the limit or bytes differ, `BlobMissing`.
-
-        `keep_s`: the least time to live that it may have now, which is how soon it has to be refreshed."""
+        """Fetch and verify a blob, raising `BlobCorrupt` or `BlobMissing`. `keep_s` is its shortest possible TTL."""
         check_claim(claim, limit_bytes)
         if (there := self._at(home_of(claim.id))) is not self:
             return await there.get(claim, limit_bytes, keep_s)
@@ -178,7 +175,7 @@ class RedisBlobs:
             key, part = keys[number], parts[number]
             part[:] = await self._read_chunk(key, part.nbytes)
             if await off_loop(part.nbytes, _hash, part) != claim.hashes[number]:
-                raise BlobCorrupt(f"{key}: BLAKE3 differs from the claim")
+                raise BlobCorrupt(f"{key}: BLAKE3 differs from the blob reference")
 
         async with self._keeping(lambda: keys, keep_s):
             await self._carry(parts, job, plainly)
@@ -187,8 +184,7 @@ class RedisBlobs:
     async def _carry(
         self, parts: list[memoryview], job: Callable[[int], wire.Job], plainly: Callable[[int], Awaitable[None]]
     ) -> None:
-        """Send or fetch every chunk by a wire. What did not work there is repeated `plainly`, which says what is
-        wrong with it."""
+        """Transfer chunks on the fast path, and repeat failures through redis-py (`plainly`) for proper errors."""
         left = list(range(len(parts)))
         wires = self._wires
         if wires is not None and (wires.limited or sum(part.nbytes for part in parts) > INLINE_BYTES):
@@ -214,7 +210,7 @@ class RedisBlobs:
         except CommandRefused as error:
             if error.code != "WRONGTYPE":
                 raise
-            raise BlobCorrupt(f"{key} is no chunk: {error}") from None
+            raise BlobCorrupt(f"{key} is not a chunk: {error}") from None
         if gone:
             raise BlobMissing(f"{key} is gone")
         if len(data) != size:
@@ -251,20 +247,19 @@ class RedisBlobs:
         async def refresh() -> None:
             while True:
                 await asyncio.sleep(ttl_s / _REFRESHES)
-                # Whatever is wrong with the server or our rights, the transfer itself has the words for it.
+                # The transfer itself reports server and permission errors.
                 with suppress(RedisError, OSError, ServerError):
                     async with asyncio.timeout(ttl_s / _REFRESHES):
                         await self._expire(keys(), ttl_s, longer=True)
 
-        refreshing = asyncio.create_task(refresh(), name="refresh what travels")
+        refreshing = asyncio.create_task(refresh(), name="refresh payload TTLs")
         try:
             yield
         finally:
             refreshing.cancel()
 
     async def _expire(self, keys: list[str], ttl_s: float, *, longer: bool = False) -> bool:
-        """Set the time to live of all chunks in one round trip: there may be a thousand. `longer`: only where that is
-        later than now. Chunks without a time to live keep none."""
+        """Set the TTL of all chunks in one round trip. `longer` only extends TTLs, and never adds one."""
         rest = (int(ttl_s * 1000), *(("GT",) if longer else ()))
         return all(await at_once(self._redis, [("PEXPIRE", key, *rest) for key in keys]))
 

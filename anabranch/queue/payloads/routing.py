@@ -1,7 +1,7 @@
-"""Where contributions travel: by a server of their own, if the run has one and it answers, else by the run's.
+"""Routes contributions through the optional payload server, falling back to the main server.
 
-Whoever sends one keeps it until its outcome is known. So that server needs no disk, and may die at any time: what it
-loses the synchronizer asks for again, and then it comes by the run's own. The model and its state never go there.
+Senders keep a contribution until its outcome, and resend lost ones through the main server. The payload server
+therefore needs no disk and may fail at any time. It never holds the model or the run's state.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-ANSWER_S = 3.0  # a server that takes longer to say anything is left alone
-AGAIN_S = 30.0  # for so long
+ANSWER_S = 3.0  # ping timeout
+AGAIN_S = 30.0  # how long a failed server is bypassed
 _TROUBLE = (*STALL, ServerError)
 
 
 class Payloads:
-    """Sends and fetches payloads by one of two servers. `own`: the run's, which has everything else."""
+    """Transfers payloads through the payload server (`apart`) or the main server (`own`)."""
 
     def __init__(self, own: RedisBlobs, apart: tuple[Redis, RedisBlobs] | None, outages: Outages) -> None:
         self.own = own
         self._apart = apart
-        self._outages = outages  # knows what is wrong with the other one
+        self._outages = outages
         self._well = False  # it answered, and nothing failed since
         self._again_at = 0.0
 
@@ -68,7 +68,7 @@ class Payloads:
             return None
 
     async def _other(self) -> RedisBlobs | None:
-        """The second server, if there is one and it was not found silent a moment ago."""
+        """Return the payload server, unless there is none or it failed recently."""
         if self._apart is None or time.monotonic() < self._again_at:
             return None
         redis, blobs = self._apart
@@ -84,9 +84,9 @@ class Payloads:
         return blobs
 
     def _leave_alone(self, error: BaseException) -> None:
-        said = " ".join(str(error).split()) or f"no answer in {ANSWER_S:g} s"
+        reason = " ".join(str(error).split()) or f"no answer in {ANSWER_S:g} s"
         self._well, self._again_at = False, time.monotonic() + AGAIN_S
         self._outages.note(
             "payloads",
-            f"the server for payloads (--payloads) cannot be used: {said}; they go through the run's own meanwhile",
+            f"the payload server (--payloads) cannot be used: {reason}; using the main server meanwhile",
         )

@@ -1,11 +1,8 @@
-"""Payload chunks on blocking connections: from the sender's memory to the socket, from the socket into the reader's.
+"""Zero-copy transfer of payload chunks over blocking connections.
 
-redis-py copies a reply several times and needs Python for every few kilobytes of it, and each time a training thread
-that holds the interpreter lets it wait for milliseconds. Here a chunk is one system call that needs no interpreter,
-and a payload's chunks are hashed and sent, or received and verified, by the same few threads.
-
-What does not simply succeed is no business of this module: it says which chunks those are, and whoever asked does the
-same by `Redis`, where refusals get their words and outages are waited for.
+redis-py copies a reply several times and needs the GIL every few kilobytes, waiting milliseconds for the training
+thread each time. Here a chunk is one system call without the GIL, and the same threads hash it. Failed chunks are
+returned to the caller, which repeats them through redis-py for error reporting and retries.
 """
 
 from __future__ import annotations
@@ -26,18 +23,19 @@ from redis.exceptions import RedisError
 
 from anabranch._util.loops import in_daemon_thread
 from anabranch.queue.client.cluster import Slot
+from anabranch.queue.client.internals import socket_of
 from anabranch.queue.client.url import Address, RunUrl, bytes_per_s
 
-WIRES = 2  # of one client: while one chunk travels another is hashed
-_PART_S = 0.05  # what a limited line may pass at a time
-_NOTHING_BYTES = 5  # of the shortest reply to GET that carries no value: "$-1\r\n"
+WIRES = 2  # connections per client: one chunk is hashed while another is transferred
+_PART_S = 0.05  # burst length under a rate limit
+_NOTHING_BYTES = 5  # length of the shortest GET reply, "$-1\r\n"
 
 Job = Callable[["Wire"], bool]
 """Carries one chunk over a wire; False if that did not work."""
 
 
 def store(key: str, part: memoryview, ttl_ms: int) -> Job:
-    """SET `key` to `part`, for so long."""
+    """Build a job that SETs `key` to `part` with a TTL."""
     name, ttl = key.encode(), b"%d" % ttl_ms
     head = b"*5\r\n$3\r\nSET\r\n$%d\r\n%s\r\n$%d\r\n" % (len(name), name, part.nbytes)
     tail = b"\r\n$2\r\nPX\r\n$%d\r\n%s\r\n" % (len(ttl), ttl)
@@ -65,7 +63,7 @@ def load(key: str, into: memoryview) -> Job:
 
 
 class Throttle:
-    """At most so many bytes per second, whoever sends them."""
+    """A byte rate limit shared by threads."""
 
     def __init__(self, bytes_per_s: float) -> None:
         self.part = max(1500, int(bytes_per_s * _PART_S))
@@ -74,7 +72,7 @@ class Throttle:
         self._lock = Lock()
 
     def wait(self, size: int) -> None:
-        """Until so many more may pass."""
+        """Block until `size` more bytes are allowed."""
         with self._lock:  # others may queue behind us: we wait for our own turn only
             until = self._free_at = max(time.monotonic(), self._free_at) + size / self._bytes_per_s
         time.sleep(max(0.0, until - time.monotonic()))
@@ -86,22 +84,22 @@ class Wires:
     def __init__(
         self, url: RunUrl, name: str, greet: Callable[[Any], None], connect_s: float, tls: dict[str, Any]
     ) -> None:
-        """`greet`: redis-py's `redis_connect_func`; `tls`: its options for that."""
+        """`greet` is redis-py's `redis_connect_func`, and `tls` holds its TLS options."""
         rates = (bytes_per_s(url.max_upload), bytes_per_s(url.max_download))
         self._throttles = [Throttle(rate) if rate else None for rate in rates]
         self.limited = any(rates)  # then even the smallest payload has to pass here
         self._pool = redis.ConnectionPool.from_url(
             url.server,
             client_name=name,
-            max_connections=2**31,  # it counts what it ever made, broken ones, too: `_slots` is the limit
+            max_connections=2**31,  # the pool also counts broken connections; `_slots` is the real limit
             protocol=2,
-            socket_timeout=connect_s,  # of the TLS handshake; afterwards there is none
+            socket_timeout=connect_s,  # for the TLS handshake only
             socket_connect_timeout=connect_s,
             redis_connect_func=greet,
             **tls,
         )
         self._free: list[Wire] = []
-        self._wires: list[Wire] = []  # that may be connected
+        self._wires: list[Wire] = []  # all wires that may be connected
         self._slots = asyncio.Semaphore(WIRES)
         self._closed = False
 
@@ -111,11 +109,11 @@ class Wires:
         slot.follow(self)
 
     def share_line(self, other: Wires) -> None:
-        """What both pass together stays below the limits."""
+        """Share the rate limits of `other`."""
         self._throttles = other._throttles
 
     def leave(self, node: Address) -> None:
-        """End what waits for another node."""
+        """Abort transfers to other nodes."""
         for wire in self._wires:
             if wire.node not in (None, node):
                 wire.give_up()
@@ -128,7 +126,7 @@ class Wires:
             async with asyncio.timeout(None) as patience, asyncio.TaskGroup() as group:
 
                 def progress() -> None:
-                    """Others may have the wires for long: patience begins with the first job."""
+                    """Restart the timeout, which excludes the initial wait for a free wire."""
                     with suppress(RuntimeError):  # it is over
                         patience.reschedule(loop.time() + job_s)
 
@@ -163,7 +161,7 @@ class Wires:
         return wire
 
     def close(self) -> None:
-        """Those in use are closed by whoever uses them."""
+        """Close the idle connections. Busy ones close when their job ends."""
         self._closed = True
         while self._free:
             self._free.pop().give_up()
@@ -196,7 +194,7 @@ class Wire:
 
     def fill(self, into: memoryview) -> None:
         """Fill the buffer: in one call, unless the connection is encrypted or has a limit."""
-        sock = self._connection._sock
+        sock = socket_of(self._connection)
         flags = 0 if isinstance(sock, ssl.SSLSocket) else socket.MSG_WAITALL
         for piece in _pieces(into, self._down):
             while piece.nbytes:
@@ -227,19 +225,19 @@ class Wire:
 
     def _attempt(self, job: Job) -> bool:
         try:
-            self._connection.connect()  # does nothing if it is
+            self._connection.connect()  # no-op if already connected
             return job(self)
         except (RedisError, OSError):
             return False
 
     def _connected(self, connection: Any) -> None:
-        """The server's greeting has no time limit: nobody who gave up before there was a socket waits for it."""
+        """Check for an abort during the connect, because the handshake that follows has no timeout."""
         with self._lock:
             over = self._over
         if over:
-            raise redis.ConnectionError("given up while it connected")
+            raise redis.ConnectionError("aborted while connecting")
         connection.socket_timeout = None
-        connection._sock.settimeout(None)
+        socket_of(connection).settimeout(None)
         self._greet(connection)
 
     @property
@@ -248,22 +246,22 @@ class Wire:
 
     @property
     def node(self) -> Address | None:
-        """Where it is connected to; None: nowhere."""
-        return (self._connection.host, self._connection.port) if self._connection._sock is not None else None
+        """The connected address, or None."""
+        return (self._connection.host, self._connection.port) if socket_of(self._connection) is not None else None
 
     def give_up(self) -> None:
-        """End the connection, from any thread: whoever still reads or writes gets an error."""
+        """Close the connection from any thread, failing reads and writes in progress."""
         with self._lock:
             self._over = True
             if not self._busy:
                 self._connection.disconnect()
-            elif (sock := self._connection._sock) is not None:
+            elif (sock := socket_of(self._connection)) is not None:
                 with suppress(OSError):
                     sock.shutdown(socket.SHUT_RDWR)
 
 
 def _pieces(part: memoryview, throttle: Throttle | None) -> Iterator[memoryview]:
-    """The data as a whole; with a limit, piece by piece as each may pass."""
+    """Yield the data whole, or in paced pieces under a rate limit."""
     if throttle is None:
         yield part
         return

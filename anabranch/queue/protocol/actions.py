@@ -8,20 +8,20 @@ from typing import Literal, NamedTuple
 Takes = Literal["nothing", "member", "setting"]
 
 
-class Kind(NamedTuple):
+class ActionInfo(NamedTuple):
     takes: Takes
     help: str
 
 
 Action = Literal["pause", "resume", "checkpoint", "stop", "set", "drain", "drop", "admit"]
 
-ACTIONS: dict[Action, Kind] = {
-    "pause": Kind("nothing", "Pause synchronization until `resume`. Workers keep training."),
-    "resume": Kind("nothing", "Resume synchronization."),
-    "checkpoint": Kind("nothing", "Write a checkpoint now."),
-    "stop": Kind("nothing", "Stop the run: write a final checkpoint, and make all members leave."),
-    "set": Kind("setting", "Change a setting at run time, such as rounds.quorum."),
-    "drain": Kind("member", "Ask a member to finish its step, send its last work and leave. It may rejoin."),
-    "drop": Kind("member", "Remove a member now, reject its pending work, and ban its name until `admit`."),
-    "admit": Kind("member", "Lift a member's ban or quarantine."),
+ACTIONS: dict[Action, ActionInfo] = {
+    "pause": ActionInfo("nothing", "Pause synchronization until `resume`. Workers keep training."),
+    "resume": ActionInfo("nothing", "Resume synchronization."),
+    "checkpoint": ActionInfo("nothing", "Write a checkpoint now."),
+    "stop": ActionInfo("nothing", "Stop the run: write a final checkpoint, and make all members leave."),
+    "set": ActionInfo("setting", "Change a setting at run time, such as rounds.quorum."),
+    "drain": ActionInfo("member", "Ask a member to finish its step, send its last work and leave. It may rejoin."),
+    "drop": ActionInfo("member", "Remove a member now, reject its pending work, and ban its name until `admit`."),
+    "admit": ActionInfo("member", "Lift a member's ban or quarantine."),
 }

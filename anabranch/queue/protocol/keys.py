@@ -1,4 +1,4 @@
-"""The one owner of key names.
+"""Defines all Redis key names.
 
 Every key of a run starts with `anabranch:{run/s}:`; the braces are a hash tag (all keys of one shard live in
 one slot of a Redis Cluster), s is the shard. Type and content of each:
@@ -11,34 +11,33 @@ one slot of a Redis Cluster), s is the shard. Type and content of each:
 | `epoch` | string | leader | `number:owner`, the fencing token |
 | `state` | hash | leader | see below |
 | `ledger` | hash | leader | `<incarnation>:<fragment>:<column>` in whole tokens |
-| `history` | hash | leader | curves and counts for people (`orchestrator/reporting/history.py`) |
+| `history` | hash | leader | metric history (`orchestrator/reporting/history.py`) |
 | `broadcast` | stream, trimmed | leader | `n` (number), `m` (envelope) |
-| `tape` | stream, trimmed | leader | `e` (msgpack event) |
+| `tape` | stream, trimmed | leader | `e` (msgpack entry of the event log) |
 | `control` | stream | operators | `m` (envelope) |
 | `contributions:<worker>` | stream | that worker | `m` (envelope) |
 | `progress:<worker>` | stream, trimmed | that worker | `m` (envelope) |
-| `mergers` | stream, trimmed, TTL | who merges for the leader | see `orchestrator/model/remote/calls.py` |
-| `merger:<name>` | stream, trimmed, TTL | leader | what it asks of that process |
-| `knock` | pub/sub channel | joiners | a name whose inbox is to be read |
+| `mergers` | stream, trimmed, TTL | mergers | see `orchestrator/model/remote/calls.py` |
+| `merger:<name>` | stream, trimmed, TTL | leader | requests to that merger |
+| `knock` | pub/sub channel | joiners | the name of a member with a pending registration |
 | `blob:<owner>:<id>:<n>` | string | owner | one chunk of a payload |
 
-On a cluster chunks of larger payloads lie in other slots, under `anabranch:{run/<home>}:`, and the payload's id names
-that home.
+On a cluster, large payloads use other slots (`anabranch:{run/<home>}:`). The payload's id encodes its slot.
 
 A key that could not be read is renamed to `NAME:damaged` before a copy of the run takes its place.
 
-Fields of `state`, and who else reads them:
+Fields of `state`, and their readers:
 
 | field | read by | content |
 | --- | --- | --- |
 | `write`, `epoch` | the fenced write | number of the last write; of the last epoch |
 | `broadcast` | members | number of the last entry of `broadcast` |
 | `head`, `fragment:<p>`, `own:<n>` | members | messages `Head`, `FragmentHead`, `Own` |
-| `picture` | `anabranch status` | what the page shows, at most a second old |
-| `server` | the next leader | run_id of the server's life that the leader writes to |
+| `picture` | `anabranch status` | status snapshot, at most a second old |
+| `server` | the next leader | run_id of the server instance that the leader writes to |
 | `core`, `member:<n>` | the next leader | the core's record |
-| `new:<field>` | whoever reads `picture`, `core` or `member:<n>` | what changed since (`record_changes.py`) |
-| `rest:<p>`, `momentum:<p>` | the next leader; a closing worker | claims: the rounding remainder of Θ; the momentum |
+| `new:<field>` | readers of `picture`, `core` or `member:<n>` | later changes (`record_changes.py`) |
+| `rest:<p>`, `momentum:<p>` | the next leader; a closing worker | blobs: the rounding remainder of Θ; the momentum |
 """
 
 from __future__ import annotations
@@ -49,25 +48,24 @@ PREFIX = "anabranch:"
 SYNCHRONIZER = "_"  # owner of the synchronizer's blobs; no worker's name may start with it
 
 
-RUNS = PREFIX + "{"  # how every run's keys begin
+RUNS = PREFIX + "{"  # prefix of all runs' keys
 SPECS = PREFIX + "{*/0}:spec"  # every run's definition, as a pattern
 
 
 def run_of(key: str) -> str:
-    """The run whose key it is."""
+    """Return the run that a key belongs to."""
     return key.removeprefix(PREFIX + "{").rpartition("/")[0]
 
 
-_RANDOM_DIGITS = 24  # of a payload's id; what follows is its home
+_RANDOM_DIGITS = 24  # the rest of a payload id encodes its slot
 
 
 def payload_id(home: int) -> str:
-    """A fresh one."""
     return secrets.token_hex(_RANDOM_DIGITS // 2) + (f"{home:x}" if home else "")
 
 
 def home_of(blob_id: str) -> int:
-    """Where a payload lies: 0 is where everything else of the run is."""
+    """Return a payload's slot number. 0 is the run's own slot."""
     return int(blob_id[_RANDOM_DIGITS:] or "0", 16)
 
 
@@ -77,7 +75,7 @@ class Keys:
     def __init__(self, run: str) -> None:
         self.run = run
         self.prefix = f"{PREFIX}{{{run}/0}}:"
-        self.everywhere = f"{PREFIX}{{{run}/"  # every key of the run begins so
+        self.everywhere = f"{PREFIX}{{{run}/"  # prefix of the run's keys in all slots
         self.spec = self.prefix + "spec"
         self.payloads = self.prefix + "payloads"
         self.lease = self.prefix + "lease"
@@ -104,13 +102,12 @@ class Keys:
         return f"{self.at(home_of(blob_id))}blob:{owner}:{blob_id}:{chunk}"
 
     def at(self, home: int) -> str:
-        """How keys begin at one home of payloads."""
+        """Return the key prefix of a payload slot."""
         return f"{self.everywhere}{home:04x}}}:" if home else self.prefix
 
     @property
     def blobs(self) -> tuple[str, str]:
-        """Patterns for how payloads begin, here and at other homes. They match nothing else: a right to write one's
-        own must not reach into what counts as another's."""
+        """Prefix patterns of payload keys in all slots. They must be exact, because ACL write rules use them."""
         return f"{self.prefix}blob:", f"{self.everywhere}{'[0-9a-f]' * 4}}}:blob:"
 
 

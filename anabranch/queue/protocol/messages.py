@@ -1,15 +1,13 @@
-"""Every message that travels: envelope, schema, limits.
+"""The wire protocol: envelopes, message schemas and size limits.
 
-An envelope is a msgpack map `{s: schema version, t: type, r: run, b: body, g: signature}`; the body is msgpack
-itself, so a signature (reserved, empty for now) can cover its exact bytes. Sizes are checked before anything
-is decoded. Readers accept every schema from `OLDEST_SCHEMA` on; unknown fields and types are refused. Writers use
-the oldest schema that can say what they have to say, and nothing newer than the run's (`RunRecord.schema`), so that
-members of two neighbouring releases work together. A new schema is a new number here, `introduced` at a message
-that it brings, `since` at a message that gets fields from it, and `Later` at such fields of what messages contain.
+An envelope is a msgpack map `{s: schema version, t: type, r: run, b: body, g: signature}`. The body is nested
+msgpack, so that a signature (reserved, empty) can cover its exact bytes. Sizes are checked before decoding.
 
-What members read of a run's state is a message, too (`Head` and what follows it).
+Readers accept schemas from `OLDEST_SCHEMA` on, and reject unknown fields and types. Writers use the oldest sufficient
+schema, at most the run's (`RunRecord.schema`), so that adjacent releases interoperate. To add a schema, raise
+`SCHEMA` and mark new messages with `introduced`, new fields with `since`, and new nested fields with `Later`.
 
-Tensors never travel here: a message carries a `Claim` (a claim check) for chunks under blob keys.
+The stored state that members read consists of messages too. Tensors are sent as blobs, referenced by a `Claim`.
 """
 
 from __future__ import annotations
@@ -26,9 +24,9 @@ from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN
 
 SCHEMA = 3
-OLDEST_SCHEMA = 1  # that is still read
-ENVELOPE_LIMIT = 64 * 1024  # bytes of what members send
-STATE_LIMIT = 64 * 1024 * 1024  # bytes of what the leader stores for members to read
+OLDEST_SCHEMA = 1
+ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
+STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
 
 
 def _printable(text: str) -> str:
@@ -38,25 +36,25 @@ def _printable(text: str) -> str:
 
 MOST_TOKENS = 2**53
 Count = Annotated[int, Field(ge=0, le=MOST_TOKENS)]
-Tokens = Annotated[int, Field(ge=1, le=2**40)]  # of one contribution; sums of them must fit HINCRBY's 63 bits
+Tokens = Annotated[int, Field(ge=1, le=2**40)]  # per contribution; sums must fit HINCRBY's 63 bits
 Figure = Annotated[int, Field(ge=0, le=2**48)]  # a cumulative ledger column of one worker
 Version = Annotated[int, Field(ge=-1, le=2**53)]  # -1: none
 Name = Annotated[str, Field(pattern=ID_PATTERN)]
-DESCRIPTION_LIMIT = 256 * 1024  # bytes of a model's description, which whoever opens a run reads
+DESCRIPTION_LIMIT = 256 * 1024  # bytes of model metadata, which every client reads
 LABEL_LIMIT = 200
 Label = Annotated[str, Field(max_length=LABEL_LIMIT), AfterValidator(_printable)]
 Text = Annotated[str, Field(max_length=1000), AfterValidator(_printable)]
 REASON_LIMIT = 900  # characters of a reason: another one may quote it
-VERDICT_REASON_LIMIT = 160  # of one in a list of verdicts
+VERDICT_REASON_LIMIT = 160  # shorter, because verdicts are sent in lists
 Digest = Annotated[bytes, Field(min_length=32, max_length=32)]
 Nonce = Annotated[bytes, Field(min_length=16, max_length=16)]
 Seconds = Annotated[float, Field(ge=0, le=1e12, allow_inf_nan=False)]
 Loss = Annotated[float, Field(allow_inf_nan=False)] | None
 Role = Literal["worker", "evaluator"]
 V = TypeVar("V")
-Later = Annotated[V, Field(exclude_if=lambda value: not value)]  # in a body within a message: not in older schemas
-MOST_LOGGED = 16  # figures of a member's own
-DATASET_SIZE = "dataset_size"  # the logged figure that `merge.weighting = "dataset"` reads
+Later = Annotated[V, Field(exclude_if=lambda value: not value)]  # omitted when empty, for older schemas
+MOST_LOGGED = 16  # custom metrics per member
+DATASET_SIZE = "dataset_size"  # the custom metric that `merge.weighting = "dataset"` reads
 
 
 class _Body(BaseModel):
@@ -66,7 +64,7 @@ class _Body(BaseModel):
 class Message(_Body):
     """Base of everything that can be an envelope's body."""
 
-    type: ClassVar[str]  # what an envelope calls it: the class's name in lower case, unless the class says another
+    type: ClassVar[str]  # the envelope's type tag; defaults to the class name in snake case
     introduced: ClassVar[int] = 1  # the first schema that has this message
     since: ClassVar[dict[str, int]] = {}  # fields that older schemas do not have, and the first that has them
 
@@ -77,7 +75,7 @@ class Message(_Body):
 
 
 class Claim(_Body):
-    """Claim check for a payload: where its chunks are and what they must hash to."""
+    """A blob reference: the location and hashes of a payload's chunks."""
 
     owner: Name
     id: Annotated[str, Field(pattern=r"^[0-9a-f]{1,64}$")]
@@ -97,27 +95,27 @@ class Figures(_Body):
 
 
 class Load(_Body):
-    """What a machine that also serves requests says of that."""
+    """The inference load of a worker's machine."""
 
     pressure: Annotated[float, Field(ge=0, le=1)] | None  # None: not known
-    requests: Count = 0  # answered since its worker looks
+    requests: Count = 0  # completed since the worker started
     late: Count = 0  # of these, over the latency objective
-    latency_s: Seconds = 0.0  # of all these together
+    latency_s: Seconds = 0.0  # summed over all requests
 
 
 class Lease(_Body):
     """A data range for one incarnation. Positions count items in the range's own order, from its start."""
 
-    number: Count  # of the lease; rising
+    number: Count  # increases with each lease
     epoch: Count
-    range: Count  # of this many in the dataset, from its start
+    range: Count  # index of the range in the dataset
     first: Count  # index in the dataset of the range's first item
     start: Count  # position to begin at; above 0: a dead worker's range goes on
     stop: Count  # items in the range
 
 
 class Held(_Body):
-    """How far a leased range is."""
+    """A worker's progress through a leased range."""
 
     number: Count
     delivered: Count  # positions below were handed to the training loop
@@ -144,12 +142,12 @@ class Register(Message):
     can_init: bool = False
     device: Label = ""
     release: Label = ""
-    task: Label = ""  # that it trains; "": a loop of its own
+    task: Label = ""  # "" for a custom loop
 
 
 class Contribution(Message):
-    """A worker's work on one fragment: the answer to a call, valid while its base stands, or a parcel, which nobody
-    called for and which is merged into whichever version stands when it is here."""
+    """A pseudo-gradient for one fragment: an answer to a call, valid while its base is current, or a pushed update
+    (`parcel`), merged into the version that is current on arrival."""
 
     since: ClassVar[dict[str, int]] = {"parcel": 2}
 
@@ -164,21 +162,21 @@ class Contribution(Message):
     loss: Loss = None
     figures: Figures
     claim: Claim
-    parcel: Count = 0  # its number, rising per fragment: each has only work that no earlier one had; 0: an answer
+    parcel: Count = 0  # per-fragment sequence number of an incremental pushed update; 0 for an answer
 
     @property
     def key(self) -> tuple[int, int, int]:
-        """What tells it from the sender's others, as its verdict has it: fragment, base (0 of a parcel), parcel."""
+        """The identity that verdicts use: fragment, base (0 if pushed), and pushed update number."""
         return self.fragment, 0 if self.parcel else self.base, self.parcel
 
     @property
     def number(self) -> int:
-        """Of the parcel, or of the version that an answer is based on: what an outcome is remembered by."""
+        """The key in the outcome history: the pushed update number, or an answer's base version."""
         return self.parcel or self.base
 
 
 class Decline(Message):
-    """Asked for a contribution it cannot give."""
+    """A worker cannot answer a call."""
 
     incarnation: Count
     fragment: Count
@@ -187,28 +185,29 @@ class Decline(Message):
 
 
 class Init(Message):
-    """Version 0, from the one worker that was asked. Layout and the list of claims are blobs: they may be large."""
+    """The initial model, from the worker that was asked. The layout and references may be large, so they are
+    blobs."""
 
     since: ClassVar[dict[str, int]] = {"description": 2}
 
     incarnation: Count
     layout: Claim
     fragments: Claim  # msgpack list of one claim per fragment
-    description: Claim | None = None  # msgpack map of what an export needs besides tensors
+    description: Claim | None = None  # msgpack map of model metadata
 
 
 class RangeRequest(Message):
-    """Asks for data: `wanted` ranges that are not in hand yet, of a dataset that every worker has a copy of."""
+    """Requests `wanted` more ranges of the shared dataset."""
 
     incarnation: Count
     items: Annotated[int, Field(ge=1, le=2**53)]
     fingerprint: Annotated[str, Field(pattern=r"^[0-9a-f]{16,64}$")]
     wanted: Annotated[int, Field(ge=1, le=64)]
-    after: Count  # number of the newest lease taken: what was granted above it was not heard of
+    after: Count  # newest lease received; later grants were missed
 
 
 class StateRequest(Message):
-    """A joiner asks for a peer's inner optimizer state (`--warm-start`), but not again for what did not help."""
+    """Requests a peer's inner optimizer state (`--warm-start`), excluding peers that already failed."""
 
     incarnation: Count
     not_from: Annotated[list[Count], Field(max_length=16)] = []  # incarnations
@@ -236,7 +235,7 @@ class Farewell(Message):
 
 
 class Progress(Message):
-    """Heartbeat and figures, 1 to 10 per second. Lists have one item per fragment."""
+    """A heartbeat with metrics, sent 1 to 10 times per second. Lists have one item per fragment."""
 
     since: ClassVar[dict[str, int]] = {"transfer_s": 2, "diverged": 2}
 
@@ -257,13 +256,13 @@ class Progress(Message):
     memory_bytes: Count = 0  # of the process, resident; 0: not known
     heldout_loss: Loss = None  # evaluator only
     measured_tokens: Count = 0  # global tokens applied when it was measured
-    timeline: Label = ""  # that the versions in `adopted` belong to
+    timeline: Label = ""  # timeline of the versions in `adopted`
     leased: Count = 0  # number of the newest lease taken
-    leases: Holding = []  # one up to `leased` that is not here is settled to its end
+    leases: Holding = []  # unlisted leases up to `leased` are fully settled
     idle: bool = False  # makes no steps because there is no data left for it
     load: Load | None = None  # None: its machine serves nothing
-    logged: Annotated[dict[Label, Loss], Field(max_length=MOST_LOGGED)] = {}  # by its own training loop
-    transfer_s: Seconds = 0.0  # one fragment is on its network for so long, up or down; 0: not known
+    logged: Annotated[dict[Label, Loss], Field(max_length=MOST_LOGGED)] = {}  # custom metrics
+    transfer_s: Seconds = 0.0  # transfer time of a fragment in the slower direction; 0 if unknown
     diverged: bool = False  # its loss, left out here, is not a number
 
 
@@ -276,7 +275,7 @@ class Welcome(Message):
     incarnation: Count
 
 
-FULL = "the run is full"  # a refusal that begins so holds until a member leaves, however long that takes
+FULL = "the run is full"  # prefix of a refusal that lasts until a member leaves
 
 
 class Refused(Message):
@@ -289,7 +288,7 @@ class Refused(Message):
 
 
 class Closed(Message):
-    """These incarnations are over; a process that still lives registers anew and overwrites everything."""
+    """These incarnations have ended. A surviving process registers again and reloads the model."""
 
     incarnations: list[int]
     reason: Text
@@ -312,13 +311,13 @@ class PeerState(Message):
     """For the joiner `to`: where the inner optimizer state of `incarnation` is, or why there is none."""
 
     to: Count
-    incarnation: Count  # whose it is; 0: nobody can be asked
+    incarnation: Count  # the peer; 0 if none is available
     claim: Claim | None = None
     reason: Text = ""
 
 
 class Born(Message):
-    """Version 0 stands; read `state`."""
+    """The initial model is available in `state`."""
 
     timeline: Label
 
@@ -334,11 +333,11 @@ class Call(Message):
     base: Count
     called: list[int]  # incarnations
     deferred: list[int] = []  # adopt nothing before they are recalled, or a later call does not list them
-    distant: Later[list[int]] = []  # send parcels by themselves, until a later call does not list them
+    distant: Later[list[int]] = []  # incarnations in push mode, until a later call omits them
 
 
 class Verdict(_Body):
-    """What became of one contribution. `tokens` are those the synchronizer booked."""
+    """The outcome of one contribution, with the `tokens` that the synchronizer credited."""
 
     incarnation: Count
     fragment: Count
@@ -346,7 +345,7 @@ class Verdict(_Body):
     applied: bool
     tokens: Count
     reason: Text = ""
-    parcel: Later[int] = 0  # its number; 0: an answer
+    parcel: Later[int] = 0  # number of the pushed update; 0 for an answer
 
 
 class Merged(Message):
@@ -363,11 +362,11 @@ class Merged(Message):
     verdicts: list[Verdict]
     tokens: Count  # global tokens applied so far, parameter-weighted: drives learning-rate schedules
     reason: Text
-    difference: Later[Claim | None] = None  # what leads to this version from the one before; None: fetch it whole
+    difference: Later[Claim | None] = None  # difference from the previous version; None: fetch it in full
 
 
 class Verdicts(Message):
-    """Outcomes that no merge tells: of what came too late, or was refused."""
+    """Outcomes outside a merge, for late or rejected contributions."""
 
     verdicts: list[Verdict]
 
@@ -391,13 +390,13 @@ class Resend(Message):
 
 
 class Recall(Message):
-    """These were deferred and are to synchronize now: adopt what is newest, and answer calls."""
+    """Tells deferred workers to adopt the newest versions and answer calls."""
 
     incarnations: list[int]
 
 
 class Leave(Message):
-    """An operator wants this member to finish what it does and leave."""
+    """An operator asks this member to leave gracefully."""
 
     incarnation: Count
     reason: Text
@@ -409,7 +408,7 @@ class Leases(Message):
     incarnation: Count
     timeline: Label
     leases: Leased = []
-    exhausted: bool = False  # everything is handed out; what comes back is granted without being asked for again
+    exhausted: bool = False  # all data is assigned; returned ranges are granted without a new request
     refused: Text = ""  # the dataset is not the run's
 
 
@@ -437,7 +436,7 @@ class Stop(Message):
 
 
 class Head(Message):
-    """Where the run stands."""
+    """The run's current status."""
 
     timeline: Label
     tokens: Count  # global tokens applied, parameter-weighted
@@ -455,13 +454,12 @@ class FragmentHead(Message):
     claim: Claim
 
 
-OUTCOMES_KEPT = 8  # of answers, and as many of parcels, per fragment: a resend can still be recognised by them
-Outcome = tuple[int, bool, int]  # base of the answer or number of the parcel, whether it was merged, tokens
+OUTCOMES_KEPT = 8  # per fragment, for answers and pushed updates each; used to recognize resends
+Outcome = tuple[int, bool, int]  # base version or pushed update number, whether merged, tokens
 
 
 class Own(Message):
-    """What became of one incarnation's contributions (the newest of each fragment), and its data ranges. `leave`: why
-    an operator wants it to leave; "": nobody does."""
+    """One incarnation's recent outcomes and leases. `leave` holds the reason if an operator has drained it."""
 
     nonce: Nonce
     outcomes: list[Verdict]
@@ -473,7 +471,7 @@ class Own(Message):
 
 
 class Command(Message):
-    """An operator's wish; `id` makes a repeat harmless. `key`: a setting, or a member's name."""
+    """An operator command, made idempotent by `id`. `key` is a setting or a member's name."""
 
     id: Annotated[str, Field(pattern=r"^[0-9a-f]{8,64}$")]
     action: Action
@@ -486,10 +484,10 @@ TYPES = {kind.type: kind for kind in Message.__subclasses__()}
 
 
 def encode(message: Message, run: str, schema: int = SCHEMA, limit: int = ENVELOPE_LIMIT) -> bytes:
-    """The envelope's bytes, in at most `schema`, without what that cannot say; `OversizedMessage` above the limit."""
-    said = {name: since for name, since in message.since.items() if since <= schema and getattr(message, name)}
-    needed = max([message.introduced, *said.values()])
-    body = msgpack.packb(message.model_dump(exclude=message.since.keys() - said.keys()))
+    """Encode an envelope, omitting fields newer than `schema`. Raises `OversizedMessage` above the limit."""
+    present = {name: since for name, since in message.since.items() if since <= schema and getattr(message, name)}
+    needed = max([message.introduced, *present.values()])
+    body = msgpack.packb(message.model_dump(exclude=message.since.keys() - present.keys()))
     data: bytes = msgpack.packb({"s": needed, "t": message.type, "r": run, "b": body, "g": b""})
     if len(data) > limit:
         raise OversizedMessage(f"{message.type}: {len(data)} bytes, the limit is {limit}")
@@ -507,7 +505,7 @@ def decode(data: bytes, run: str, limit: int = ENVELOPE_LIMIT) -> Message:
     if type(schema) is not int or not OLDEST_SCHEMA <= schema <= SCHEMA:
         raise SchemaMismatch(
             f"schema {_short(schema)}; this release ({VERSION}) reads {OLDEST_SCHEMA} to {SCHEMA}: install the same "
-            "release everywhere (`anabranch status --json` says the run's)"
+            "release everywhere (`anabranch status --json` shows the run's)"
         )
     if envelope["r"] != run:
         raise MalformedMessage(f"envelope of run {_short(envelope['r'])}, expected {run!r}")
@@ -540,11 +538,11 @@ def unpack(data: bytes) -> Any:
 
 
 def read_claims(data: bytes, what: str) -> list[Claim]:
-    """A msgpack list of claims, which a member wrote; `MalformedMessage` if it is none."""
+    """Decode a member's list of blob references. Raises `MalformedMessage`."""
     try:
         return [Claim.model_validate(item) for item in unpack(data)]
     except (TypeError, ValidationError) as error:
-        raise MalformedMessage(f"the list of {what} is not one of claims: {error}") from None
+        raise MalformedMessage(f"the list of {what} has invalid blob references: {error}") from None
 
 
 def _unpack(data: bytes, what: str, limit: int) -> dict[str, Any]:

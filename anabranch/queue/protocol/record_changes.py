@@ -1,7 +1,7 @@
-"""Large records that are stored every second, though little of them changes.
+"""Incremental storage of large records that change slightly every second.
 
-A record is stored as a whole, and beside it, under `new:<field>`, what is different by now. That carries the whole
-one's digest: whoever finds another whole one, as of a leader that knows nothing of this, leaves it aside.
+A diff is stored under `new:<field>` with the digest of the full record. Readers ignore it if the digest differs, for
+example after a leader of an older release rewrote the record.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from anabranch.errors import MalformedMessage
 from anabranch.queue.protocol.messages import pack, unpack
 
 NEW_PREFIX = "new:"
-WHOLE_EVERY_S = 60.0  # even if nothing but figures has changed: the release before reads nothing else
-_LITTLE = 2  # if more than one byte in so many is new, all are written
+WHOLE_EVERY_S = 60.0  # older releases read only the full record
+_LITTLE = 2  # write the full record unless the diff is this many times smaller
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class _Whole:
 
 
 class Records:
-    """What one writer has stored of each record."""
+    """Tracks the last full value that one writer stored for each record."""
 
     def __init__(self, pack_record: Callable[[Any], bytes]) -> None:
         self._pack = pack_record
@@ -40,7 +40,7 @@ class Records:
         if not whole and stored is not None and now - stored.at < WHOLE_EVERY_S:
             new = self._pack([_digest(stored.data), difference(stored.value, value)])
             if len(new) * _LITTLE < len(stored.data):
-                return {name: stored.data, NEW_PREFIX + name: new}  # what is there already is not written again
+                return {name: stored.data, NEW_PREFIX + name: new}  # the writer skips unchanged fields
         stored = self._whole[name] = _Whole(value, self._pack(value), now)
         return {name: stored.data}
 
@@ -51,20 +51,19 @@ class Records:
 
 
 def latest(fields: Mapping[bytes, bytes | None], name: str) -> bytes | None:
-    """A record as it is now; None if it is not there. `fields`: of the hash, those of this name at least."""
+    """Return a record with its diff applied, or None if it is missing from the hash `fields`."""
     data, new = fields.get(name.encode()), fields.get((NEW_PREFIX + name).encode())
     if data is None or new is None:
         return data
     try:
         digest, changes = unpack(new)
         return data if digest != _digest(data) else pack(applied(unpack(data), changes))
-    except (MalformedMessage, LookupError, TypeError, ValueError):  # the whole one stands for itself
+    except (MalformedMessage, LookupError, TypeError, ValueError):  # the full record is valid without the diff
         return data
 
 
 def difference(old: Any, new: Any) -> Any:
-    """What changed between two values: a map where both have the same keys, a list with the new value where something
-    else changed."""
+    """Compute a diff: a map of changes for containers with equal keys, or else the new value in a list."""
     if isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys():
         return {key: difference(old[key], new[key]) for key in old if old[key] != new[key]}
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):

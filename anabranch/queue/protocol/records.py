@@ -1,4 +1,4 @@
-"""What lies in `spec`, `state` and `tape` and is read by more than the leader."""
+"""Readers for the shared records in `spec`, `state` and the event log."""
 
 from __future__ import annotations
 
@@ -37,41 +37,35 @@ if TYPE_CHECKING:
 M = TypeVar("M", bound=Message)
 
 RUNS_NAMED = 12  # in an error
-NODE_S = 3.0  # for what one of a cluster's nodes says: whoever waits for a run looks again and again
+NODE_S = 3.0  # timeout per cluster node; callers that wait for a run poll repeatedly
 
-#: What reading a record raises that is not what it should be: bytes of any kind may lie there.
+#: Errors that parsing an arbitrarily damaged record can raise.
 DAMAGE = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError)
 
 
 def said(error: BaseException) -> str:
-    """What is wrong with a record, in a few words."""
+    """Summarize a parsing error."""
     return f"{type(error).__name__} {' '.join(str(error).split()):.200}"
 
 
 @dataclass(frozen=True)
 class RunRecord:
-    """What the key `spec` holds. `layout` is None before birth.
-
-    `schema`: the newest one that members write; it stays what the run was begun with until nobody is left who may
-    know no newer one. `release`: of the synchronizer that wrote this. `payloads`: a second server for contributions
-    (`RunUrl.beside`); empty: none. `description`: of the model, as the worker that sent version 0 gave it. `homes`:
-    of payloads on a cluster, besides the run's own slot (`cluster.homes_over`).
-    """
+    """The run's definition, stored under the key `spec`."""
 
     spec: RunSpec
-    layout: Layout | None
-    schema: int = SCHEMA
-    release: str = VERSION
-    payloads: str = ""
-    description: Mapping[str, Any] = field(default_factory=dict)
-    homes: tuple[int, ...] = ()
+    layout: Layout | None  # None until the initial model exists
+    schema: int = SCHEMA  # newest schema that members may write; raised only once no older member can remain
+    release: str = VERSION  # the release of the synchronizer that wrote this
+    payloads: str = ""  # the optional payload server (`RunUrl.beside`)
+    description: Mapping[str, Any] = field(default_factory=dict)  # metadata that came with the initial model
+    homes: tuple[int, ...] = ()  # additional payload slots on a cluster (`cluster.homes_over`)
 
     def __post_init__(self) -> None:
         # An older release must be told what to install, instead of taking an unknown merge rule for damage.
         object.__setattr__(self, "schema", max(self.schema, self.spec.oldest_schema))
 
     def defines_same(self, other: RunRecord) -> bool:
-        """Whether both have one definition, as far as the older schema of the two can say it."""
+        """Whether the definitions are equal in the older of their two schemas."""
         schema = min(self.schema, other.schema)
         ours, theirs = (parse_spec(record.spec.to_wire(schema)) for record in (self, other))
         return ours.hash == theirs.hash
@@ -93,14 +87,15 @@ class RunRecord:
 
     @classmethod
     def unpack(cls, data: bytes) -> RunRecord:
-        """`SchemaMismatch` if the run speaks a schema that this release does not, `MalformedMessage` if damaged."""
+        """Raises `SchemaMismatch` for an unsupported schema, and `MalformedMessage` for a damaged record."""
         try:
             value = unpack(data)
             schema, release = value["schema"], value["release"]
             if not OLDEST_SCHEMA <= schema <= SCHEMA:
                 raise SchemaMismatch(
-                    f"the run speaks schema {schema} (anabranch {release}), this is anabranch {VERSION}, which "
-                    f"speaks {OLDEST_SCHEMA} to {SCHEMA}: install release {release}"
+                    f"the run uses schema {schema} (anabranch {release}), but this is anabranch {VERSION}, which "
+                    f"supports {OLDEST_SCHEMA} to {SCHEMA}: install release {release} from a checkout (pip install "
+                    ".)"
                 )
             layout = value["layout"]
             spec = parse_spec(value["spec"])
@@ -122,7 +117,7 @@ class FragmentRecord:
     version: int
     theta: Claim
     timeline: str = ""
-    difference: Claim | None = None  # to the version before, where the broadcast told of one
+    difference: Claim | None = None  # from the previous version, if it was broadcast
 
 
 @dataclass(frozen=True)
@@ -130,7 +125,7 @@ class RunView:
     """`state` as a member reads it."""
 
     head: Head
-    fragments: tuple[FragmentRecord, ...]  # empty before birth
+    fragments: tuple[FragmentRecord, ...]  # empty until the initial model exists
     own: Own | None  # None: no such incarnation (any more)
     broadcast: int  # number of the last entry
 
@@ -144,7 +139,7 @@ def unpack_claim(data: bytes) -> Claim:
     try:
         return Claim.model_validate(unpack(data))
     except ValidationError as error:
-        raise MalformedMessage(f"a claim's record is damaged: {error}") from None
+        raise MalformedMessage(f"a blob reference is damaged: {error}") from None
 
 
 def read_record(kind: type[M], data: bytes | None, run: str) -> M:
@@ -156,7 +151,7 @@ def read_record(kind: type[M], data: bytes | None, run: str) -> M:
 
 
 async def read_tape(redis: Redis, keys: Keys, after: int, page: int = 1000) -> list[dict[str, Any]]:
-    """Events of the tape's stream with an id above `after`, oldest first."""
+    """Read the events with an id above `after`, oldest first."""
     newest_first: list[dict[str, Any]] = []
     end = "+"
     while True:
@@ -175,8 +170,7 @@ async def read_tape(redis: Redis, keys: Keys, after: int, page: int = 1000) -> l
 async def look_back(
     redis: Redis, keys: Keys, before: str, limit: int, wanted: Callable[[dict[str, Any]], bool], page: int = 1000
 ) -> tuple[list[dict[str, Any]], str]:
-    """Up to `limit` wanted events, newest first, and where the older ones begin ("": there are none). `before`: what
-    an earlier call said of that; "": the newest."""
+    """Return up to `limit` matching events, newest first, and the `before` cursor for more ("" at the end)."""
     found: list[dict[str, Any]] = []
     end = f"({before}" if before else "+"
     while True:
@@ -192,7 +186,7 @@ async def look_back(
 
 
 def read_event(fields: Mapping[bytes, bytes]) -> dict[str, Any] | None:
-    """An entry of the tape; None if it cannot be read: nothing is decided by it."""
+    """Decode an event, or return None if it is damaged. No decision depends on the event log."""
     with suppress(KeyError, MalformedMessage):
         event = unpack(fields[b"e"])
         if isinstance(event, dict) and isinstance(event.get("id"), int) and {"kind", "reason"} <= event.keys():
@@ -201,10 +195,10 @@ def read_event(fields: Mapping[bytes, bytes]) -> dict[str, Any] | None:
 
 
 def read_picture(data: bytes) -> dict[str, Any]:
-    """What the leader stored for `anabranch status`; `MalformedMessage` if damaged."""
+    """Decode the stored status snapshot. Raises `MalformedMessage` if it is damaged."""
     picture = unpack(data)
     if not isinstance(picture, dict) or not {"phase", "members", "departed"} <= picture.keys():
-        raise MalformedMessage("the stored picture is damaged: the leader stores another within a second")
+        raise MalformedMessage("the stored status is damaged: the leader stores another within a second")
     return picture
 
 
@@ -215,7 +209,7 @@ async def read_run(redis: Redis, keys: Keys) -> RunRecord | None:
     record = RunRecord.unpack(data)
     settle(redis, record.homes)
     if "://" in record.payloads:
-        with suppress(CommandRefused):  # we are invited, and have a user of our own there
+        with suppress(CommandRefused):  # invited members use their own credentials there
             whole: Any = await redis.get(keys.payloads)
             if whole is not None and without_secret(whole.decode()) == record.payloads:
                 return replace(record, payloads=whole.decode())
@@ -223,7 +217,7 @@ async def read_run(redis: Redis, keys: Keys) -> RunRecord | None:
 
 
 async def runs_there(redis: Redis) -> list[str]:
-    """Names of all runs on the server or cluster, nodes that are down aside; `CommandRefused` if we may not look."""
+    """List the runs on all reachable nodes. Raises `CommandRefused` if SCAN is denied."""
     found = set()
     async with whole_cluster(redis, primaries=True) as servers:
         for server in servers:
@@ -237,7 +231,7 @@ async def runs_there(redis: Redis) -> list[str]:
 
 
 async def no_such_run(redis: Redis, run: str) -> str:
-    """In one sentence: it is not there, and which are, as far as we may look."""
+    """Format a missing-run message, listing the existing runs if permitted."""
     try:
         found = await runs_there(redis)
     except CommandRefused:  # SCAN is not permitted
@@ -256,10 +250,9 @@ def _number(data: bytes | None) -> int:
 async def read_view(
     redis: Redis, keys: Keys, fragments: int, incarnation: int, nonce: bytes | None = None
 ) -> RunView | None:
-    """`state` in one consistent read (fenced writes are atomic); None before the first write.
+    """Read `state` atomically, or return None before the first write.
 
-    `fragments`: how many the run has. `nonce`: of the life that asks; if the incarnation's is another (the number was
-    given out once more after the server lost that it had been), it is nobody's.
+    `own` is None if its nonce differs: an incarnation number can be reused after the server loses writes.
     """
     names = [HEAD_FIELD, BROADCAST_FIELD, own_field(incarnation), *map(fragment_field, range(fragments))]
     found: list[Any] = await redis.hmget(keys.state, names)

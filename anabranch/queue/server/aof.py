@@ -1,8 +1,7 @@
-"""A server's append-only file: how large it may grow, and repairing its end.
+"""Sizing and repair of the append-only file.
 
-A server starts with a last file that was cut short (`aof-load-truncated`), but not with one whose end is something
-else, as a crash of the machine may leave it. Then everything after the last whole command goes; the file as it was is
-kept.
+The server loads a truncated file (`aof-load-truncated`), but not one that ends in garbage after a machine crash.
+Repair cuts it after the last complete command and keeps a backup.
 """
 
 from __future__ import annotations
@@ -18,20 +17,18 @@ _TOOL = "valkey-check-aof"
 
 MOST_BYTES = 2 << 30
 _LEAST_BYTES = 64 << 20
-_PARAMETER_BYTES = 80  # ten times what a server keeps of one
+_PARAMETER_BYTES = 80  # ten times the server's memory per parameter
 
 
 def rewritten_from(parameters: int) -> int:
-    """Bytes from which a run's file is written anew, if by then it has doubled since the last time.
-
-    New versions pass through it all the time. Each time costs a fork, which rounds wait for: so it grows with the
-    model, and a small model's stays small (docs/defaults.md)."""
+    """Return the minimum file size for a rewrite (it must also have doubled). Each rewrite forks and delays rounds,
+    so the threshold grows with the model (docs/defaults.md)."""
     return max(_LEAST_BYTES, min(MOST_BYTES, _PARAMETER_BYTES * parameters))
 
 
 @dataclass(frozen=True)
 class Repaired:
-    """What was cut off the end of `file`, in bytes, and where all of it still is."""
+    """The bytes `cut` from `file`, and the backup `copy`."""
 
     file: Path
     cut: int
@@ -67,14 +64,14 @@ def repair(data: Path, server: Path) -> Repaired | None:
 
 
 def _last(folder: Path) -> Path | None:
-    """The file that the server appended to last, as its manifest says."""
+    """Find the newest incremental file in the manifest."""
     newest: tuple[int, Path] | None = None
     for manifest in folder.glob("*.manifest"):
         for line in manifest.read_text(encoding="utf-8", errors="replace").splitlines():
             words = line.split()
-            said = dict(zip(words[::2], words[1::2], strict=False))
-            if said.get("type") == "i" and said.get("seq", "").isdecimal() and (folder / said["file"]).is_file():
-                newest = max(newest or (0, folder), (int(said["seq"]), folder / said["file"]))
+            entry = dict(zip(words[::2], words[1::2], strict=False))
+            if entry.get("type") == "i" and entry.get("seq", "").isdecimal() and (folder / entry["file"]).is_file():
+                newest = max(newest or (0, folder), (int(entry["seq"]), folder / entry["file"]))
     return newest[1] if newest is not None else None
 
 

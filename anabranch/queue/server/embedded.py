@@ -1,7 +1,7 @@
-"""A Valkey server of our own, on a folder; `server_program.py` says which program that is.
+"""The embedded Valkey server. `program.py` selects the executable.
 
-It is started with every setting explicit, in a configuration file only its owner can read (a password on the
-command line would show in `ps`), and under `_watchdog.py`, so that it never outlives its owner.
+All settings are explicit, in an owner-only file, since `ps` would show a password on the command line. The server
+runs under `_watchdog.py`, so it never outlives its owner.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from anabranch.queue.server.program import ServerProgram, program_for, remember
 log = logging.getLogger("anabranch.server")
 
 START_TIMEOUT_S = 10.0
-STALLED_S = 120.0  # reading its data without getting any further
-SAID_AFTER_S = 3.0  # what is waited for, and how far it is
+STALLED_S = 120.0  # time allowed without loading progress
+SAID_AFTER_S = 3.0  # delay before progress is logged
 SAID_AGAIN_S = 10.0
 STOP_TIMEOUT_S = 10.0
-LOCK_TIMEOUT_S = 5.0  # longer than the watchdog's patience with a server whose owner has gone
+LOCK_TIMEOUT_S = 5.0  # longer than the watchdog takes to kill an orphaned server
 PORT_ATTEMPTS = 5
 LOG_NAME = "valkey.log"
 _POLL_S = 0.01
@@ -57,12 +57,11 @@ _REWRITTEN_FROM = "auto-aof-rewrite-min-size"
 _WATCHDOG = Path(__file__).with_name("_watchdog.py")
 
 _BACKLOG_BYTES = 256 << 20
-"""Kept for a replica whose connection broke: it goes on where it was, if no more was written meanwhile."""
+"""The replication backlog, which lets a disconnected replica resume without a full resync."""
 
-# Buffers of some megabytes stay with the server instead of being given back and fetched again, a page fault for every
-# 4 KiB, with each payload chunk. The package's server has glibc's malloc (measured: 2-7x). A chunk has 4 MiB, and
-# glibc 2.31 to 2.34 take no threshold above 32. Other servers have jemalloc, their own (JE_) or the system's, which
-# took half of their CPU time.
+# Make the allocator keep large buffers, avoiding a page fault per 4 KiB of every payload chunk. The bundled server
+# uses glibc's malloc (measured: 2-7x); chunks are 4 MiB, and glibc 2.31 to 2.34 cap the threshold at 32 MiB. Other
+# builds use a bundled (JE_) or system jemalloc, which took half of their CPU time.
 _KEPT = "dirty_decay_ms:-1,muzzy_decay_ms:-1"
 MALLOC = {
     "MALLOC_MMAP_THRESHOLD_": str(1 << 25),
@@ -110,7 +109,7 @@ class EmbeddedServer:
         self._process: subprocess.Popen[bytes] | None = None
         self._dead: Future[int] = Future()
         self._pid: int | None = None
-        self._unwanted = False  # whoever waited for its start waits no longer
+        self._unwanted = False  # the start was cancelled
 
     @property
     def port(self) -> int:
@@ -194,11 +193,11 @@ class EmbeddedServer:
             raise ServerError(f"{error}\n{directory / aof.FOLDER} cannot be repaired: {failed}") from None
         if repaired is None:
             raise ServerError(
-                f"{error}\nThe server's data cannot be read, and not at its end only. Move {directory / aof.FOLDER} "
-                "away and start again: a run then goes on from its newest checkpoint, if it has one"
+                f"{error}\nThe server's data is damaged beyond its last entries. Move {directory / aof.FOLDER} away "
+                "and start again: the run then resumes from its newest checkpoint, if it has one"
             ) from None
         log.warning(
-            "%s ended with %s bytes that are no command, as a crash may leave them: cut off; all of it is kept as %s",
+            "%s ended with %s invalid bytes, probably from a crash: truncated it; the original is kept as %s",
             repaired.file,
             f"{repaired.cut:,}",
             repaired.copy,
@@ -223,8 +222,7 @@ class EmbeddedServer:
                 raise
 
     def _give_up(self) -> None:
-        """Kill a server that never answered. Nothing is lost by that, and one that is loading its data hears no
-        SIGTERM for long."""
+        """Kill a server that never answered. It has no new data, and ignores SIGTERM while loading."""
         self.kill()
         self.stop()
 
@@ -244,7 +242,7 @@ class EmbeddedServer:
             self._socket_folder = None
 
     def kill(self) -> None:
-        """SIGKILL the server and wait for its end: what a crash looks like."""
+        """Simulate a crash: SIGKILL the server and wait for it to exit."""
         if not self.running:
             return
         with contextlib.suppress(ProcessLookupError):
@@ -259,9 +257,9 @@ class EmbeddedServer:
         return await asyncio.shield(asyncio.wrap_future(self._dead))
 
     def expect(self, parameters: int) -> None:
-        """Let the append-only file grow no further than the run of such a model needs it. Blocks."""
+        """Set the append-only file's rewrite threshold for this model size. Blocks."""
         if self.options.appendfsync != "off":
-            with contextlib.suppress(RedisError), self._client() as client:  # it has died: the next life is told
+            with contextlib.suppress(RedisError), self._client() as client:  # if it died, the next start sets it
                 client.config_set(_REWRITTEN_FROM, aof.rewritten_from(parameters))
 
     def log_tail(self, since: int = 0) -> str:
@@ -311,13 +309,13 @@ class EmbeddedServer:
         self._wait_ready(deadline, log_start)
 
     def _wait_ready(self, deadline: float, log_start: int) -> None:
-        """Wait until it answers. Loading a long file is no failure, however slow the disk; standing still is."""
+        """Wait until the server answers. Slow loading is allowed as long as it makes progress."""
         began = time.monotonic()
-        say_at = began + SAID_AFTER_S
+        log_at = began + SAID_AFTER_S
         read: int | None = -1
         while True:
             if self._unwanted:
-                raise ServerError("the embedded server was not wanted any more before it answered")
+                raise ServerError("the start of the embedded server was cancelled")
             if self._dead.done():
                 unreadable = any(words in self.log_tail(log_start) for words in _UNREADABLE)
                 raise (_UnreadableFile if unreadable else ServerError)(self._why_ended(log_start))
@@ -332,18 +330,18 @@ class EmbeddedServer:
                     f"the embedded server did not answer within {now - began:.0f} s; the end of its log "
                     f"{self.options.directory / LOG_NAME}:\n{self.log_tail(log_start)}"
                 )
-            if now >= say_at:
-                say_at = now + SAID_AGAIN_S
+            if now >= log_at:
+                log_at = now + SAID_AGAIN_S
                 log.info("waiting for the server: %s (for %.0f s)", self._loaded(read), now - began)
             time.sleep(_POLL_S)
 
     def _loaded(self, read: int | None) -> str:
-        """How many bytes of its data the server has read. None: that cannot be seen; below 0: it has not begun."""
+        """Describe the loading progress. `read` is None if unknown, and negative before loading starts."""
         there = aof.size(self.options.directory)
         if read is not None and read < 0:
-            return "it starts"
+            return "starting"
         part = f"{min(read, there) / 1e6:,.0f} of " if read is not None else ""
-        return f"it reads its data, {part}{there / 1e6:,.0f} MB"
+        return f"loading its data, {part}{there / 1e6:,.0f} MB"
 
     def _why_ended(self, log_start: int) -> str:
         log = self.log_tail(log_start)
@@ -354,11 +352,11 @@ class EmbeddedServer:
         return f"{what}; the end of the log {self.options.directory / LOG_NAME}:\n{log}"
 
     def _probe(self) -> Literal["ready", "loading", "silent"]:
-        """One question on a connection of its own; the answer counts only if it comes from our process."""
+        """Query the server once, accepting a reply only from the process that was started."""
         try:
             with self._client() as client:
                 answer: Any = client.info("server", "persistence")
-        except (BusyLoadingError, RedisTimeoutError):  # it looks at its clients only now and then while it loads
+        except (BusyLoadingError, RedisTimeoutError):  # a loading server rarely serves clients
             return "loading"
         except RedisError:
             return "silent"
@@ -402,7 +400,7 @@ class EmbeddedServer:
             settings += [
                 ("appendonly", "yes"),
                 ("appendfsync", options.appendfsync),
-                (_REWRITTEN_FROM, str(aof.MOST_BYTES)),  # until `expect` says less
+                (_REWRITTEN_FROM, str(aof.MOST_BYTES)),  # until `expect` lowers it
             ]
         if self._socket is not None:
             settings += [("unixsocket", str(self._socket)), ("unixsocketperm", "700")]
@@ -416,7 +414,7 @@ class EmbeddedServer:
 
 
 def address_of(host: str) -> str:
-    """Where to connect on this machine: a wildcard to listen on is no address to reach."""
+    """Map a wildcard listening address to loopback."""
     return {"0.0.0.0": "127.0.0.1", "*": "127.0.0.1", "::": "::1"}.get(host, host)
 
 
@@ -442,17 +440,16 @@ def _reap(process: subprocess.Popen[bytes], reported: Future[int], dead: Future[
 
 
 def _bytes_read(pid: int) -> int | None:
-    """By a process, from its start on; None where the system does not say."""
+    """Return the bytes that a process has read, or None if unavailable."""
     try:
-        said = Path(f"/proc/{pid}/io").read_text(encoding="ascii")
+        counters = Path(f"/proc/{pid}/io").read_text(encoding="ascii")
     except OSError:
         return None
-    return int(said.partition("rchar:")[2].split()[0])
+    return int(counters.partition("rchar:")[2].split()[0])
 
 
 def _replica_bytes() -> int:
-    """How far a replica may be behind: a quarter of the machine's memory. With the server's own 256 MB a burst of
-    payloads makes it copy everything to the replica again and again."""
+    """Allow a replica lag of a quarter of RAM. At the default 256 MB, payload bursts cause repeated full resyncs."""
     return max(_BACKLOG_BYTES, os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 4)
 
 
@@ -486,7 +483,7 @@ def _lock(directory: Path, timeout_s: float) -> int:
 
 
 def free_port(host: str) -> int:
-    """`ServerError` if `host` is no address of this machine."""
+    """Pick a free port. Raises `ServerError` if `host` is not a local address."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_STREAM) as probe:

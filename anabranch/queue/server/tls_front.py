@@ -1,8 +1,7 @@
-"""TLS before a server that has none: `python -m anabranch.queue.server.tls_front FOLDER HOST PORT:SERVER-PORT…`.
+"""A TLS proxy: `python -m anabranch.queue.server.tls_front FOLDER HOST PORT:SERVER-PORT…`.
 
-A process of its own, so that encrypting never holds up the synchronizer's loop. It knows no password and keeps
-nothing but its certificate: started again it goes on, and members connect anew. The first line it prints says on
-which ports it listens (0 picks a free one).
+It is a separate process, so encryption never blocks the synchronizer. It holds no password and no state but its
+certificate, so it can be restarted. Its first output line lists the listening ports (0 picks a free one).
 """
 
 from __future__ import annotations
@@ -22,13 +21,13 @@ from anabranch._util.loops import run_async
 
 CERTIFICATE = "certificate.pem"  # with its key
 HANDSHAKE_S = 10.0
-WAITING_BYTES = 1 << 20  # for one side: more than is read at once, or each read stops the other side
-SILENT_S = 60  # a peer that has confirmed nothing for so long is gone
+WAITING_BYTES = 1 << 20  # write buffer; must exceed one read, or every read would trigger backpressure
+SILENT_S = 60  # a peer that acknowledges nothing for this long is dropped
 _KEY_END = "-----END PRIVATE KEY-----\n"
 
 
 class _End(asyncio.Protocol):
-    """One side of a connection: what comes here goes out there, as fast as that takes it."""
+    """One side of a proxied connection, which forwards data with backpressure."""
 
     other: _End | None = None
     gone = False
@@ -56,7 +55,7 @@ class _End(asyncio.Protocol):
 
 
 class _Outer(_End):
-    """A member's side. Nothing is read of it before there is somebody to pass it to."""
+    """The client side. Reading is paused until the server side is connected."""
 
     def __init__(self, server: int) -> None:
         self._server = server
@@ -69,7 +68,7 @@ class _Outer(_End):
     async def _join(self) -> None:
         try:
             _, inner = await asyncio.get_running_loop().create_connection(_End, "127.0.0.1", self._server)
-        except OSError:  # it is down: whoever connects tries again
+        except OSError:  # the server is down; the client will retry
             self.transport.abort()
             return
         if self.gone:
@@ -93,7 +92,7 @@ def certificate(folder: Path) -> str:
 
 
 def _made() -> bytes:
-    """A key and a certificate that names nobody: whoever joins compares its digest, and neither name nor dates."""
+    """Generate a key and a self-signed certificate. Clients pin its digest, and ignore its name and dates."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -110,7 +109,7 @@ def _made() -> bytes:
 
 
 def _listen(host: str, port: int) -> socket.socket:
-    """Connections inherit these options on Linux: without them a laptop that went to sleep would hold two."""
+    """Listen with keepalive, which connections inherit on Linux, so that a sleeping laptop leaks no sockets."""
     both = host == "::" and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     address = "" if host == "*" else host, port
@@ -131,7 +130,7 @@ async def _serve(folder: Path, host: str, places: list[tuple[int, int]]) -> None
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.load_cert_chain(folder / CERTIFICATE)
     loop, ports = asyncio.get_running_loop(), []
-    loop.set_exception_handler(lambda *_: None)  # strangers that speak no TLS are no news
+    loop.set_exception_handler(lambda *_: None)  # ignore clients that do not speak TLS
     async with AsyncExitStack() as stack:
         for port, server in places:
             sock = _listen(host, port)

@@ -85,7 +85,7 @@ def load_conversations(
     parts: dict[bool, list[tuple[Tokens, Tokens]]] = {False: [], True: []}
     waiting, count, without = Waiting(), 0, 0
     for count, messages in enumerate(_conversations(place, max_bytes), 1):
-        waiting.on("conversations become tokens", f"{count:,} so far")
+        waiting.on("tokenizing conversations", f"{count:,} so far")
         inputs, targets = _tokens(messages, tokenizer, context)
         if (targets == IGNORED).all():
             without += 1
@@ -108,7 +108,7 @@ def _conversations(place: Path, max_bytes: int) -> Iterator[list[Message]]:
         for record, read in rows(path, columns):
             yield _messages(record, columns, path)
             if read >= max_bytes:
-                log.warning("%s: what comes after %.0f MB is left out (task.options.max_mb)", path, max_bytes / 1e6)
+                log.warning("%s: skipping data after %.0f MB (task.options.max_mb)", path, max_bytes / 1e6)
                 return
         max_bytes -= path.stat().st_size
 
@@ -120,10 +120,10 @@ def _files(place: Path) -> list[tuple[Path, list[str]]]:
     if others := [path for path, columns in found.items() if not columns]:
         known = ", ".join([MESSAGES, *(" and ".join(pair) for pair in PAIRS)])
         has = ", ".join(there[others[0]]) or "none"
-        said = f"{others[0]} has the columns {has}; conversations are in one of: {known}"
+        message = f"{others[0]} has the columns {has}; conversations need one of: {known}"
         if len(others) == len(there):
-            raise UsageError(said)
-        log.warning("left out: %d of %d files, as %s", len(others), len(there), said)
+            raise UsageError(message)
+        log.warning("skipped %d of %d files; for example, %s", len(others), len(there), message)
     return [(path, columns) for path, columns in found.items() if columns]
 
 
@@ -151,8 +151,8 @@ def _messages(record: Mapping[str, Any], columns: list[str], path: Path) -> list
     )
     if not given or not fits:
         raise UsageError(
-            f"{path}: {json.dumps(record, default=str):.120} is no conversation: {MESSAGES} is a list of "
-            '{"role": "user", "content": "…"}, and questions and answers are text'
+            f"{path}: {json.dumps(record, default=str):.120} is not a conversation: {MESSAGES} must be a list of "
+            '{"role": "user", "content": "…"}, and questions and answers must be text'
         )
     return [{"role": message["role"], "content": message["content"]} for message in given]
 
@@ -171,10 +171,10 @@ def _text(messages: list[Message], tokenizer: Any) -> tuple[str, list[tuple[int,
     """Render a conversation. Also returns the span of each answer, including its terminator."""
     if getattr(tokenizer, "chat_template", None) is None:
         end = tokenizer.eos_token or ""
-        parts = [said["content"] + (end if said["role"] == "assistant" else "") for said in messages]
+        parts = [message["content"] + (end if message["role"] == "assistant" else "") for message in messages]
         ends = np.cumsum([len(part) for part in parts]).tolist()
         places = zip([0, *ends[:-1]], ends, messages, strict=True)
-        return "".join(parts), [(begin, end) for begin, end, said in places if said["role"] == "assistant"]
+        return "".join(parts), [(begin, end) for begin, end, message in places if message["role"] == "assistant"]
 
     dated = "strftime_now" in str(tokenizer.chat_template)
     own = {"chat_template": _on_one_day(tokenizer.get_chat_template())} if dated else {}
@@ -187,8 +187,8 @@ def _text(messages: list[Message], tokenizer: Any) -> tuple[str, list[tuple[int,
         except TemplateError as error:  # templates raise this for unsupported input
             roles = ", ".join(message["role"] for message in messages[:until])
             raise UsageError(
-                f"this model's chat template refuses a conversation of {roles:.120}: {error}; leave out of the data "
-                f"what it does not take. It begins with {messages[0]['content']!r:.60}"
+                f"this model's chat template rejects a conversation of {roles:.120}: {error}; remove such "
+                f"conversations from the data. This one begins with {messages[0]['content']!r:.60}"
             ) from None
         return text
 
@@ -197,7 +197,7 @@ def _text(messages: list[Message], tokenizer: Any) -> tuple[str, list[tuple[int,
         if message["role"] == "assistant" and number:  # an opening greeting is not an answer
             before, after = written(number, asks=True), written(number + 1)
             if not whole.startswith(after) or not after.startswith(before):
-                raise UsageError("this model's chat template changes what was said before: give it single answers")
+                raise UsageError("this model's chat template rewrites earlier turns: use single-turn conversations")
             answers.append((len(before), len(after)))
     return whole, answers
 

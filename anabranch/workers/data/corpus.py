@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from anabranch.errors import UsageError
-from anabranch.workers.data.records import Records
+from anabranch.workers.data.records import TextColumn
 from anabranch.workers.data.text_files import HELDOUT_SHARE, Beyond, place_of, sides, text_files
 from anabranch.workers.data.text_files import is_heldout as is_heldout
 
@@ -80,9 +80,8 @@ class Decoder:
         guess = next((name for mark, name in _MARKS.items() if self._first.startswith(mark)), None)
         looks = f"; it looks like {guess}" if guess else ""
         return (
-            f"{self._path} is not {self._encoding}: byte 0x{byte.hex() or '??'} at {place:,}{looks}. Name the "
-            "encoding of such files with task.options.encoding (say, latin-1; UTF-8 is read as such all the same), "
-            "or convert the file"
+            f"{self._path} is not {self._encoding}: byte 0x{byte.hex() or '??'} at {place:,}{looks}. Set "
+            "task.options.encoding (for example, latin-1; UTF-8 files are still detected), or convert the file"
         )
 
 
@@ -94,7 +93,7 @@ def encodings(files: Iterable[Path], encoding: str) -> dict[Path, str]:
     found = {path: "utf-8" if _is_utf_8(path) else encoding for path in files}
     if clear := [path for path, name in found.items() if name != encoding]:
         log.warning(
-            "%d of %d files are UTF-8 (%s …) and read as such; task.options.encoding = %s holds for the others",
+            "%d of %d files are UTF-8 (%s …) and read as such; task.options.encoding = %s applies to the others",
             len(clear), len(files), clear[0], encoding,
         )  # fmt: skip
     return found
@@ -174,7 +173,7 @@ def _records(files: Iterable[Path], limit_bytes: int, column: str, beyond: Beyon
             beyond.add(path)
             continue
         read = 0
-        for text in (records := Records(path, column)):
+        for text in (records := TextColumn(path, column)):
             if limit_bytes <= 0:
                 beyond.add(path, read)  # this record, too, is left out
                 break
@@ -197,8 +196,8 @@ def _pieces(files: Iterable[Path], limit_bytes: int, encodings: dict[Path, str],
         yield text.removeprefix(codecs.BOM_UTF8) + SEPARATOR
     if odd:
         log.warning(
-            "%d files are not UTF-8 (%s …); their bytes are trained on as they are: name their encoding with "
-            "task.options.encoding to have them converted", len(odd), odd[0],
+            "%d files are not UTF-8 (%s …) and are used as raw bytes: set task.options.encoding to convert them",
+            len(odd), odd[0],
         )  # fmt: skip
 
 

@@ -22,7 +22,7 @@ _ROWS = 1000  # Parquet rows per read
 _BLANK = codecs.BOM_UTF8 + b" \t\r\n"
 
 
-class Records:
+class TextColumn:
     """Iterates over a text column, skipping records that lack it. `read` counts the bytes consumed."""
 
     def __init__(self, path: Path, column: str) -> None:
@@ -41,7 +41,7 @@ class Records:
                 yield value.encode(errors="replace").decode()  # JSON may contain lone surrogates
             elif value is not None:
                 raise UsageError(
-                    f"{self._path}: {self._column} = {value!r:.60} is no text: name another column with "
+                    f"{self._path}: {self._column} = {value!r:.60} is not text: name another column with "
                     "task.options.column"
                 )
         if without:
@@ -69,7 +69,7 @@ def columns_of_each(files: Iterable[Path]) -> dict[Path, list[str]]:
     if broken and not found:
         raise broken[0]
     if broken:
-        log.warning("left out: %d of %d files, as %s", len(broken), len(broken) + len(found), broken[0])
+        log.warning("skipped %d of %d files; for example, %s", len(broken), len(broken) + len(found), broken[0])
     return found
 
 
@@ -94,7 +94,7 @@ def _parquet(path: Path) -> Any:
     try:
         from pyarrow import ArrowException, parquet
     except ImportError:
-        raise UsageError(f"{path}: Parquet needs pyarrow: pip install 'anabranch[datasets]'") from None
+        raise UsageError(f"{path}: Parquet needs pyarrow: pip install pyarrow") from None
     try:
         return parquet.ParquetFile(path)
     except (ArrowException, OSError) as error:
@@ -105,7 +105,7 @@ def _json(path: Path) -> Iterator[tuple[dict[str, Any], int]]:
     """Read one record per line, or a single JSON value that is a record or a list of records."""
     if path.suffix.lower() in _TABLES:
         raise UsageError(
-            f"{path}: records are read of JSON lines, JSON and Parquet: save the table as one of them (with pandas: "
+            f"{path}: only JSON lines, JSON and Parquet are supported: convert the table (with pandas: "
             "table.to_json('data.jsonl', orient='records', lines=True))"
         )
     size = path.stat().st_size
@@ -121,7 +121,7 @@ def _json(path: Path) -> Iterator[tuple[dict[str, Any], int]]:
                 read += len(line)
                 if line.strip(_BLANK):
                     if not isinstance(record := _value(line, f"{path}, line {number}"), dict):
-                        raise UsageError(f'{path}, line {number}: expected a record, as {{"text": "…"}}')
+                        raise UsageError(f'{path}, line {number}: expected a record, such as {{"text": "…"}}')
                     yield record, read
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error}") from error

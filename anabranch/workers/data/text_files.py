@@ -47,7 +47,7 @@ def text_files(directory: Path | None, column: str = "") -> list[Path]:
     if directory is None:
         if column:
             raise UsageError(
-                f"task.options.column = {column!r}, and no data that has it: name a file or a folder of JSON lines, "
+                f"task.options.column = {column!r}, but no data is set: name a file or a folder of JSON lines, "
                 "JSON or Parquet with --data (task.options.data)"
             )
         root = _stdlib()
@@ -117,8 +117,8 @@ class Beyond:
         if not self.files:
             return ""
         return (
-            f"{place_of(directory)}: {_mb(self.size)} are left out, in {self.files:,} files from {self.first} on: "
-            f"task.options.max_mb = {max_bytes / 1e6:g} allows no more (a twentieth of it for held-out text)"
+            f"{place_of(directory)}: skipped {_mb(self.size)} in {self.files:,} files, starting at {self.first}: "
+            f"the limit is task.options.max_mb = {max_bytes / 1e6:g} (5 % of it for held-out text)"
         )
 
 
@@ -150,7 +150,7 @@ class _Folder:
         """List the record files, including those in symlinked folders."""
         found = [path for path in (*self.known, *self.others) if path.suffix.lower() in RECORDS]
         if not found:
-            raise UsageError(f"no files of records in {self.root}: a column is of {' '.join(sorted(RECORDS))}")
+            raise UsageError(f"no record files in {self.root}: a column requires one of {' '.join(sorted(RECORDS))}")
         return found
 
     def text(self) -> list[Path]:
@@ -163,14 +163,14 @@ class _Folder:
             if tables:
                 raise UsageError(f"{tables[0]}: {_ask_for_column(tables[0])}")
             raise UsageError(
-                f"no text files in {self.root}: it needs at least one, as of {' '.join(sorted(TEXT_SUFFIXES))}, "
+                f"no text files in {self.root}: expected an extension such as {' '.join(sorted(TEXT_SUFFIXES))}, "
                 f"outside of {', '.join(sorted(_FOLDER_SKIPS))}"
             )
         taken = set(more)
         self._tell(found, [path for path in self.others if path not in taken], tables)
         if lines := [path for path in found if path.suffix in (".jsonl", ".ndjson")]:
             log.warning(
-                "%d files are JSON lines (%s …), trained on as they are, with keys and braces: %s",
+                "%d files are JSON lines (%s …) and are used verbatim, including keys and braces: %s",
                 len(lines), lines[0], _ask_for_column(lines[0]),
             )  # fmt: skip
         return found
@@ -179,12 +179,14 @@ class _Folder:
         """Log one warning about all skipped files."""
         if not _size(left):
             return
-        kinds = Counter("in linked folders" if path in self.linked else path.suffix or "no ending" for path in left)
+        kinds = Counter(
+            "in linked folders" if path in self.linked else path.suffix or "without extension" for path in left
+        )
         listed = ", ".join(f"{count:,} {kind}" for kind, count in kinds.most_common(_NAMED))
         more = f", {len(kinds) - _NAMED} other kinds" if len(kinds) > _NAMED else ""
-        remedy = _ask_for_column(tables[0]) if tables else "give text an ending as .txt, or a folder of its own"
+        remedy = _ask_for_column(tables[0]) if tables else "give text files a .txt extension or their own folder"
         log.warning(
-            "%s: %s are read as text; %s are left out, as %s: %s%s; %s",
+            "%s: reading %s as text; skipped %s, such as %s: %s%s; %s",
             self.root, _mb(_size(found)), _mb(_size(left)), left[0].name, listed, more, remedy,
         )  # fmt: skip
 
@@ -193,7 +195,7 @@ def _single(path: Path) -> list[Path]:
     if path.suffix.lower() == ".parquet":
         raise UsageError(f"{path}: {_ask_for_column(path)}")
     if path.suffix.lower() not in TEXT_SUFFIXES and not _is_text(path):
-        raise UsageError(f"{path} is no text: unpack or convert it")
+        raise UsageError(f"{path} is not text: unpack or convert it")
     return _Folder(path, [path]).text()
 
 
@@ -204,21 +206,23 @@ def _with_column(files: list[Path], column: str) -> list[Path]:
     without = next((path for path in columns if not spelled(column, columns[path])), None)
     if without is not None:
         there = columns[without]
-        said = f"has no column {column!r}, but {', '.join(there)}" if there else "holds no records"
+        problem = f"has no column {column!r}, but {', '.join(there)}" if there else "holds no records"
         if not found:
-            raise UsageError(f"{without} {said}" + (": name one of them with task.options.column" if there else ""))
+            raise UsageError(
+                f"{without} {problem}" + (": name one of them with task.options.column" if there else "")
+            )
         log.warning(
-            "left out: %d of %d files, as %s, which %s", len(columns) - len(found), len(columns), without, said
+            "skipped %d of %d files, such as %s, which %s", len(columns) - len(found), len(columns), without, problem
         )
     return found
 
 
 def _ask_for_column(path: Path) -> str:
     try:
-        there = f" (there: {', '.join(columns_of(path))})"
+        there = f" (available: {', '.join(columns_of(path))})"
     except UsageError:  # the extension is wrong, or pyarrow is missing
         there = ""
-    return f"task.options.column takes the text of one column{there}"
+    return f"select the text column with task.options.column{there}"
 
 
 def _readable(files: Iterable[Path]) -> Iterator[Path]:
@@ -264,7 +268,7 @@ def _walk(root: Path, skips: frozenset[str]) -> Iterator[tuple[Path, bool]]:
 
 
 def _tell_unreadable(root: Path) -> Callable[[OSError], None]:
-    return lambda error: log.warning("left out of %s: %s cannot be read (%s)", root, error.filename, error.strerror)
+    return lambda error: log.warning("skipped in %s: %s cannot be read (%s)", root, error.filename, error.strerror)
 
 
 def _size(files: Iterable[Path]) -> int:

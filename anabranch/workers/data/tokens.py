@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 from anabranch._util.values import folder
 from anabranch.errors import UsageError
 from anabranch.workers.data.corpus import Decoder, encodings, none_empty
-from anabranch.workers.data.records import Records
+from anabranch.workers.data.records import TextColumn
 from anabranch.workers.data.text_files import Beyond, sides, text_files
 from anabranch.workers.member.log_lines import Waiting
 
@@ -55,7 +55,7 @@ def load_tokens(
     files = text_files(directory, column)
     place = _cache() / _key(files, tokenizer, max_bytes, encoding, column, directory)
     if (found := _kept(place)) is None:
-        log.info("tokenizing %d files; kept in %s", len(files), place)
+        log.info("tokenizing %d files; cached in %s", len(files), place)
         _make(
             place,
             directory,
@@ -64,7 +64,7 @@ def load_tokens(
             partial(_tokens, tokenizer=tokenizer, encoding=encoding, column=column),
         )
         if (found := _kept(place)) is None:
-            raise UsageError(f"{place}: tokens were written there and cannot be read: set XDG_CACHE_HOME to a folder")
+            raise UsageError(f"{place}: cannot read the token cache after writing it: set XDG_CACHE_HOME to a folder")
     corpus, beyond = found
     if beyond:
         log.warning("%s", beyond)
@@ -85,7 +85,7 @@ def _cache() -> Path:
     try:
         base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
     except RuntimeError:  # a user without a home, as containers may have
-        raise UsageError("text is kept as tokens, and there is no home: set XDG_CACHE_HOME to a folder") from None
+        raise UsageError("no home directory for the token cache: set XDG_CACHE_HOME to a folder") from None
     return folder(base) / "anabranch" / "tokens"
 
 
@@ -133,8 +133,8 @@ def _make(
                 temporary.rename(place)
     except OSError as error:
         raise UsageError(
-            f"{place.parent}, where text is kept as tokens, cannot be written to: {error.strerror or error}; set "
-            "XDG_CACHE_HOME to a folder that can"
+            f"cannot write the token cache {place.parent}: {error.strerror or error}; set XDG_CACHE_HOME to a "
+            "writable folder"
         ) from None
     finally:
         shutil.rmtree(temporary, ignore_errors=True)  # left over if the disk was full
@@ -155,7 +155,7 @@ def _tokens(
         texts = _records(path, column) if column else _texts(path, limit_bytes, named[path])
         for batch, size, of_file in texts:
             limit_bytes -= size
-            waiting.on("text becomes tokens", f"{read / 1e6:,.0f} MB so far, now {path.name}")
+            waiting.on("tokenizing text", f"{read / 1e6:,.0f} MB so far, now {path.name}")
             read += size
             for ids in tokenizer(batch, add_special_tokens=False, verbose=False)["input_ids"]:
                 parts.append(np.asarray([*ids, *end] if column else ids, dtype=dtype))
@@ -169,7 +169,7 @@ def _tokens(
 
 
 def _records(path: Path, column: str) -> _Texts:
-    records = iter(found := Records(path, column))
+    records = iter(found := TextColumn(path, column))
     while batch := list(itertools.islice(records, _RECORDS)):
         yield batch, sum(len(text.encode(errors="replace")) for text in batch), found.read
 

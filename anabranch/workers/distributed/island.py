@@ -183,7 +183,6 @@ class Island(Participation):
         if any(is_sharded(parameter) for _, parameter in trainable(self._model)):
             self._begin_sharded()
         self._introduced = introduction = self._ranks.from_rank_0(self._lead)
-        self.cold = introduction.cold
         if introduction.took_over:
             self._take_over(introduction.fragments)
         parameters, buffers = dict(trainable(self._model)), buffers_of(self._model, _ANY_BUFFER)
@@ -293,7 +292,7 @@ class Island(Participation):
             if error is not None:
                 raise error
             if failed > 0:
-                raise IslandBroken("the data of another rank of this island ended in an error: see its log")
+                raise IslandBroken("data loading failed on another rank of this island: see its log")
             if ended > 0:
                 return
             yield cast("T", item)
@@ -335,7 +334,7 @@ class Island(Participation):
         if refused is not None:
             raise refused
         if wrong > 0:
-            raise IslandBroken("another rank of this island was given a step that cannot be counted: see its log")
+            raise IslandBroken("another rank of this island passed invalid arguments to step(): see its log")
         self._steps += 1
         told_loss = total / known if known else None
         self._at_boundary(lambda leader: leader.step(int(everybody), told_loss), asked_to_end=asked_to_end > 0)
@@ -381,6 +380,10 @@ class Island(Participation):
     def data_seed(self) -> int:
         return self._introduction().data_seed
 
+    @property
+    def cold(self) -> bool:
+        return self._introduction().cold
+
     def versions(self) -> list[int]:
         if self._leader is None:
             raise UsageError("only rank 0 of an island knows the fragments' versions")
@@ -424,7 +427,7 @@ class Island(Participation):
         except UsageError as raised:
             error = raised
         if self._ranks.sum([float(error is not None)])[0] > 0:
-            raise error or IslandBroken("another rank of this island has an optimizer that cannot take part")
+            raise error or IslandBroken("another rank of this island has an unsupported optimizer")
 
     def _lead(self) -> _Introduction:
         """Join the run, on rank 0."""
@@ -439,10 +442,10 @@ class Island(Participation):
     def _take_over(self, fragments: list[list[str]]) -> None:
         """Broadcast the warm-start optimizer state from rank 0, one fragment at a time."""
         own = OptimizerState(self._model, self.optimizer, fragments, self._adopter.copies.keys)
-        given = own.parts() if self._leader is not None else None
+        parts = own.parts() if self._leader is not None else None
         error: PayloadError | None = None
         for number in range(len(fragments)):
-            data = self._ranks.tell(bytes(next(given)) if given is not None else None)
+            data = self._ranks.tell(bytes(next(parts)) if parts is not None else None)
             if self._leader is None and error is None:
                 try:
                     own.take(Part(memoryview(data), first=number == 0, last=number == len(fragments) - 1))
@@ -450,7 +453,7 @@ class Island(Participation):
                     error = raised
         if self._ranks.sum([float(error is not None)])[0] > 0:
             raise IslandBroken(
-                f"a rank could not take over the optimizer state that rank 0 has ({error or 'see its log'}): give "
+                f"a rank could not load the optimizer state from rank 0 ({error or 'see its log'}): give "
                 "every rank of this island the same optimizer, or join without a warm start"
             )
 

@@ -30,7 +30,7 @@ def group_beside(numbers: list[int]) -> dist.ProcessGroup:
         made = dist.new_group(numbers, timeout=MEETING, backend="gloo", use_local_synchronization=True)
     except RuntimeError as error:
         raise IslandBroken(
-            f"the ranks of this island did not find each other ({error}); start it again, with "
+            f"the ranks of this island could not connect ({error}); start it again, with "
             "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 if torchrun restarts ranks"
         ) from error
     _set_pg_timeout(PATIENCE, made)  # torch has no public way to change it after the rendezvous
@@ -54,9 +54,7 @@ class Ranks:
         try:
             collective()
         except RuntimeError as error:
-            raise IslandBroken(
-                f"another rank of this island is gone, so this one ends, too ({error}); start the island again"
-            ) from error
+            raise IslandBroken(f"lost another rank of this island ({error}); restart the island") from error
 
     def meet(self, within_s: float) -> bool:
         """Whether all ranks reach this barrier in time. After a timeout, the group is unusable."""

@@ -1,7 +1,7 @@
-"""What the optimizer of a sharded model keeps, on its way to another worker and from one (`warm_start`).
+"""Sends and receives the optimizer state of a sharded model, for warm starts.
 
-Every rank copies, checks and takes over its own share. Only the fragment that travels is whole, on rank 0's host, and
-what others ask for is gathered there beside training.
+Each rank copies, validates and loads its own shard. Only the fragment in transit is assembled, on rank 0's host, and
+it is gathered in the background.
 """
 
 from __future__ import annotations
@@ -30,15 +30,14 @@ class _Asked(IntEnum):
 
 
 class ShardedState:
-    """One on each rank; on rank 0 it is the session's `StateStore`."""
+    """Exists on every rank, and is the session's `StateStore` on rank 0."""
 
     def __init__(self, store: ShardedStore, ranks: Ranks, make_own: Callable[[Layout], OptimizerState]) -> None:
-        """`make_own` makes that of this rank's share."""
         self._store, self._ranks, self._make_own = store, ranks, make_own
         self._made: OptimizerState | None = None
         self._asking = threading.Lock()
-        self._copied: deque[Shares] = deque()  # ours, of a copy that the others have, too
-        self._giving: threading.Thread | None = None  # on the others
+        self._copied: deque[Shares] = deque()  # rank 0's shards of the current snapshot
+        self._giving: threading.Thread | None = None  # on ranks other than 0
         store.asked = self._do
 
     # --- rank 0 -------------------------------------------------------------------------------------------
@@ -50,10 +49,10 @@ class ShardedState:
         return (self._whole(copied) for _ in range(len(copied)))
 
     def _whole(self, copied: deque[Shares]) -> memoryview:
-        """The next fragment."""
+        """Gather the next fragment."""
         with self._asking:
             if copied is not self._copied:
-                raise StateUnusable("this copy is not given any more")
+                raise StateUnusable("this snapshot was released")
             shares = [copied.popleft()]
             self._ask(more=True)
             shares += [self._ranks.receive(rank, self._store.beside) for rank in self._store.givers[1:]]
@@ -64,7 +63,7 @@ class ShardedState:
             self._ranks.send(more, rank, self._store.beside)
 
     def release(self) -> None:
-        """On all ranks, at the end: forget a copy of which nobody wants the rest."""
+        """Discard the unsent part of a snapshot. All ranks call this when closing."""
         if self._giving is not None:
             self._giving.join()
         with self._asking:
@@ -84,14 +83,14 @@ class ShardedState:
             self._own.drop()
 
     def _cut(self, part: State, rank: int) -> State:
-        """Whatever is as large as its parameter is sharded like it."""
+        """Shard state tensors that have their parameter's shape like that parameter."""
         places = self._store.places[rank]
         shapes = {tensor.name: tensor.shape for tensor in self._store.layout.tensors}
         found: State = {}
         for path, value in part.items():
             name = parameter_of(path)
             is_split = name in places and tuple(value.shape) == shapes[name]
-            found[path] = (value[places[name]] if is_split else value).clone()  # or all of it would be sent
+            found[path] = (value[places[name]] if is_split else value).clone()  # a view pickles its full storage
         return found
 
     # --- all ranks ----------------------------------------------------------------------------------------
@@ -115,22 +114,22 @@ class ShardedState:
             raise
 
     def _together(self, work: Callable[[], T]) -> T:
-        """What one rank cannot do, none does: `StateUnusable` on all of them."""
+        """Run `work` on all ranks. If one fails, all raise `StateUnusable`."""
         done: Any = None
         reason: str | None = None
         try:
             done = work()
-        except Exception as error:  # whatever it is, the others wait for this rank
+        except Exception as error:  # any error must reach the other ranks, which wait for this one
             reason = str(error) if isinstance(error, StateUnusable) else f"{type(error).__name__}: {error}"
-        if reasons := [said for said in self._ranks.told_by_all(reason) if said is not None]:
+        if reasons := [failure for failure in self._ranks.told_by_all(reason) if failure is not None]:
             raise StateUnusable(reasons[0])
         result: T = done
         return result
 
-    # --- other ranks than 0 -------------------------------------------------------------------------------
+    # --- ranks other than 0 -------------------------------------------------------------------------------
 
     def _do(self, what: int) -> None:
-        with suppress(StateUnusable):  # rank 0 says why
+        with suppress(StateUnusable):  # rank 0 logs the reason
             match _Asked(what):
                 case _Asked.GIVE:
                     self._begin_to_give(self._together(self._own.shares))
@@ -142,14 +141,14 @@ class ShardedState:
 
     def _begin_to_give(self, copied: deque[Shares]) -> None:
         if self._giving is not None:
-            self._giving.join()  # rank 0 has taken or released what it had
+            self._giving.join()  # rank 0 has consumed or released the previous snapshot
         if self._ranks.rank in self._store.givers:
-            # Rank 0 may want the rest later, or never: an error in training has to end this process all the same.
+            # Use a daemon: rank 0 may never request the rest, and a training error must still end the process.
             self._giving = threading.Thread(target=self._give, args=(copied,), name="anabranch state", daemon=True)
             self._giving.start()
 
     def _give(self, copied: deque[Shares]) -> None:
-        """Give one fragment after the other, each when rank 0 asks for it."""
+        """Send one fragment for each request from rank 0."""
         with suppress(IslandBroken):  # the training thread will find out
             while copied and self._ranks.receive(0, self._store.beside):
                 self._ranks.send(copied.popleft(), 0, self._store.beside)

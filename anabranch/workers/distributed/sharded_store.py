@@ -1,12 +1,9 @@
-"""A model whose parameters are sharded over the ranks of an island (FSDP2, HSDP).
+"""The parameter store of a model that is sharded over an island's ranks (FSDP2, HSDP).
 
-Every rank has a `TorchStore` of its own share, with the base of that share only. Rank 0's session is given a
-`ShardedStore` instead: what it asks of that, all ranks do, each with its share. Only fragments that travel are whole,
-on rank 0's host: as they are sent, or were fetched.
-
-Wherever they wait for rank 0, the others carry out its orders (`Ranks.meanwhile`). What is large travels beside
-training: the shares of a version go to the other ranks as soon as rank 0 has it (`expect`), for which each of them
-always has room, and those of a Δ are gathered after the step boundary (`snapshot`).
+Each rank has a `TorchStore` for its shard and that shard's base. Rank 0's session calls a `ShardedStore`, whose
+commands the other ranks execute while they wait (`Ranks.meanwhile`). Only fragments in transit are assembled, on rank
+0's host. Large transfers overlap with training: new versions are scattered into preallocated buffers on arrival
+(`expect`), and Δ is gathered after the step boundary (`snapshot`).
 """
 
 from __future__ import annotations
@@ -32,37 +29,37 @@ from anabranch.workers.model.tensors import is_sharded, share_in, trainable
 from anabranch.workers.model.torch_store import TorchStore
 
 Place = tuple[slice, ...]
-"""Where a share lies in its tensor."""
+"""The position of a shard in its tensor."""
 
 
 class _Order(IntEnum):
     DONE = 0
-    PREPARE = 1  # a store of the own share
+    PREPARE = 1  # create the store of the local shard
     DELTA = 2
     INITIAL = 3
     LOAD = 4
     BLEND = 5
     REBASE = 6
     RECOVER = 7
-    FORGET = 8  # what the optimizer keeps and is not finite
-    SNAPSHOT = 9  # Δ, which travels beside training
-    ASK = 10  # for something else than parameters
+    FORGET = 8  # reset non-finite optimizer state
+    SNAPSHOT = 9  # Δ, gathered in the background
+    ASK = 10  # an optimizer state request
 
 
-class _Sent(IntEnum):
-    """What became of the vectors of an order."""
+class _Prefetch(IntEnum):
+    """When the vectors of a command are sent."""
 
     NOW = 0
-    BEFORE = 1  # they are there
-    OTHERS = 2  # others are there, which nobody needs any more
+    BEFORE = 1  # they were prefetched
+    OTHERS = 2  # the prefetched vectors are obsolete
 
 
-_VERSION, _DELTA = 1, 2  # tags of what travels beside training
-_UNDER_WAY = 2  # Δs that a rank keeps until rank 0 has them
+_VERSION, _DELTA = 1, 2  # tags of background transfers
+_UNDER_WAY = 2  # maximum Δ transfers in flight per rank
 
 
 def places_of(model: torch.nn.Module, ranks: int) -> dict[str, Place]:
-    """Which share of each parameter this rank has. `UsageError` for one that is not sharded over all `ranks`."""
+    """Locate this rank's shard of each parameter. Raises `UsageError` unless it is sharded over all `ranks`."""
     found: dict[str, Place] = {}
     for name, parameter in trainable(model):
         dtensor: Any = parameter
@@ -81,7 +78,7 @@ def places_of(model: torch.nn.Module, ranks: int) -> dict[str, Place]:
 
 
 class _Turn:
-    """Who of rank 0's threads may give orders: one at a time, and only while the other ranks take them."""
+    """Lets one of rank 0's threads send commands at a time, and only while the other ranks are listening."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -93,7 +90,7 @@ class _Turn:
             self._waiting += 1
             try:
                 self._changed.wait_for(lambda: self._heard and not self._taken)
-            finally:  # after Ctrl-C, too: `heard` ends once nobody waits
+            finally:  # also after Ctrl-C, since `heard` waits for this count
                 self._waiting -= 1
             self._taken = True
 
@@ -104,7 +101,7 @@ class _Turn:
 
     @contextmanager
     def heard(self) -> Iterator[None]:
-        """In this block orders are taken; at its end those who waited have had their turn."""
+        """Allow commands during this block, and serve all waiting threads before leaving it."""
         with self._changed:
             self._heard = True
             self._changed.notify_all()
@@ -117,7 +114,7 @@ class _Turn:
 
 
 class ShardedStore:
-    """One on each rank; on rank 0 it is the session's `ParameterStore`."""
+    """Exists on every rank, and is the session's `ParameterStore` on rank 0."""
 
     def __init__(
         self,
@@ -126,30 +123,29 @@ class ShardedStore:
         make_store: Callable[[Layout], TorchStore],
         forget: Callable[[], object],
     ) -> None:
-        """`make_store` makes that of this rank's share, on other ranks than 0; `forget` makes their optimizers forget
-        what is not finite."""
+        """On ranks other than 0, `make_store` builds the local store and `forget` resets non-finite state."""
         self._ranks = ranks
         self._make_store = make_store
         self._forget = forget
-        self.asked: Callable[[int], object] = lambda what: None  # what other ranks do when rank 0 is `asking`
+        self.asked: Callable[[int], object] = lambda what: None  # the other ranks' handler for `asking`
         self.places = ranks.told_by_all(places_of(model, ranks.size))
-        # Replicas have the same shares: the first of them gives its Δ, all of them get what is adopted.
+        # Replicas hold identical shards: the first sends its Δ, and all receive updates.
         self.givers = [rank for rank, places in enumerate(self.places) if places not in self.places[:rank]]
         self._turn = _Turn()
         self._own: TorchStore | None = None
         self._layout: Layout | None = None
         numbers = [dist.get_global_rank(ranks.group, rank) for rank in range(ranks.size)]
         self.beside = group_beside(numbers)
-        self._gathering = ThreadPoolExecutor(1, "anabranch gather")  # one after the other, as they are sent
+        self._gathering = ThreadPoolExecutor(1, "anabranch gather")  # one thread preserves the send order
         self._expecting = threading.Lock()
-        self._expected: tuple[int, list[Float32]] | None = None  # fragment and vectors that the others have
-        self._room: Float32 = np.empty(0, np.float32)  # on the others, for these
+        self._expected: tuple[int, list[Float32]] | None = None  # prefetched fragment and vectors
+        self._room: Float32 = np.empty(0, np.float32)  # the other ranks' prefetch buffer
         self._coming: Any = None
         self._leaving: deque[tuple[Any, Float32]] = deque()  # shares of Δs, with their transfers
 
     @contextmanager
     def meanwhile(self) -> Iterator[None]:
-        """On rank 0: the others take orders in this block. On the others: take them, until that block has ended."""
+        """On rank 0, allow commands during this block. On other ranks, execute them until rank 0 leaves it."""
         if self._ranks.rank == 0:
             try:
                 with self._turn.heard():
@@ -163,7 +159,7 @@ class ShardedStore:
     # --- rank 0 -------------------------------------------------------------------------------------------
 
     def over(self, own: TorchStore, layout: Layout) -> ShardedStore:
-        """Begin, with rank 0's share in `own`."""
+        """Initialize all ranks. `own` holds rank 0's shard."""
         with self._turn:
             self._order(_Order.PREPARE)
             self._ranks.tell(layout)
@@ -187,7 +183,7 @@ class ShardedStore:
     def expect(self, fragment: int, theta: Float32, applied: Float32 | None) -> None:
         with self._expecting:
             if self._expected is not None:
-                return  # there is room for one
+                return  # the buffer holds only one version
             vectors = [theta] if applied is None else [theta, applied]
             self._expected = fragment, vectors
             with suppress(IslandBroken):  # the training thread will find out
@@ -211,20 +207,20 @@ class ShardedStore:
         return self._scatter(_Order.RECOVER, fragment, [])
 
     def forget(self, hold: list[bool]) -> list[bool]:
-        """`agree`, while the other ranks' optimizers forget what is not finite, too."""
+        """Make the other ranks reset non-finite optimizer state too, and combine the flags."""
         with self._turn:
             self._order(_Order.FORGET)
             return self.agree(hold)
 
     @contextmanager
     def asking(self, what: int) -> Iterator[None]:
-        """The other ranks do what they are `asked` for, during this block."""
+        """Make the other ranks run their `asked` handler during this block."""
         with self._turn:
             self._order(_Order.ASK, what)
             yield
 
     def _order(
-        self, what: _Order, fragment: int = 0, vectors: int = 0, alpha: float = 0.0, sent: _Sent = _Sent.NOW
+        self, what: _Order, fragment: int = 0, vectors: int = 0, alpha: float = 0.0, sent: _Prefetch = _Prefetch.NOW
     ) -> None:
         order = torch.tensor([what, fragment, vectors, sent, alpha], dtype=torch.float64)
         self._ranks.together(lambda: dist.broadcast(order, self._ranks.first, group=self._ranks.group))
@@ -248,24 +244,23 @@ class ShardedStore:
         return whole
 
     def _scatter(self, what: _Order, fragment: int, vectors: list[Float32], alpha: float = 0.0) -> bool:
-        """Whether it was done: on all ranks, or on none."""
+        """Run a command with sharded vectors. Returns whether it succeeded, which is the same on all ranks."""
         with self._turn:
             sent = self._sent(fragment, vectors)
             self._order(what, fragment, len(vectors), alpha, sent)
-            for rank in range(1, self._ranks.size) if sent != _Sent.BEFORE else ():
+            for rank in range(1, self._ranks.size) if sent != _Prefetch.BEFORE else ():
                 for vector in vectors:
                     self._send(self._cut(vector, rank, fragment), rank)
             return bool(self._do(what, fragment, [self._cut(vector, 0, fragment) for vector in vectors], alpha))
 
-    def _sent(self, fragment: int, vectors: list[Float32]) -> _Sent:
-        """Whether the others have these vectors. Afterwards there is room for new ones, unless it is taken by another
-        fragment's."""
+    def _sent(self, fragment: int, vectors: list[Float32]) -> _Prefetch:
+        """Check whether these vectors were prefetched, and free the buffer unless it holds another fragment."""
         with self._expecting:
             if not vectors or self._expected is None or self._expected[0] != fragment:
-                return _Sent.NOW
+                return _Prefetch.NOW
             there, self._expected = self._expected[1], None
         known = len(vectors) <= len(there) and all(one is other for one, other in zip(vectors, there, strict=False))
-        return _Sent.BEFORE if known else _Sent.OTHERS
+        return _Prefetch.BEFORE if known else _Prefetch.OTHERS
 
     # --- all ranks ----------------------------------------------------------------------------------------
 
@@ -275,12 +270,11 @@ class ShardedStore:
 
     @property
     def layout(self) -> Layout:
-        """The run's, once rank 0 has joined it."""
         assert self._layout is not None
         return self._layout
 
     def agree(self, hold: list[bool]) -> list[bool]:
-        """Of what holds for this rank's share, what holds for all shares."""
+        """Combine the flags of all ranks with a logical AND."""
         told = torch.tensor(hold, dtype=torch.uint8)
         self._ranks.together(lambda: dist.all_reduce(told, dist.ReduceOp.MIN, group=self._ranks.group))
         return [bool(value) for value in told.tolist()]
@@ -303,7 +297,7 @@ class ShardedStore:
                 return store.recover(fragment)
 
     def _follow(self) -> None:
-        """Carry out rank 0's orders until there are no more."""
+        """Execute rank 0's commands until `DONE`."""
         order = torch.empty(5, dtype=torch.float64)
         while True:
             self._ranks.together(lambda: dist.broadcast(order, self._ranks.first, group=self._ranks.group))
@@ -325,13 +319,13 @@ class ShardedStore:
                     if self._ranks.rank in self.givers:
                         self._send(self._do(what, fragment, [], 0.0), 0)
                 case _:
-                    there = self._take_expected(fragment, count) if sent != _Sent.NOW else []
-                    if sent != _Sent.BEFORE:
+                    there = self._take_expected(fragment, count) if sent != _Prefetch.NOW else []
+                    if sent != _Prefetch.BEFORE:
                         there = [self._receive(self._ranks.rank, fragment, 0) for _ in range(count)]
                     self._do(what, fragment, there, float(order[4]))
 
     def _make_room(self) -> None:
-        """Room for the next version, and for what is in it of us."""
+        """Allocate the buffer for the next version and this worker's applied Δ."""
         largest = max(self._size(self._ranks.rank, fragment.index) for fragment in self.layout.fragments)
         self._room = np.empty(2 * largest, np.float32)
         self._await_version()
@@ -341,7 +335,7 @@ class ShardedStore:
         self._coming = dist.irecv(there, group=self.beside, group_src=0, tag=_VERSION) if there.numel() else None
 
     def _take_expected(self, fragment: int, count: int) -> list[Float32]:
-        """The vectors that are there, or on their way."""
+        """Wait for the prefetched vectors and return them."""
         if not (size := self._size(self._ranks.rank, fragment)):
             return [np.empty(0, np.float32) for _ in range(count)]
         self._ranks.together(self._coming.wait)
@@ -359,13 +353,13 @@ class ShardedStore:
             there = torch.from_numpy(share)
             self._leaving.append((dist.isend(there, group=self.beside, group_dst=0, tag=_DELTA), share))
 
-    # --- shares of a fragment -----------------------------------------------------------------------------
+    # --- shards of a fragment -----------------------------------------------------------------------------
 
     def _fragment(self, fragment: int) -> Fragment:
         return self.layout.fragments[fragment]
 
     def _views(self, whole: Float32, rank: int, fragment: int) -> Iterator[Float32]:
-        """Where a rank's shares lie in the fragment, in their order. Rank 0 has the buffers."""
+        """Yield views of a rank's shards in the fragment. Buffers belong to rank 0."""
         for tensor, start, stop in self._fragment(fragment).segments:
             if not tensor.is_buffer:
                 yield whole[start:stop].reshape(tensor.shape)[self.places[rank][tensor.name]]
@@ -373,7 +367,7 @@ class ShardedStore:
                 yield whole[start:stop]
 
     def _cut(self, whole: Float32, rank: int, fragment: int) -> Float32:
-        """A rank's shares, one after the other."""
+        """Concatenate a rank's shards."""
         return np.concatenate([view.reshape(-1) for view in self._views(whole, rank, fragment)])
 
     def _send(self, share: Float32, rank: int, group: dist.ProcessGroup | None = None, tag: int = 0) -> None:
@@ -384,7 +378,7 @@ class ShardedStore:
     def _receive(
         self, of: int, fragment: int, source: int, group: dist.ProcessGroup | None = None, tag: int = 0
     ) -> Float32:
-        """The share of the rank `of`, from the rank `source`."""
+        """Receive the shard of rank `of` from rank `source`."""
         share = np.empty(self._size(of, fragment), np.float32)
         if share.size:
             there, group = torch.from_numpy(share), group or self._ranks.group
@@ -392,12 +386,12 @@ class ShardedStore:
         return share
 
     def _size(self, rank: int, fragment: int) -> int:
-        """Elements of a rank's share, on other ranks than 0."""
+        """Count the elements of a rank's shard, excluding buffers."""
         tensors = [tensor for tensor in self._fragment(fragment).tensors if not tensor.is_buffer]
         return sum(math.prod(s.stop - s.start for s in self.places[rank][tensor.name]) for tensor in tensors)
 
 
 def _without_buffers(layout: Layout) -> Layout:
-    """Rank 0 has them, and gives them to the others as it does in every island."""
+    """Drop the buffers, which rank 0 broadcasts as in an unsharded island."""
     fragments = tuple(Fragment(f.index, tuple(t for t in f.tensors if not t.is_buffer)) for f in layout.fragments)
     return Layout(tuple(tensor for tensor in layout.tensors if not tensor.is_buffer), fragments)

@@ -87,7 +87,7 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Join the run and adopt the global model."""
-        self._leave("training began anew", contribute=False)  # even if the check below fails
+        self._leave("training restarted", contribute=False)  # even if the check below fails
         _check(args)
         model = kwargs["model"]
         session = self._join(model, kwargs.get("optimizer"))
@@ -154,12 +154,12 @@ def _check(args: TrainingArguments) -> None:
     """Reject configurations whose parameters cannot be synchronized."""
     if args.load_best_model_at_end:
         raise UsageError(
-            "load_best_model_at_end = True: it must be False, because the run has one model and this worker's last "
-            "contribution would lead back to an old one; let an `anabranch evaluator` watch the loss"
+            "load_best_model_at_end = True: it must be False, because this worker's last contribution would pull "
+            "the global model back to an old checkpoint; track the loss with `anabranch evaluator`"
         )
     if args.fsdp and (getattr(args, "fsdp_plugin_args", None) or {}).get("fsdp_version") != 2:
         raise UsageError(
-            f"fsdp_config = {args.fsdp_config!r}: a run can synchronize what FSDP2 shards, and nothing else; set "
+            f"fsdp_config = {args.fsdp_config!r}: only FSDP2 is supported; set "
             'fsdp_config = {"version": 2}, or leave fsdp out (DistributedDataParallel)'
         )
     if args.deepspeed:

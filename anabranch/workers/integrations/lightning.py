@@ -77,9 +77,9 @@ class AnabranchCallback(Membership, Callback):
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Join, after a checkpoint to resume from was loaded."""
-        self._leave("training began anew", contribute=False)
+        self._leave("training restarted", contribute=False)
         if len(trainer.optimizers) != 1:
-            raise UsageError(f"{len(trainer.optimizers)} optimizers: a run needs a module with one")
+            raise UsageError(f"{len(trainer.optimizers)} optimizers: only modules with one optimizer are supported")
         strategy = type(trainer.strategy).__name__
         if any(name in strategy.lower() for name in _SHARDED):
             raise UsageError(f"strategy {strategy} shards the model, which a run cannot synchronize yet: use ddp")

@@ -71,7 +71,7 @@ class Membership:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is None:
-            self.close("training was left")
+            self.close("training was interrupted")
         elif (session := self._let_go()) is not None:
             session.__exit__(kind, error, trace)
 

@@ -30,8 +30,8 @@ def predictions(model: torch.nn.Module) -> Callable[[Mapping[str, Any]], Count]:
         rows = next((len(value) for value in inputs.values() if isinstance(value, torch.Tensor) and value.ndim), None)
         if rows is None:
             raise UsageError(
-                f"nothing the model was called with ({', '.join(inputs) or 'no arguments'}) says how many tokens it "
-                "trains on: pass tokens=, a function of the model's arguments by name, to AnabranchCallback"
+                f"cannot count tokens from the model's inputs ({', '.join(inputs) or 'no arguments'}): pass "
+                "tokens=, a function of the model's arguments by name, to AnabranchCallback"
             )
         return rows
 

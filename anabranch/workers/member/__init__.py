@@ -1,1 +1,1 @@
-"""Being a member of a run, without torch: what a process says and hears, and what it keeps of it."""
+"""The torch-free client side of the protocol, shared by workers and evaluators."""

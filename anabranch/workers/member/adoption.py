@@ -1,23 +1,20 @@
-"""Taking a merged fragment into live parameters: one policy per name, all behind one interface.
+"""Adoption policies, which apply a merged fragment to the live parameters.
 
-| policy | on a merged fragment | what was trained and not merged |
+| policy | on a merged fragment | unmerged work |
 | --- | --- | --- |
 | `overwrite` | θ ← Θ_new | is discarded |
 | `blend` | θ ← α·θ + (1−α)·Θ_new | stays, scaled by α, and is sent again with the next contribution |
 | `rebase` | θ ← Θ_new + (θ − Θ_base) + Δ_applied | stays whole, and is sent with the next contribution |
 
-`rebase` may leave it at overwriting where next to nothing was unmerged (`workers.rebase_above`). With 0.1 at least
-nine tenths of everybody's work are merged; who makes many steps between two versions loses the few that it made while
-its contribution was on its way, and trains from the global model itself. Under a coarse codec it never does.
+`rebase` overwrites if little work is unmerged (`workers.rebase_above`; 0.1 still merges at least 90 %). A worker with
+many steps per version then loses the few made during the upload, and trains from the global model itself. It never
+overwrites with a coarse codec.
 
-Work that the run refused for what it is (not finite, a larger step than allowed) is never kept: it would be refused
-for ever. Where one fragment is not finite the others are about to be, and would spoil it again with the next step:
-they go back to their bases at the same moment. Both are the learner's rules, whatever the policy.
+Δ_applied is this worker's merged contribution (zero if rejected or late). The *encoded* Δ is added back, so the
+quantization error stays in θ and is sent with the next contribution: this is error feedback.
 
-Δ_applied is what the merge took of us, as it was sent (zero if we were refused or late). Since it is the *encoded* Δ
-that is added back, what a lossy codec rounded away stays in θ and travels with the next contribution.
-
-What a store must offer is `ParameterStore`; torch and numpy implement it.
+Under every policy, the learner discards work that was rejected as non-finite or too large, since it would be rejected
+again. All non-finite fragments are reset to their bases together, or they would contaminate each other.
 """
 
 from __future__ import annotations
@@ -37,27 +34,26 @@ Float32 = NDArray[np.float32]
 
 @dataclass(frozen=True)
 class ComingDelta:
-    """A Δ of which parts are still on their way from other processes."""
+    """A Δ that is still being gathered from other ranks."""
 
     size: int
     wait: Callable[[], Float32]
 
 
 class ParameterStore(Protocol):
-    """A model's live parameters, fragment by fragment, and the base each fragment was last given.
+    """A model's live parameters and last adopted base, as one flat vector per fragment.
 
-    Only the training thread touches it, at step boundaries; `expect` is for other threads. Vectors are flat, [size of
-    the fragment].
+    Only the training thread uses it, at step boundaries. The exception is `expect`.
     """
 
     def delta(self, fragment: int) -> Float32:
         """Δ = Θ_base − θ as a new vector."""
 
     def snapshot(self, fragment: int) -> Float32 | ComingDelta:
-        """The same for whoever needs it later."""
+        """Like `delta`, but the result may be gathered asynchronously."""
 
     def expect(self, fragment: int, theta: Float32, applied: Float32 | None) -> None:
-        """The next thing that this fragment adopts is probably `theta`, with that Δ of ours in it."""
+        """Hint that the fragment will next adopt `theta`, which includes this worker's `applied` Δ."""
 
     def load(self, fragment: int, theta: Float32) -> None:
         """Make `theta` both live parameters and base."""
@@ -66,11 +62,10 @@ class ParameterStore(Protocol):
         """θ ← α·θ + (1−α)·`theta`, and `theta` is the base. False, and nothing changed, if θ is not finite."""
 
     def rebase(self, fragment: int, theta: Float32, applied: Float32 | None) -> bool:
-        """θ ← `theta` + (θ − Θ_base) + `applied`, and `theta` is the base. False, and nothing changed, if θ is not
-        finite."""
+        """θ ← `theta` + (θ − Θ_base) + `applied`; `theta` becomes the base. Returns False if θ is not finite."""
 
     def recover(self, fragment: int) -> bool:
-        """θ ← Θ_base if θ is not finite; whether it was not."""
+        """θ ← Θ_base if θ is not finite. Returns whether it was reset."""
 
     def initial(self, fragment: int) -> Float32:
         """The live parameters, before anything was adopted."""
@@ -79,14 +74,13 @@ class ParameterStore(Protocol):
 class Adoption(Protocol):
     """How a new version enters the live parameters."""
 
-    keeps: ClassVar[bool]  # whether what was trained and not merged stays in the parameters
+    keeps: ClassVar[bool]  # whether unmerged work stays in the parameters
 
     def carry(
         self, store: ParameterStore, fragment: int, theta: Float32, applied: Float32 | None, unmerged: float
     ) -> bool:
-        """Take `theta` in and keep what was not merged. `applied`: the Δ of ours that was merged since the base, as
-        sent; `unmerged`: which share of the tokens since the base it leaves. False if nothing was done because the
-        live parameters may not be finite: then they have to be overwritten."""
+        """Adopt `theta` and keep unmerged work, or return False if the caller must overwrite instead. `applied` is
+        this worker's merged Δ as sent, and `unmerged` is the fraction of tokens since the base that it excludes."""
 
 
 class Overwrite:
@@ -115,8 +109,7 @@ class Blend:
 
 @dataclass(frozen=True)
 class Rebase:
-    """Work that was not merged is carried over to the new base as if it had been done there, if it is at
-    least the share `above`."""
+    """Carries unmerged work over to the new base, if its fraction is at least `above`."""
 
     keeps: ClassVar[bool] = True
     above: float = 0.0
@@ -131,7 +124,6 @@ POLICIES: dict[str, type[Adoption]] = {"overwrite": Overwrite, "blend": Blend, "
 
 
 def adoption_of(settings: WorkersSpec) -> Adoption:
-    """The policy that a run's settings name."""
     if settings.adoption == "blend":
         return Blend(settings.blend_alpha)
     if settings.adoption == "rebase":

@@ -1,4 +1,4 @@
-"""What the synchronizer says to everybody, as one incarnation reads it: from a cursor of its own."""
+"""Reads the synchronizer's broadcast stream, with one cursor per incarnation."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ log = logging.getLogger("anabranch.worker")
 
 
 class Broadcast:
-    """Read from the place that `to_end` chose."""
+    """Reads from the position set by `to_end`."""
 
     def __init__(self, connection: RunConnection) -> None:
         self._connection = connection
         self._reader = StreamReader()
-        self.cut_off = False  # connection lost since `to_end`: the server may have been started again with less
+        self.cut_off = False  # disconnected since `to_end`: the server may have restarted and lost writes
 
     async def to_end(self) -> None:
-        """Go to the present end: everything before it is left out."""
+        """Skip all existing entries."""
         self.cut_off = False
         self._reader.rewind(self._connection.keys.broadcast, await self._connection.tail())
 
@@ -36,7 +36,7 @@ class Broadcast:
                 message = messages.decode(entry.fields.get(b"m", b""), self._connection.keys.run)
                 result.append((int(entry.fields.get(b"n", b"0")), message))
             except (MessageError, ValueError) as error:
-                log.warning("broadcast entry not understood: %s", error)
+                log.warning("invalid broadcast entry: %s", error)
         return result
 
     def _note_state(self, hearing: bool) -> None:

@@ -1,4 +1,4 @@
-"""Which fragments are likely to be called for soon, told by the calls so far: they come one after the other."""
+"""Predicts which fragments will be called next, from the round-robin order and spacing of past calls."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections.abc import Callable
 
 from anabranch.queue.protocol import messages
 
-SPACING_FACTOR = 0.25  # of the moving average of time between calls
-LONG_STEP = 0.5  # of that time: a worker with shorter steps answers soon enough at its boundaries
-EARLY = 0.25  # of that time: calls may come earlier than expected
+SPACING_FACTOR = 0.25  # smoothing factor of the time between calls
+LONG_STEP = 0.5  # fraction of that time; shorter steps answer soon enough at their boundaries
+EARLY = 0.25  # fraction of that time by which a call may come early
 
 
 class CallForecast:
-    """What a member heard of calls, to whomever."""
+    """Tracks all calls, including those addressed to other workers."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -23,7 +23,7 @@ class CallForecast:
         self._next_fragment = 0
 
     def hear(self, call: messages.Call) -> None:
-        """Take a call; the same one may come twice, once we can answer it."""
+        """Record a call, ignoring repeats."""
         if call.round <= self._newest_round:
             return
         now, self._newest_round = self._clock(), call.round
@@ -35,11 +35,10 @@ class CallForecast:
         self._next_fragment = call.fragment + 1
 
     def due(self, step_s: float, count: int) -> list[int]:
-        """Of `count` fragments those that are called for within a step of that length. None if it is short: then a
-        call is answered soon enough at its end."""
+        """Return the fragments likely to be called during the next step. Short steps need no forecast."""
         if self._heard_at is None or self._spacing_s is None or step_s <= LONG_STEP * self._spacing_s:
             return []
         spacing_s = max(self._spacing_s, 1e-6)
         calls = (self._clock() + step_s - self._heard_at) / spacing_s + EARLY  # since the last one
-        due = min(count, int(calls), math.ceil(step_s / spacing_s) + 1)  # none may come for long, as in a pause
+        due = min(count, int(calls), math.ceil(step_s / spacing_s) + 1)  # calls may stop, as in a pause
         return [(self._next_fragment + offset) % count for offset in range(due)]

@@ -1,7 +1,7 @@
-"""The torch-free member of a run: one process's membership, whatever its incarnation. Hundreds fit into one process.
+"""The torch-free client: a membership that outlives incarnations. Hundreds of clients fit in one process.
 
-The client owns every connection. What it learns it leaves with its incarnation's `Learner`; what the training side
-hands over it sends. It never blocks the training side and is never blocked by it.
+The client owns all connections. It passes incoming messages to the `Learner` and sends the training thread's
+contributions. Neither side blocks the other.
 """
 
 from __future__ import annotations
@@ -32,12 +32,11 @@ from anabranch.workers.member.registration import REPEAT_S, Identity, Registrati
 
 log = logging.getLogger("anabranch.worker")
 
-LEAVE_S = 10.0  # for the last contributions and the farewell
-FAREWELL_S = 3.0  # of it, for the farewell alone; less if there is less than twice that
+LEAVE_S = 10.0  # time for the last contributions and the leave message
+FAREWELL_S = 3.0  # the part of that time reserved for the leave message, at most half
 
 
 def farewell_s(within_s: float) -> float:
-    """How much of the time for leaving is kept for the farewell."""
     return min(FAREWELL_S, within_s / 2)
 
 
@@ -65,10 +64,8 @@ class Client:
         description: Mapping[str, Any] | None = None,
         on_birth: Callable[[RunRecord], None] = lambda _: None,
     ) -> None:
-        """`on_change` is called (in the I/O thread) when a call, a version or the end of the run arrived.
-        `warm_start`: ask for a peer's optimizer state when joining a run that is under way. `serving`: what says how
-        busy the machine is with other things. `description`: of the model, for exports. `on_birth` is told (in the
-        I/O thread) what the run's model is, if there was none before."""
+        """`on_change` is called when a call, a version or a stop arrives, and `on_birth` when the run gets its
+        initial model; both run in the I/O thread. `description` describes the model for exports."""
         self.identity = identity
         self.connection = RunConnection.to(url, identity.name)
         self.vitals = Vitals()
@@ -76,7 +73,7 @@ class Client:
         self.waiting = Waiting()
         self._member_log = MemberLog(self.vitals)
         self._sizes: list[int] = []
-        self.life: Incarnation | None = None  # the newest; while `joined` is not set it is over
+        self.life: Incarnation | None = None  # the latest incarnation; active only while `joined` is set
         self._process = Process(on_change, warm_start, description=description or {}, on_birth=on_birth)
         self.joined = self._process.joined
         self.range_requests = self._process.range_requests
@@ -85,12 +82,12 @@ class Client:
 
     @property
     def incarnation(self) -> int:
-        """Number of the newest; 0 before the first."""
+        """The latest incarnation number, or 0 before joining."""
         return self.life.number if self.life is not None else 0
 
     @property
     def tokens(self) -> int:
-        """Global tokens applied, as last heard."""
+        """The last known number of globally merged tokens."""
         return self._process.tokens
 
     @property
@@ -104,7 +101,7 @@ class Client:
 
     @property
     def over(self) -> str | None:
-        """Why to train no more: the run is over, or an operator wants this process to leave."""
+        """The reason to stop training: the run ended, or an operator drained this member."""
         return self._process.stopped or self._process.dismissed
 
     @property
@@ -113,7 +110,7 @@ class Client:
         return self._process.bytes_sent
 
     def figures(self) -> dict[str, float | None]:
-        """What it measures now, by the names of `metrics.py`. From any thread."""
+        """Return the current metrics, named as in `metrics.py`. Thread-safe."""
         life, vitals = self.life, self.vitals
         ledger = life.ledger if life is not None else None
         return {
@@ -129,7 +126,7 @@ class Client:
             "pressure_ratio": vitals.load.pressure if vitals.load is not None else None,
         }
 
-    # --- life ---------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------
 
     async def open(self, stack: AsyncExitStack) -> RunRecord:
         """Connect, check the server and read the run's definition; waits until a synchronizer has written it."""
@@ -137,27 +134,23 @@ class Client:
         connection.close_with(stack)
         await check_server(connection.redis, connection.url, patient=True)
         while (record := await connection.read_run()) is None:
-            if not self.waiting.what or self.waiting.due:  # the others are listed when it is said
+            if not self.waiting.what or self.waiting.due:  # list other runs only when the line will be logged
                 there = await connection.persist(
                     partial(no_such_run, connection.redis, connection.keys.run), "look for runs"
                 )
-                self.waiting.on(f"{there}. It begins with `anabranch up` or `orchestrator`; or ?run= is misspelt")
+                self.waiting.on(f"{there}. Start it with `anabranch up` or `orchestrator`, or check ?run=")
             await asyncio.sleep(REPEAT_S)
         self.waiting.over()
         return record
 
     async def serve(self, record: RunRecord, store: ParameterStore, layout: Layout) -> None:
-        """Register, adopt, and take part until the run stops or `leave` is called.
-
-        `record` is what `open` gave, `store` holds the model, `layout` is its layout under the run's spec. Raises
-        `MemberRefused`.
-        """
+        """Register and participate until the run stops or `leave` is called. Raises `MemberRefused`."""
         self._sizes = [fragment.size for fragment in layout.fragments]
         try:
             async with asyncio.TaskGroup() as tasks:
                 beating = tasks.create_task(self._beat(record.spec.workers.heartbeat_s), name="client: heart")
-                telling = tasks.create_task(self._tell(), name="client: tell how it goes")
-                looking = tasks.create_task(self._look(record.spec.workers.heartbeat_s), name="client: look at load")
+                telling = tasks.create_task(self._tell(), name="client: log progress")
+                looking = tasks.create_task(self._look(record.spec.workers.heartbeat_s), name="client: watch load")
                 while await self._live(record, store, layout):
                     pass
                 beating.cancel()
@@ -188,8 +181,8 @@ class Client:
         self._member_log.summary(ledger, self._sizes, self.bytes_sent, why)
 
     async def _live(self, record: RunRecord, store: ParameterStore, layout: Layout) -> bool:
-        """Live through one incarnation, from asking for it to its end. False once the run has stopped."""
-        # Settings may have changed since `record` was read, and the schema with whoever leads now.
+        """Run one incarnation from registration to its end. Returns False once the run has stopped."""
+        # Settings may have changed since `record` was read, and a new leader may use another schema.
         record = await self._same_run(record)
         admission = await Registration(self.connection, record, self.identity, layout, self.waiting).answer()
         if isinstance(admission, messages.Stop):
@@ -208,7 +201,7 @@ class Client:
             return False
         self.joined.clear()
         self._member_log.over(life.ledger, self._sizes)
-        log.warning("incarnation %d is over (%s): joining again", life.number, over)
+        log.warning("incarnation %d ended (%s): joining again", life.number, over)
         self.range_requests.end()
         self._process.wants_warm_start = not life.warm_start.over
         if over.unknown:
@@ -216,19 +209,17 @@ class Client:
         return True
 
     async def _same_run(self, record: RunRecord) -> RunRecord:
-        """The run's record as it is now. `MemberRefused` if its definition has changed since this member began.
-
-        A damaged one is stored again with the next term, perhaps in weeks: until then the one we know holds.
-        """
+        """Re-read the run's record, and raise `MemberRefused` if its definition changed. A damaged record is ignored,
+        because it is only rewritten in the next leader term, possibly weeks later."""
         try:
             current = await self.connection.read_run() or record
         except MalformedMessage as error:
-            log.warning("%s: going on with the one that was read before", error)
+            log.warning("%s: using the previously read record", error)
             return record
         if not current.defines_same(record):
             raise MemberRefused(
-                f"run {self.connection.keys.run!r} has another definition now than when "
-                f"{self.connection.name!r} began to join: start it again"
+                f"the definition of run {self.connection.keys.run!r} has changed since {self.connection.name!r} "
+                "began to join: restart this process"
             )
         return current
 
@@ -238,10 +229,7 @@ class Client:
             self.range_requests.use(feed, self.life.ledger)
 
     async def leave(self, reason: str, within_s: float = LEAVE_S) -> None:
-        """Send what was handed over, then say farewell with final figures: what was not sent is discarded.
-
-        Takes at most about `within_s`: an upload that is not done by then is given up.
-        """
+        """Send queued contributions and the final counters. Uploads not done in about `within_s` are discarded."""
         life = self.life
         if life is None or not self.joined.is_set():
             return
@@ -252,7 +240,7 @@ class Client:
                 await self._heartbeats.report()
                 await life.post(message)
         except (ServerError, *STALL) as error:
-            log.warning("no farewell: %s", str(error) or "the server does not answer")
+            log.warning("could not send the leave message: %s", str(error) or "the server does not answer")
         self._sum_up(f"left ({reason})")
 
     # --- heartbeats ---------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""One process's line to a run: what every part of a member needs to speak and to hear, whatever its incarnation."""
+"""A member's server connections, shared by all of its incarnations."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, eq=False)
 class RunConnection:
-    """The connections of one process and its name. Nothing is connected before the first command."""
+    """The connections of one member. They are opened lazily."""
 
     url: RunUrl
     keys: Keys
-    name: str  # of the member
+    name: str  # the member's name
     redis: Redis
-    pulse: Redis  # heartbeats wait for nothing else
+    pulse: Redis  # dedicated to heartbeats
     reading: Redis  # the broadcast
     blobs: RedisBlobs
     outages: Outages
@@ -51,8 +51,7 @@ class RunConnection:
         return cls(url, keys, name, redis, pulse, reading, RedisBlobs(redis, keys), Outages(log))
 
     def close_with(self, stack: AsyncExitStack) -> None:
-        """Close everything with `stack`, each connection by itself: if closing one is cancelled, the others are
-        closed all the same."""
+        """Register each connection separately, so that cancelling one close does not skip the others."""
         stack.push_async_callback(self._close_second)
         for redis in (self.redis, self.pulse, self.reading):
             stack.push_async_callback(redis.aclose)
@@ -63,7 +62,7 @@ class RunConnection:
                 stack.push_async_callback(redis.aclose)
 
     def payloads(self, record: RunRecord) -> Payloads:
-        """Where contributions of this run are sent."""
+        """Return the router for this run's contribution payloads."""
         if not (address := record.payloads):
             return Payloads(self.blobs, None, self.outages)
         if address not in self._second:
@@ -81,7 +80,7 @@ class RunConnection:
         on_state: Callable[[bool], None] | None = None,
         longest_s: float = math.inf,
     ) -> T:
-        """`retries.persist`. `bounded` False: a payload, which has its own time limit for each chunk."""
+        """Call `retries.persist`. Pass `bounded=False` for payloads, which have a timeout per chunk."""
         timeout_s = REPLY_S if bounded else None
         return await persist(
             action, what, log, timeout_s=timeout_s, on_state=on_state, outages=self.outages, longest_s=longest_s
@@ -96,7 +95,7 @@ class RunConnection:
         return messages.encode(message, self.keys.run, schema)
 
     async def read(self, broadcast: StreamReader, block_ms: int) -> list[Entry]:
-        """One try; `Broadcast` repeats it."""
+        """Read once. `Broadcast` handles retries."""
         return await broadcast.read(self.reading, block_ms)
 
     async def tail(self) -> bytes:
@@ -104,11 +103,11 @@ class RunConnection:
         return await self.persist(lambda: last_id(self.redis, self.keys.broadcast), "read the run")
 
     async def term(self) -> Any:
-        """Identifies the term of the present leader: another answer means that another term began."""
+        """Return a value that changes with every leader term."""
         return await self.persist(lambda: self.redis.get(self.keys.epoch), "read the run")
 
     async def is_led(self) -> bool:
-        """Whether a synchronizer reads what we send."""
+        """Whether a synchronizer holds the lease."""
         return bool(await self.persist(lambda: self.redis.exists(self.keys.lease), "read the run"))
 
     async def read_run(self) -> RunRecord | None:

@@ -1,9 +1,7 @@
-"""Data ranges on their way from the run to the training loop.
+"""Delivers leased data ranges from the run to the training loop.
 
-The I/O thread asks for ranges and takes what is granted; the training thread takes items out of them, in the order
-that (seed, epoch, range) decides. How far each range was trained on and is settled is kept in the worker's ledger,
-next to the tokens. The dataset is the process's, the ranges are an incarnation's: each asks for its own, and begins
-with none.
+The I/O thread requests ranges, and the training thread consumes them in an order determined by (seed, epoch, range).
+The ledger tracks each range's progress. Leases belong to an incarnation, so a new one starts without any.
 """
 
 from __future__ import annotations
@@ -24,9 +22,9 @@ from anabranch.queue.protocol.messages import Lease
 from anabranch.workers.member.ledger import Ledger
 
 MOST_AT_ONCE = 64  # as many as a request may ask for (`messages.RangeRequest`)
-AHEAD = 2  # ranges in hand with something left in them: one is worked on, the next is there when it ends
-AHEAD_S = 60.0  # of training that they last for: so long nobody notices that the server is away
-FACTOR = 0.1  # of the exponential moving average of time per item
+AHEAD = 2  # unfinished ranges to hold: the current one and the next
+AHEAD_S = 60.0  # seconds of data to prefetch, which bridges a server outage of that length
+FACTOR = 0.1  # smoothing factor of the time per item
 
 
 @dataclass
@@ -35,12 +33,12 @@ class _Open:
 
     lease: Lease
     position: int
-    order: Indices  # of its items, from the range's first
+    order: Indices  # item offsets within the range
 
 
 @dataclass(frozen=True)
 class Items:
-    """What a batch is made of: indices into the dataset, all of one epoch."""
+    """The dataset indices of one batch, all from the same epoch."""
 
     epoch: int
     indices: Indices
@@ -49,22 +47,16 @@ class Items:
 class DataFeed:
     """Thread-safe. One per worker; `restart` for every incarnation."""
 
-    def __init__(
-        self, items: int, fingerprint: str, seed: int, ledger: Ledger, on_hungry: Callable[[], None]
-    ) -> None:
-        """A dataset of `items` items, which `fingerprint` tells from others. `seed` is the run's, `ledger` that of
-        the present incarnation.
-
-        `on_hungry` is called, in the training thread, when ranges should be asked for.
-        """
+    def __init__(self, items: int, fingerprint: str, seed: int, ledger: Ledger, on_low: Callable[[], None]) -> None:
+        """`seed` is the run's seed. `on_low` is called in the training thread when more ranges are needed."""
         self.items = items
         self.fingerprint = fingerprint
         self._seed = seed
-        self._on_hungry = on_hungry
+        self._on_low = on_low
         self._changed = Condition()
         self._open: list[_Open] = []
         self._batch = 1  # items that were asked for last
-        self._item_s = 0.0  # from item to item; 0: not known
+        self._item_s = 0.0  # seconds per item; 0 if unknown
         self._taken = (0.0, 0)  # when items were taken last, and how many
         self._ledger = ledger
         self.exhausted = False  # the run has nothing more to give, for now
@@ -73,17 +65,17 @@ class DataFeed:
     # --- the I/O thread -----------------------------------------------------------------------------------
 
     def restart(self, ledger: Ledger) -> None:
-        """Begin a new incarnation without ranges: those in hand belonged to the old one."""
+        """Start a new incarnation, dropping the previous one's ranges."""
         with self._changed:
             self._open.clear()
             self._ledger, self.exhausted, self._refused = ledger, False, ""
 
     def drop(self) -> None:
-        """Give up all ranges in hand: the incarnation is over."""
+        """Drop all ranges at the end of an incarnation."""
         self.restart(self._ledger)
 
     def take(self, leases: Iterable[Lease], *, exhausted: bool = False, refused: str = "") -> None:
-        """What the run answered. Leases that were taken before are left out."""
+        """Accept the run's reply, ignoring leases that are already known."""
         with self._changed:
             self.exhausted, self._refused = exhausted, refused
             for lease in leases:
@@ -95,7 +87,7 @@ class DataFeed:
             self._changed.notify_all()
 
     def keep(self, leases: Iterable[Lease]) -> None:
-        """Give up all ranges but these: under a new timeline the run knows only these as ours."""
+        """Keep only the leases that the run still records under a new timeline."""
         with self._changed:
             given_up = set(self._ledger.keep_leases(lease.number for lease in leases))
             self._open = [item for item in self._open if item.lease.number not in given_up]
@@ -109,7 +101,7 @@ class DataFeed:
             return min(MOST_AT_ONCE, max(0, AHEAD - len(self._open), self._missing()))
 
     def _missing(self) -> int:
-        """Ranges of the newest one's length that are missing for the next batches, and for some time."""
+        """Estimate how many more ranges are needed to fill the prefetch buffer."""
         if not self._open:
             return 0
         there = sum(item.lease.stop - item.position for item in self._open)
@@ -117,7 +109,7 @@ class DataFeed:
         return math.ceil((ahead - there) / self._open[-1].lease.stop)
 
     def _measure(self) -> None:
-        """The items that were taken before this moment have been trained on."""
+        """Update the time per item, assuming that the previous batch has just been trained."""
         now, (at, items) = time.monotonic(), self._taken
         if items and (item_s := (now - at) / items) > 0:
             self._item_s += (FACTOR if self._item_s else 1.0) * (item_s - self._item_s)
@@ -136,10 +128,7 @@ class DataFeed:
             return self.exhausted and not self._open
 
     def next(self, count: int, timeout_s: float) -> Items | None:
-        """Up to `count` items of one epoch; fewer where data ends. None if there was nothing for `timeout_s`.
-
-        Raises `UsageError` if the run's dataset is another one.
-        """
+        """Take up to `count` items of one epoch, or None on timeout. Raises `UsageError` for a dataset mismatch."""
         with self._changed:
             self._measure()
             self._batch = count
@@ -156,9 +145,9 @@ class DataFeed:
                 if self._open[0].position >= self._open[0].lease.stop or not part.size:
                     self._open.pop(0)
             self._taken = time.monotonic(), sum(part.size for part in taken)
-            hungry = len(self._open) < AHEAD or self._missing() > 0
-        if hungry:
-            self._on_hungry()
+            is_low = len(self._open) < AHEAD or self._missing() > 0
+        if is_low:
+            self._on_low()
         indices = np.concatenate(taken) if taken else np.empty(0, np.int64)
         return Items(epoch, indices) if indices.size else None
 
@@ -173,7 +162,7 @@ class DataFeed:
 
 
 REPEAT_HEARTBEATS = 3.0  # without an answer: ask again
-REPEAT_IDLE_HEARTBEATS = 10.0  # everything is handed out: the run remembers what we want, unless it lost that
+REPEAT_IDLE_HEARTBEATS = 10.0  # when all data is assigned, the run remembers the request unless it loses state
 
 
 class RangeRequests:
@@ -181,7 +170,7 @@ class RangeRequests:
 
     def __init__(self) -> None:
         self.feed: DataFeed | None = None
-        self._hungry = asyncio.Event()
+        self._wake = asyncio.Event()
         self._heard = asyncio.Event()
 
     def use(self, feed: DataFeed, ledger: Ledger) -> None:
@@ -189,20 +178,20 @@ class RangeRequests:
         self.begin(ledger)
 
     def begin(self, ledger: Ledger) -> None:
-        """Ask for a new incarnation, or a new feed."""
+        """Start requesting for a new incarnation or feed."""
         if self.feed is not None:
             self.feed.restart(ledger)
             self._heard.set()
-            self._hungry.set()
+            self._wake.set()
 
     def end(self) -> None:
-        """Stop asking: the incarnation is over, and its ranges are not ours any more."""
+        """Drop the ranges of an incarnation that has ended."""
         if self.feed is not None:
             self.feed.drop()
 
-    def hungry(self) -> None:
-        """Look whether the training side needs more."""
-        self._hungry.set()
+    def wake(self) -> None:
+        """Wake the request loop."""
+        self._wake.set()
 
     def answered(self, message: messages.Leases) -> None:
         if self.feed is not None:
@@ -216,15 +205,15 @@ class RangeRequests:
                 self.feed.keep(leases)
             self.feed.take(leases)
             self._heard.set()
-            self._hungry.set()
+            self._wake.set()
 
     async def ask(
         self, incarnation: int, post: Callable[[messages.Message], Awaitable[None]], heartbeat_s: float
     ) -> None:
         """Ask on behalf of an incarnation when the training side needs more, until cancelled."""
         while True:
-            await self._hungry.wait()
-            self._hungry.clear()
+            await self._wake.wait()
+            self._wake.clear()
             feed = self.feed
             if feed is None or not (wanted := feed.wanted):
                 continue
@@ -248,7 +237,7 @@ class RangeRequests:
                 async with asyncio.timeout(patience_s):
                     await self._heard.wait()
             except TimeoutError:
-                self._hungry.set()
+                self._wake.set()
                 return
             self._heard.clear()
             if not feed.exhausted:

@@ -1,7 +1,6 @@
-"""Bringing new versions in: one download per fragment at a time, always the newest after that.
+"""Downloads new versions, one at a time per fragment, skipping to the newest.
 
-Where versions travel as differences, whoever holds an earlier one fetches those that lead to the newest. It fetches
-the whole where one is missing, or where that is less.
+A worker that holds an earlier version fetches the differences, unless one is missing or the full version is smaller.
 """
 
 from __future__ import annotations
@@ -27,21 +26,20 @@ from anabranch.workers.member.transfers import Transfers
 
 log = logging.getLogger("anabranch.worker")
 
-MOST_DIFFERENCES = 8  # more are no less than the whole
-LOST_S = 0.25  # until a version that is not superseded but gone is looked for again
+MOST_DIFFERENCES = 8  # a longer chain is at least as large as the full version
+LOST_S = 0.25  # retry delay when the current version's blob is missing
 
 
 @dataclass(frozen=True)
 class _Held:
-    """A version as it came, which differences lead on from."""
+    """An encoded version, kept as the base for later differences."""
 
     record: FragmentRecord
     data: memoryview
 
 
 class Fetcher:
-    """Downloads new versions. A download that has begun is finished before a newer one begins: on a link slower than
-    the run's rounds nothing would ever arrive otherwise."""
+    """Finishes each download before starting a newer one, or a link slower than the rounds would never finish any."""
 
     def __init__(
         self,
@@ -56,9 +54,8 @@ class Fetcher:
         differences: bool = False,
         prepare: Callable[[NewVersion], None] = lambda version: None,
     ) -> None:
-        """`newest` reads a fragment's record from `state`. `superseded_ttl_s`: how long a version can still be
-        fetched after it was superseded. `transfers` measures them. `differences`: there will be some.
-        `prepare`: what is to be done with a version in another thread, before it is delivered."""
+        """`newest` reads a fragment's record from `state`. `prepare` processes a version in another thread before
+        delivery. `differences` is true if the run publishes them."""
         self._connection = connection
         self._fragments = fragments
         self._newest = newest
@@ -86,14 +83,14 @@ class Fetcher:
             self._begin(fragment)
 
     def defer(self, deferred: bool) -> None:
-        """Say whether new versions have to wait. Afterwards only the newest of each fragment is fetched."""
+        """Suspend or resume downloads. On resuming, only the newest version of each fragment is fetched."""
         self.deferred = deferred
         if not deferred:
             for fragment in list(self._wanted):
                 self._begin(fragment)
 
     async def done(self, within_s: float) -> None:
-        """Wait until everything that was wanted has arrived, but no longer than that."""
+        """Wait at most `within_s` for the running downloads."""
         if self._running:
             await asyncio.wait(self._running.values(), timeout=within_s)
 
@@ -105,7 +102,7 @@ class Fetcher:
 
     async def _fetch_all(self, fragment: int) -> None:
         while fragment in self._wanted:
-            # Several at once are quicker, but would leave uploads no room on a slow network.
+            # Parallel downloads are faster, but would starve uploads on a slow link.
             async with self._turn if fragment in self._there else nullcontext():
                 if (record := self._wanted.pop(fragment, None)) is not None:
                     self.coming = fragment
@@ -142,7 +139,7 @@ class Fetcher:
         return await self._connection.persist(fetch, "fetch a fragment", bounded=False)
 
     async def _follow(self, fragment: int, record: FragmentRecord) -> memoryview | None:
-        """The version by way of differences from the one that is held; None if that cannot be, or is no less."""
+        """Reconstruct a version from differences. Returns None if that is impossible or saves nothing."""
         held = self._held.pop(fragment, None)
         if held is None or not (path := self._path(fragment, held.record, record)):
             return None
@@ -153,17 +150,19 @@ class Fetcher:
                 difference = await self._get(claim, "int4", size, exact)
                 data = await off_loop(data.nbytes, follow, data, difference, size, exact)
         except PayloadError as error:
-            log.debug("fragment %d, version %d is fetched whole: %s", fragment, record.version, error)
+            log.debug("fragment %d, version %d: fetching in full: %s", fragment, record.version, error)
             return None
         if await off_loop(data.nbytes, digest_of, data, record.theta.chunk_bytes) != record.theta.digest:
             log.warning(
-                "fragment %d, version %d: differences lead elsewhere; it is fetched whole", fragment, record.version
+                "fragment %d, version %d: digest mismatch after applying differences; fetching in full",
+                fragment,
+                record.version,
             )
             return None
         return data
 
     def _path(self, fragment: int, held: FragmentRecord, wanted: FragmentRecord) -> list[Claim]:
-        """Differences from one version to another; none if one is missing, or they are no less than the whole."""
+        """Return the chain of differences, or [] if it is incomplete or not smaller than the full version."""
         if held.timeline != wanted.timeline:
             return []
         later = [

@@ -1,4 +1,4 @@
-"""A member's heartbeats: what the training side measured, at least once per heartbeat, on a connection of its own."""
+"""Sends a member's heartbeats, with its training metrics, over a dedicated connection."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from anabranch.workers.member.outgoing import finite
 
 log = logging.getLogger("anabranch.worker")
 
-FACTOR = 0.25  # of the step-time average
+FACTOR = 0.25  # smoothing factor of the step time
 LEAST_S = 0.1  # reports are coalesced to 10 per second
-CALM_S = 1.0  # and to one where no round waits for them: each passes through the server's append-only file
-EARLY = 0.9  # of a heartbeat: the next one is sent after so much of it
+CALM_S = 1.0  # or to one per second if no round needs them, since each is written to the append-only file
+EARLY = 0.9  # fraction of the heartbeat interval after which the next one is sent
 _KEPT = 16  # entries of the stream
-_TTL_S = 3600  # a stream nobody reads any more must not stay for ever
+_TTL_S = 3600  # expires abandoned streams
 
 
 @dataclass
 class Vitals:
-    """What the training side measures and heartbeats carry. Written by the training side only."""
+    """Training metrics for heartbeats. Only the training side writes them."""
 
     step_s: float = 0.0
     loss: float | None = None
@@ -38,30 +38,30 @@ class Vitals:
     rest_s: float = 0.0
     life_s: float = 0.0
     idle: bool = False  # no data is left for us
-    hungry: bool = False  # what the run hands out has not come yet
+    waiting_for_data: bool = False
     heldout_loss: float | None = None
     measured_tokens: int = 0
-    load: Load | None = None  # of what the machine serves besides
-    yielded_s: float = 0.0  # of `rest_s`, because of that
-    logged: dict[str, float | None] = field(default_factory=dict)  # by the training loop itself; never changed
+    load: Load | None = None  # inference load on this machine
+    yielded_s: float = 0.0  # the part of `rest_s` caused by that load
+    logged: dict[str, float | None] = field(default_factory=dict)  # custom metrics; replaced, never mutated
 
     def stepped(self, whole_s: float) -> None:
-        """Update the step time: the last step took `whole_s`, from the end of the one before to its own."""
+        """Update the average step time with the full duration of the last step."""
         self.step_s += (whole_s - self.step_s) * (FACTOR if self.step_s else 1.0)
 
     def message(self, incarnation: int, learner: Learner, **figures: Any) -> Progress:
-        """The heartbeat of this incarnation; `figures` are those of its process. Called in the I/O thread."""
+        """Build a heartbeat with the process's additional `figures`. Runs in the I/O thread."""
         losses = {"loss": finite(self.loss), "heldout_loss": finite(self.heldout_loss)}
         diverged = any(known is None and getattr(self, name) is not None for name, known in losses.items())
-        said = vars(self) | losses | {"diverged": diverged}
-        del said["yielded_s"], said["hungry"]  # are said in the log only
+        fields = vars(self) | losses | {"diverged": diverged}
+        del fields["yielded_s"], fields["waiting_for_data"]  # used only in the local log
         return Progress(
-            incarnation=incarnation, timeline=learner.timeline, **said, **learner.ledger.report(), **figures
+            incarnation=incarnation, timeline=learner.timeline, **fields, **learner.ledger.report(), **figures
         )
 
 
 def resident_bytes() -> int:
-    """What this process has in memory now; 0 where the system does not say (it does on Linux)."""
+    """Return the resident memory size on Linux, and 0 elsewhere."""
     try:
         pages = Path("/proc/self/statm").read_text(encoding="ascii").split()[1]
     except OSError:
@@ -80,8 +80,7 @@ class Heartbeats:
     def __init__(
         self, connection: RunConnection, message: Callable[[], bytes | None], calm: Callable[[], bool] = lambda: False
     ) -> None:
-        """`message` gives the envelope, or None while there is nothing to report. `calm` says whether reports can be
-        rarer, because no round can open."""
+        """`message` returns the encoded heartbeat or None. `calm` is true while no round can open."""
         self.beats = 0
         self.due = asyncio.Event()  # asks for a report before the next heartbeat
         self._connection = connection
@@ -94,7 +93,7 @@ class Heartbeats:
         """Report at least once per heartbeat, at most ten times per second."""
         while True:
             started, least_s = time.monotonic(), pause_s(heartbeat_s, calm=self._calm())
-            # Three heartbeats after an outage we are taken for gone: no longer may we hesitate.
+            # Cap the backoff: the run drops a member three heartbeats after an outage ends.
             await self._connection.persist(lambda: self.report(), "send a heartbeat", longest_s=heartbeat_s)
             await asyncio.sleep(max(0.0, least_s - (time.monotonic() - started)))
             with suppress(TimeoutError):
@@ -103,13 +102,12 @@ class Heartbeats:
             self.due.clear()
 
     async def report(self) -> None:
-        """One report, now."""
         if (data := self._message()) is None:
             return
         redis = self._connection.pulse
         beat: dict[Any, Any] = {"m": data}
         there: Any = await redis.xadd(self._key, beat, maxlen=_KEPT, approximate=True, nomkstream=True)
-        if there is None:  # the first one; or our books were closed meanwhile, or the run is gone
+        if there is None:  # this is the first heartbeat, or the member or the run was removed
             if await self._is_gone():
                 return
             await redis.xadd(self._key, beat)
@@ -118,12 +116,12 @@ class Heartbeats:
         self.beats += 1
 
     async def _is_gone(self) -> bool:
-        """Whether the server no longer has this run: then nothing may be left there that nobody reads."""
+        """Whether the run is missing from the server, in which case a write would leave an orphaned key."""
         redis, keys = self._connection.pulse, self._connection.keys
         gone = not await redis.exists(keys.spec)
         if gone and not self._gone:
             log.warning(
-                "%s: it was removed, or lost. What is trained here counts for nothing until it is restored",
+                "%s: it was removed or lost. Local training is not merged until it is restored",
                 await no_such_run(redis, keys.run),
             )
         self._gone = gone

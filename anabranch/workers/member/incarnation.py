@@ -1,7 +1,7 @@
-"""One incarnation: a member's life in a run, from its welcome to its end. In the I/O thread.
+"""An incarnation: one membership in a run, from admission to removal. Runs in the I/O thread.
 
-It follows the broadcast, brings versions in, sends what the training side hands over, and keeps the ledger of both.
-Its process may live on: then `follow` raises `Over`, and the client asks for another one.
+It follows the broadcast, downloads versions, sends contributions and keeps the token ledger. If it ends while the
+process is alive, `follow` raises `Over` and the client registers again.
 """
 
 from __future__ import annotations
@@ -39,21 +39,21 @@ UNREADABLE_HEARTBEATS = 3
 
 
 class Over(Exception):
-    """The incarnation is over, with all its tasks. Its process may live on."""
+    """Ends the incarnation and its tasks, but not the process."""
 
     def __init__(self, reason: str, *, unknown: bool = False) -> None:
-        """`unknown`: the run does not know yet that it is over."""
+        """`unknown` is true if the run has yet to be told."""
         super().__init__(reason)
         self.unknown = unknown
 
 
 @dataclass
 class Process:
-    """What outlives an incarnation: what the process last heard of the run, and who has to hear of changes."""
+    """Run status and callbacks that outlive an incarnation."""
 
     on_change: Callable[[], None]  # a call, a version or the end of the run arrived
-    wants_warm_start: bool  # a peer's optimizer state, when it joins a run that is under way
-    joined: asyncio.Event = field(default_factory=asyncio.Event)  # an incarnation takes part, or did to the end
+    wants_warm_start: bool
+    joined: asyncio.Event = field(default_factory=asyncio.Event)  # stays set after the run stops
     range_requests: RangeRequests = field(default_factory=RangeRequests)
     tokens: int = 0  # global tokens applied
     paused: bool = False
@@ -61,7 +61,7 @@ class Process:
     dismissed: str | None = None  # reason, once an operator wants this process to leave
     bytes_sent: int = 0  # payloads of contributions
     description: Mapping[str, Any] = field(default_factory=dict)  # of the model, if it becomes version 0
-    on_birth: Callable[[RunRecord], None] = lambda _: None  # told what the run is, if it had no model when we joined
+    on_birth: Callable[[RunRecord], None] = lambda _: None  # called when a run without a model gets its first
 
     def stop(self, reason: str) -> None:
         self.stopped = reason
@@ -77,7 +77,7 @@ class Process:
 
 
 class Incarnation:
-    """One life of a member. It begins to send at once; `follow` does everything else."""
+    """Starts sending on construction. `follow` does everything else."""
 
     def __init__(
         self,
@@ -88,7 +88,6 @@ class Incarnation:
         layout: Layout,
         tasks: asyncio.TaskGroup,
     ) -> None:
-        """`tasks`: the group in which its tasks run."""
         self.number = admission.number
         self.nonce = admission.nonce
         self.record = admission.record
@@ -132,7 +131,7 @@ class Incarnation:
         self._born = asyncio.Event()  # the run has a model
         self._leaving = False
         self._sending = tasks.create_task(self.outbox.run(), name="client: send")
-        self._aside: list[asyncio.Task[None]] = []  # work that a farewell does not wait for
+        self._aside: list[asyncio.Task[None]] = []  # background tasks that leaving does not wait for
         process.range_requests.begin(self.ledger)
 
     async def post(self, message: messages.Message) -> None:
@@ -141,7 +140,7 @@ class Incarnation:
     # --- following the broadcast --------------------------------------------------------------------------
 
     async def follow(self) -> None:
-        """Adopt what `state` says, then take part until the run has stopped. `Over` if the life ends before."""
+        """Load `state`, then follow the broadcast until the run stops. Raises `Over` if the incarnation ends."""
         if (snapshot := await self._snapshot()) is not None:
             await self._take_state(snapshot)
         self._process.joined.set()
@@ -158,24 +157,24 @@ class Incarnation:
                     await self._start_over()
                     break
                 if number > read or isinstance(message, messages.Call):
-                    await self._take(message)  # else: what was read from `state` contains it; calls it does not
+                    await self._take(message)  # `state` already covers older entries, except calls
                 self.ledger.read(number)
 
     def _begin_aside(self) -> None:
         process, warm = self._process, self.warm_start
-        process.range_requests.hungry()
+        process.range_requests.wake()
         asking = process.range_requests.ask(self.number, self.post, self.record.spec.workers.heartbeat_s)
         self._do_aside("ask for data", asking)
         warm.over = warm.over or not process.tokens
         if not warm.over:
             self._do_aside("seek a warm start", warm.seek(self._layout.fragments))
-        self._do_aside("help others to a warm start", warm.serve())
+        self._do_aside("serve warm starts", warm.serve())
 
     def _do_aside(self, what: str, work: Coroutine[Any, Any, None]) -> None:
         self._aside.append(self._tasks.create_task(work, name=f"client: {what}"))
 
     async def _start_over(self) -> None:
-        """Read everything from `state`, and follow the broadcast from there: whatever was read before is in it."""
+        """Resynchronize from `state`, which covers all earlier broadcast entries."""
         await self._broadcast.to_end()
         await self._catch_up()
 
@@ -228,8 +227,8 @@ class Incarnation:
             self._process.on_change()
 
     async def _snapshot(self) -> RunView | None:
-        """Read `state`. If it is damaged, wait: the leader stores the run's part again with the next change, and the
-        part about this member with its next incarnation."""
+        """Read `state`, retrying while it is damaged. The leader rewrites the shared part at the next change, and
+        this member's part for its next incarnation."""
         keys, count, heartbeat_s = (
             self._connection.keys,
             len(self._layout.fragments),
@@ -242,9 +241,9 @@ class Incarnation:
             except MalformedMessage as error:
                 damage = error
             if attempt == 0:
-                log.warning("what the run stores for its members is damaged (%s): looking until it is whole", damage)
+                log.warning("the run's stored state is damaged (%s): retrying", damage)
             await asyncio.sleep(heartbeat_s / 2)
-        raise Over(f"what the run stores for its members stays damaged: {damage}", unknown=True)
+        raise Over(f"the run's stored state is still damaged: {damage}", unknown=True)
 
     async def _catch_up(self) -> None:
         """After a gap in the broadcast: take outcomes, versions and calls from `state`, and send the rest again."""
@@ -281,7 +280,7 @@ class Incarnation:
         self._process.range_requests.caught_up(own.leases if own is not None else [], same_timeline=same)
         if restored:
             with suppress(MessageError):
-                await self._connection.read_run()  # a run that was put back may keep payloads on other nodes
+                await self._connection.read_run()  # a restored run may keep payloads on other nodes
         if snapshot.fragments:
             if self.record.layout is None and not self._born.is_set():
                 self._tasks.create_task(self._tell_of_birth(), name="client: look at the model's description")
@@ -290,7 +289,7 @@ class Incarnation:
             self._answer_init()
         for fragment, record in enumerate(snapshot.fragments):
             held = self.ledger.version(fragment)
-            went_back = same and record.version < held  # lost, and the leader has not seen it yet: it will say so
+            went_back = same and record.version < held  # the leader has yet to notice lost writes
             if not went_back and not self.learner.holds(fragment, record.version, record.theta.digest):
                 self._fetcher.want(fragment, record)
         await self.outbox.send_all_again()
@@ -315,7 +314,7 @@ class Incarnation:
         if distant != self.learner.distant:
             self.learner.distant = distant
             takes = f"a fragment takes {brief(self.transfers.transfer_s)} s on this network"
-            log.info("%s: %s", takes, "work is sent by itself, without calls" if distant else "calls are answered")
+            log.info("%s: %s", takes, "switching to push mode" if distant else "leaving push mode")
 
     def _network_free(self) -> None:
         self.learner.network_free(self._fetcher.coming)
@@ -327,14 +326,13 @@ class Incarnation:
         self._process.on_change()
 
     def _answer_init(self) -> None:
-        """Send version 0, for which the run has asked us; perhaps twice, by a message and in `state`."""
+        """Send the initial model once, although the request may arrive both by message and in `state`."""
         if not self._asked_init:
             self._asked_init = True
             self._tasks.create_task(self._send_init(), name="client: send version 0")
 
     async def _send_init(self) -> None:
-        """Upload version 0 from the worker's own model. Its layout and its list of claims are uploaded as well,
-        because they may be large."""
+        """Upload the initial model. The layout and blob references may be large, so they are blobs too."""
         ttl_s, sent = self.record.spec.limits.blob_ttl_s, list[messages.Claim]()
 
         async def upload(data: memoryview, codec: str) -> messages.Claim:
@@ -345,9 +343,7 @@ class Incarnation:
         def initial(fragment: int) -> memoryview:
             return encode("fp32", self._store.initial(fragment))
 
-        async with self._connection.blobs.keeping(
-            sent, ttl_s
-        ):  # all of it may take longer to send, and then to fetch
+        async with self._connection.blobs.keeping(sent, ttl_s):  # the transfer may outlast the TTL
             layout = await upload(memoryview(messages.pack(self._layout.to_wire())), "msgpack")
             # With a sharded model it waits for the other ranks, and must not hold up the end of the process.
             parts = [partial(initial, fragment.index) for fragment in self._layout.fragments]
@@ -369,16 +365,16 @@ class Incarnation:
         return self._fetcher.deferred
 
     async def fetch_deferred(self, within_s: float) -> None:
-        """Fetch the newest versions before the last contributions, which count only on these."""
+        """Fetch the newest versions, since the last contributions must be based on them."""
         self._leaving = True
         self._fetcher.defer(False)
         await self._fetcher.done(within_s)
 
     async def finish(self, within_s: float) -> None:
-        """Before a farewell: wait until everything that was handed over is sent, or nothing sends any more."""
+        """Before leaving, wait until the outbox is empty or its task has ended."""
         self._leaving = True
         for task in self._aside:
-            task.cancel()  # an upload of it would be in the way
+            task.cancel()  # its uploads would compete for bandwidth
         flushing = asyncio.create_task(self.outbox.flush(), name="client: send the rest")
         try:
             await asyncio.wait({flushing, self._sending}, timeout=within_s, return_when=asyncio.FIRST_COMPLETED)
@@ -389,7 +385,7 @@ class Incarnation:
             await asyncio.gather(flushing, return_exceptions=True)
 
     def farewell(self, reason: str) -> messages.Farewell:
-        """The last message, with final figures. Work that was not sent counts as discarded."""
+        """Build the leave message with the final counters. Unsent work counts as discarded."""
         figures, leases = self.ledger.farewell(), self.ledger.parting()
         return messages.Farewell(
             incarnation=self.number, figures=figures, reason=reason[: messages.REASON_LIMIT], leases=leases

@@ -1,7 +1,7 @@
-"""Where the training thread and the I/O thread of a worker meet.
+"""The handoff between a worker's training thread and its I/O thread. Neither waits for the other.
 
-The I/O side leaves calls and new versions here; the training side picks them up at its step boundaries and hands
-back contributions (`outgoing.py`). Neither ever waits for the other.
+The I/O thread queues calls and new versions. The training thread handles them at step boundaries and returns
+contributions (`outgoing.py`).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from anabranch.workers.member.call_forecast import CallForecast
 from anabranch.workers.member.ledger import Ledger, UnmergedWork
 from anabranch.workers.member.outgoing import DeclinedCall, EncodedDelta, Outgoing, work_of
 
-ANSWERS_KEPT = 4  # newest of those sent on one base, of which a merge may contain any; rounds may fail for long
+ANSWERS_KEPT = 4  # answers kept per base, since a merge may include any of them and rounds may keep failing
 
 
 @dataclass(frozen=True)
@@ -44,18 +44,17 @@ class _Copy:
 
 
 def _unnoted(what: str, *details: object) -> None:
-    """Nobody keeps a diary."""
+    """Discard a trace entry."""
 
 
 class Learner:
-    """The parameters of one incarnation, its ledger, and what waits for the next step boundary.
+    """One incarnation's parameters, token ledger, and work queued for the next step boundary.
 
-    A worker whose steps are long, compared with the time between calls, would answer late, and what it trains
-    meanwhile is lost when the merged fragment arrives. So at each boundary it copies the fragments that are likely to
-    be called for before the next one, and the I/O thread answers from those copies.
+    A worker with long steps would answer calls late and lose the work done meanwhile. So each boundary snapshots the
+    fragments that are likely to be called next, and the I/O thread answers from these snapshots.
 
-    A distant worker, whose network is slower than rounds, is not called. It sends parcels instead: whenever its
-    network is free, the newest work of one fragment.
+    A worker in push mode (`distant`) has a link slower than the rounds and is not called. Whenever its link is idle,
+    it pushes one fragment's new work (a `parcel`).
     """
 
     def __init__(
@@ -67,8 +66,7 @@ class Learner:
         clock: Callable[[], float] = time.monotonic,
         exact: Sequence[int] = (),
     ) -> None:
-        """`exact`: for each fragment, how many elements at its end are sent without rounding (buffers); none if it is
-        empty."""
+        """`exact` gives the number of trailing buffer elements in each fragment, which are not quantized."""
         self.store = store
         self.ledger = ledger
         self._adoption = adoption
@@ -78,21 +76,21 @@ class Learner:
         self._lock = Lock()
         self._calls: deque[messages.Call] = deque()
         self._versions: dict[int, NewVersion] = {}  # newest per fragment
-        self._adopting: dict[int, NewVersion] = {}  # those of them that a boundary has taken
+        self._adopting: dict[int, NewVersion] = {}  # versions that the current boundary is applying
         self._digests: dict[int, bytes] = {}
         self._copies: dict[int, _Copy] = {}
         self._sent: dict[int, dict[int, EncodedDelta]] = {}  # by fragment and tokens, on its base: for `keeps` only
         self._parcels: dict[int, list[EncodedDelta]] = {}  # by fragment, while their work is in the parameters
-        self._free = True  # the network has nothing to send
-        self._free_at = 0.0  # and if it has: until when, as far as can be foreseen
-        self.upload_s = 0.0  # what a parcel takes; 0: not known
-        self.distant = False  # as the run said last
-        self._coming: int | None = None  # fragment whose newer version is on the network
+        self._free = True  # the uplink is idle
+        self._free_at = 0.0  # otherwise, when it is expected to be
+        self.upload_s = 0.0  # upload time of a pushed update; 0 if unknown
+        self.distant = False  # push mode, as set by the latest call
+        self._coming: int | None = None  # fragment being downloaded
         self._forecast = CallForecast(clock)
         self._loss: float | None = None
         self._timeline = ""
-        self.spoilt = False  # parameters were not finite: what the optimizer keeps may not be either
-        self.note: Callable[..., None] = _unnoted  # a diary's, if there is one
+        self.spoilt = False  # parameters were non-finite, so the optimizer state may be too
+        self.note: Callable[..., None] = _unnoted  # writes to the training trace
 
     # --- the I/O thread -----------------------------------------------------------------------------------
 
@@ -103,7 +101,7 @@ class Learner:
             return self._timeline
 
     def go_on_under(self, timeline: str) -> None:
-        """Go on under a new timeline. Versions that are held stay; what waited for a step boundary is dropped."""
+        """Switch timelines, keeping adopted versions and dropping queued work."""
         with self._lock:
             if timeline != self._timeline:
                 self._timeline = timeline
@@ -133,19 +131,16 @@ class Learner:
         return None
 
     def network_free(self, coming: int | None) -> None:
-        """Nothing is left to send. `coming`: the fragment whose newer version is being fetched."""
+        """Mark the uplink as idle. `coming` is the fragment being downloaded."""
         with self._lock:
             self._free, self._coming = True, coming
 
     def expect(self, version: NewVersion) -> None:
-        """Get ready for a version that is about to be offered. In any thread."""
+        """Prepare for a version that is about to be offered. Thread-safe."""
         self.store.expect(version.fragment, version.theta, self._applied(version.fragment)[1])
 
     def offer(self, version: NewVersion) -> None:
-        """Leave a new version for the next boundary; an older one waiting there is replaced.
-
-        One of a timeline that is over (its download took long) is not taken.
-        """
+        """Queue a version for the next boundary, replacing an older one. Versions of past timelines are ignored."""
         with self._lock:
             if version.timeline != self._timeline:
                 return
@@ -158,17 +153,14 @@ class Learner:
     def boundary(
         self, loss: float | None, send: Callable[[Outgoing | DeclinedCall], None], step_s: float = 0.0
     ) -> list[int]:
-        """At a step boundary: adopt what arrived, answer the calls, copy what falls due within `step_s`.
-
-        `step_s`: how long until the next boundary. Returns the fragments that have other parameters now.
-        """
+        """Adopt new versions, answer calls, and snapshot fragments due within `step_s`. Returns those changed."""
         with self._lock:
             calls, versions = list(self._calls), list(self._versions.values())
             self._adopting = dict(self._versions)
             self._calls.clear()
             self._versions.clear()
             self._loss = loss
-        if self.distant:  # before adopting: then training goes on from the model itself
+        if self.distant:  # push before adopting, so that training continues from the global weights
             self._send_parcels({version.fragment for version in versions}, send, step_s)
         adopted = [fragment for version in versions for fragment in self._adopt(version)]
         with self._lock:
@@ -181,13 +173,12 @@ class Learner:
         return adopted
 
     def _send_parcels(self, arrived: Collection[int], send: Callable[[Outgoing], None], step_s: float) -> None:
-        """Send as many parcels as begin to travel before the next boundary: there is nothing newer to send until
-        then."""
+        """Queue every pushed update whose upload can start before the next boundary."""
         now = self._clock()
         with self._lock:
             free_at = now if self._free else self._free_at
         if free_at < now:
-            return  # they take longer than expected
+            return  # earlier uploads are overdue
         while free_at <= now + step_s and (fragment := self._next_parcel(arrived)) is not None:
             with self._lock:
                 self._free = False
@@ -196,8 +187,7 @@ class Learner:
         self._free_at = free_at
 
     def _next_parcel(self, arrived: Collection[int]) -> int | None:
-        """The fragment with the most work that was not sent, or of those with half as much at least the one whose
-        newer version has `arrived`, or is on its way."""
+        """Pick a fragment with at least half the largest unsent work, preferring one with a new version coming."""
         unsent = {fragment: self.ledger.unsent(fragment) for fragment in range(len(self.ledger))}
         if not (most := max(unsent.values(), default=0)):
             return None
@@ -205,7 +195,7 @@ class Learner:
         return max(due, key=lambda f: (f in arrived, f == self._coming, unsent[f], -f))
 
     def _parcel(self, fragment: int) -> Outgoing:
-        """All work on a fragment that no parcel has."""
+        """Build a pushed update from the fragment's unsent work."""
         delta = self.store.delta(fragment)
         if (sent := self._work_sent(fragment)) is not None:
             delta -= sent
@@ -218,13 +208,13 @@ class Learner:
         return Outgoing(fragment, 0, self.timeline, digest, work, loss, encoded, needed_again=True)
 
     def _work_sent(self, fragment: int) -> Float32 | None:
-        """The Δ, as sent, of the parcels whose work is in the parameters; None if there is none."""
+        """Sum the decoded pushed updates whose work is still in the parameters, if any."""
         with self._lock:
             parcels = list(self._parcels.get(fragment, ()))
         return work_of(parcels)
 
     def _adopt(self, version: NewVersion) -> list[int]:
-        """Fragments that have other parameters now."""
+        """Apply a version, and return the changed fragments."""
         if self.holds(version.fragment, version.version, version.digest):
             return []  # read again after a gap: base and work stay
         held = self.ledger.version(version.fragment)
@@ -240,8 +230,7 @@ class Learner:
         return [version.fragment, *(self._recover() if diverged else [])]
 
     def _recover(self) -> list[int]:
-        """Go back to the bases, because a fragment was not finite: the others are not either, or soon would be, and
-        the next step would spoil what was just adopted. What was trained since the base is lost."""
+        """Reset all non-finite fragments to their bases, or the next step would corrupt the one just adopted."""
         fragments = [p for p in range(len(self.ledger)) if self.ledger.version(p) >= 0 and self.store.recover(p)]
         for fragment in fragments:
             self.ledger.restart(fragment)
@@ -252,12 +241,12 @@ class Learner:
         return fragments
 
     def _forget(self, fragment: int) -> None:
-        """What was sent is no longer in the parameters."""
+        """Drop sent updates whose work is no longer in the parameters."""
         self._sent.pop(fragment, None)
         self._parcels.pop(fragment, None)
 
     def _carry(self, version: NewVersion) -> bool:
-        """Adopt a version and keep what was not merged, or is not on its way, if the policy does that."""
+        """Adopt a version while keeping unmerged, unsent work. Returns False if it must overwrite instead."""
         fragment = version.fragment
         if self.ledger.refused(fragment):
             return False
@@ -267,19 +256,18 @@ class Learner:
             return self._adoption.carry(self.store, fragment, version.theta, sent, left / max(1, held))
         tokens, applied = self._applied(fragment)
         if tokens and applied is None:
-            return False  # what the version contains of us is not known any more
+            return False  # the merged Δ is no longer kept
         return self._adoption.carry(self.store, fragment, version.theta, applied, (held - tokens) / max(1, held))
 
     def _applied(self, fragment: int) -> tuple[int, Float32 | None]:
-        """Tokens of ours that were merged since the base, and their Δ as sent, if it is still known. (The verdict on
-        our contribution is read before the version that contains it is fetched.)"""
+        """Return the tokens merged since the base, and their Δ if still kept. Verdicts arrive before versions."""
         tokens = self.ledger.applied(fragment)
         with self._lock:
             encoded = self._sent.get(fragment, {}).get(tokens) if tokens else None
         return tokens, encoded.as_sent() if encoded is not None else None
 
     def _send(self, fragment: int, copy: _Copy) -> bool:
-        """Note a contribution; False if it is of no use any more."""
+        """Record a contribution as sent. Returns False if it is obsolete."""
         if not self.ledger.send(fragment, copy.snapshot):
             return False
         if self._adoption.keeps:
@@ -297,9 +285,9 @@ class Learner:
         if held < call.base:
             return DeclinedCall(call, f"holds version {held} of fragment {call.fragment}, asked for {call.base}")
         if self.ledger.has_parcels(call.fragment):
-            return DeclinedCall(call, "its work was sent by itself")
+            return DeclinedCall(call, "its work was already pushed")
         if self.ledger.closed(call.fragment):
-            return DeclinedCall(call, "its parameters were not finite, and what it had sent has no outcome yet")
+            return DeclinedCall(call, "its parameters were not finite, and its last contribution has no outcome yet")
         if self.ledger.holds(call.fragment) == 0:
             return DeclinedCall(call, "no tokens since the fragment was adopted")
         copy = self._copy(call.fragment)
@@ -308,15 +296,16 @@ class Learner:
         return self._outgoing(call.fragment, call.round, copy, loss)
 
     def lost_to(self, state: records.RunView, timeline: str) -> str | None:
-        """Why our work cannot go on, None if it can: the run in `state` does not know us, or went back to before what
-        we have seen. `timeline`: the one followed so far. If it can, `go_on_under` has to follow at once: until then
-        versions of that one would be adopted. Called in the I/O thread."""
+        """Return a reason if the run has lost this worker or rolled back past its state. Runs in the I/O thread.
+
+        After None, call `go_on_under` immediately, or versions of the old `timeline` would still be adopted.
+        """
         if state.own is None:
             return "unknown to the run"
         name = state.head.timeline
         if name == timeline:
             return None
-        with self._lock:  # what the training thread has not taken by now it never gets
+        with self._lock:  # withhold queued versions from the training thread
             self._versions.clear()
             adopting = dict(self._adopting)
         for fragment, record in enumerate(state.fragments):
@@ -326,19 +315,18 @@ class Learner:
                 other_bits |= coming.version == record.version and coming.digest != record.theta.digest
                 held = max(held, coming.version)
             if other_bits or max([held, *self.ledger.waiting(fragment)]) > record.version:
-                return f"a new timeline ({name}) does not have what fragment {fragment} is based on"
+                return f"a new timeline ({name}) lacks the base version of fragment {fragment}"
             for parcel in (False, True):
                 outcomes = [v for v in state.own.outcomes if v.fragment == fragment and bool(v.parcel) == parcel]
                 known = {(v.parcel or v.base, v.applied, v.tokens) for v in outcomes}
                 oldest = min((number for number, *_ in known), default=0)  # numbers only rise, the newest are kept
-                # One may have come out again in the meantime, with other tokens.
+                # An outcome may have been decided again, with a different token count.
                 if any(told not in known and told[0] >= oldest for told in self.ledger.told(fragment, parcel=parcel)):
                     return f"a new timeline ({name}) lost an outcome of fragment {fragment}"
         return None
 
     def farewell(self) -> Iterator[Outgoing]:
-        """Leaving: a last contribution for each fragment that has tokens and none in flight. Each is made when it is
-        asked for; nothing is adopted any more."""
+        """Lazily yield a last contribution for each fragment that has tokens and nothing in flight."""
         for fragment in range(len(self.ledger)):
             if (last := self._last(fragment)) is not None:
                 with self._lock:

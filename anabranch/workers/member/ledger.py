@@ -1,21 +1,18 @@
-"""The worker's side of the ledger, one page per fragment, in whole tokens, and how far its data is settled.
+"""The worker's token ledger, with one page per fragment, and its progress through leased data.
 
-Every token trains all fragments, so `processed` is one number; what became of a token is a matter of each
-fragment. `pending` = in the parameters or on its way without an outcome; `discarded` = overwritten by an adoption
-before it was sent. The training thread counts steps, snapshots and adoptions, the I/O thread outcomes and
-reports: one lock makes each report consistent with the broadcast number it carries.
+Every token trains all fragments, so `processed` is shared, but outcomes are per fragment. Tokens are `pending` while
+in the parameters or in flight, and `discarded` if overwritten before being sent. Both threads update the ledger; one
+lock keeps each report consistent with its broadcast number.
 
-On one base, work leaves either as the answer to a call, which holds all of it, or in parcels, of which each holds
-what no earlier one had. A parcel's work is taken out of the parameters with the next adoption: it comes back with the
-model.
+On one base, work is sent either as an answer to a call (cumulative) or as pushed updates (`parcels`, incremental).
+The next adoption subtracts pushed work from the parameters, since it returns through the global model.
 
-A data position is *settled* once it is older than the oldest token still pending in any fragment: whatever then
-happens to this worker, nothing of it is lost.
+A data position is *settled* once it precedes every pending token, so that losing this worker cannot lose it.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from threading import Lock
@@ -27,13 +24,13 @@ from anabranch.queue.protocol.messages import OUTCOMES_KEPT, Figures, Held, Leas
 class _Sent(NamedTuple):
     """A contribution on a base that was overwritten, without an outcome."""
 
-    first: int  # tokens processed before the first of its own
+    first: int  # tokens processed before this contribution
     tokens: int
 
 
 @dataclass
 class _Parcel:
-    first: int  # tokens processed before the first of its own
+    first: int  # tokens processed before this update
     tokens: int
     steps: int
     base: int
@@ -48,25 +45,26 @@ class _Page:
     steps: int = 0
     sent: int = 0  # tokens of the newest contribution on this version, 0: none
     steps_sent: dict[int, int] = field(default_factory=dict)  # tokens: steps, of each contribution on this version
-    settled: int | None = None  # tokens that contribution was booked with, None: no outcome yet
+    settled: int | None = None  # tokens credited to that contribution; None until its outcome
     applied: bool = False  # whether it was merged
     closed: bool = False  # nothing more is sent on this version
     restarted: int = -1  # tokens processed when the parameters went back to this version; -1: they did not
     discarded: int = 0
-    told: deque[Outcome] = field(default_factory=lambda: deque(maxlen=OUTCOMES_KEPT))  # the last ones, of answers
-    in_flight: dict[int, _Sent] = field(default_factory=dict)  # by base, which is superseded
+    in_flight: dict[int, _Sent] = field(default_factory=dict)  # by superseded base
     parcels: dict[int, _Parcel] = field(default_factory=dict)  # by number
-    newest: int = 0  # number of the parcel that was sent last
-    parcels_told: deque[Outcome] = field(default_factory=lambda: deque(maxlen=OUTCOMES_KEPT))
+    newest: int = 0  # number of the last pushed update
+    outcomes: defaultdict[bool, deque[Outcome]] = field(  # recent ones, keyed by whether the update was pushed
+        default_factory=lambda: defaultdict(lambda: deque(maxlen=OUTCOMES_KEPT))
+    )
 
     @property
     def inside(self) -> int:
-        """Tokens in the parameters that a parcel has."""
+        """Tokens in the parameters that were already pushed."""
         return sum(parcel.tokens for parcel in self.parcels.values() if parcel.inside)
 
     @property
     def unparcelled(self) -> int:
-        """Tokens in the parameters that no parcel has."""
+        """Tokens in the parameters that were not pushed."""
         return self.tokens - self.inside
 
     @property
@@ -80,7 +78,7 @@ class _Page:
 
     @property
     def kept(self) -> int:
-        """Tokens that are not lost if the parameters are: those of the contribution, as booked or as sent."""
+        """Tokens that survive an overwrite because they were sent or credited."""
         return self.inside + (self.sent if self.settled is None else self.settled)
 
     @property
@@ -99,7 +97,7 @@ class _Page:
         return min([*waiting, processed - self.tokens + self.inside + (self.settled or 0)])
 
     def rebase(self, version: int) -> None:
-        """Note a new base. What was not merged stays in the parameters."""
+        """Record a new base, keeping unmerged work."""
         if self.waits:
             self.in_flight[self.version] = _Sent(0, 0)  # its tokens stay pending here, not there
         self.steps = max(0, self.steps - self.steps_sent.get(self.settled or 0, 0) - self.steps_inside)
@@ -144,13 +142,13 @@ class _Lease:
 
 @dataclass(frozen=True)
 class UnmergedWork:
-    """What a contribution says of itself. It is taken together with its Δ."""
+    """A contribution's metadata, captured together with its Δ."""
 
     base: int
     tokens: int
     steps: int
     figures: Figures
-    parcel: int = 0  # its number; 0: an answer
+    parcel: int = 0  # sequence number of a pushed update; 0 for an answer
 
 
 class Ledger:
@@ -203,7 +201,7 @@ class Ledger:
             return self._pages[fragment].tokens
 
     def snapshot(self, fragment: int) -> UnmergedWork:
-        """The figures that belong to a Δ taken now."""
+        """Capture the metadata for a Δ taken now."""
         with self._lock:
             page = self._pages[fragment]
             figures = Figures(processed=self.processed, discarded=page.discarded, pending=page.pending)
@@ -222,10 +220,9 @@ class Ledger:
             return [*page.in_flight, *([page.version] if page.waits else []), *parcels]
 
     def told(self, fragment: int, *, parcel: bool = False) -> list[Outcome]:
-        """The last outcomes that were told, of answers or of parcels."""
+        """Return the recent outcomes of answers, or of pushed updates."""
         with self._lock:
-            page = self._pages[fragment]
-            return list(page.parcels_told if parcel else page.told)
+            return list(self._pages[fragment].outcomes[parcel])
 
     def send(self, fragment: int, snapshot: UnmergedWork) -> bool:
         """From now on the snapshot's tokens wait for an outcome; False if its base was overwritten meanwhile."""
@@ -234,14 +231,13 @@ class Ledger:
             if page.version != snapshot.base or page.settled is not None or page.closed or page.parcels:
                 return False
             if snapshot.figures.processed <= page.restarted:
-                return False  # it was taken before
+                return False  # the snapshot predates the reset
             page.sent = snapshot.tokens
             page.steps_sent[snapshot.tokens] = snapshot.steps
             return True
 
     def unsent(self, fragment: int) -> int:
-        """How many tokens a parcel could hold now: none while an earlier one is on its way, or after an answer on
-        this base."""
+        """Count the tokens that can be pushed: none while a push is in flight, or after an answer on this base."""
         with self._lock:
             page = self._pages[fragment]
             if page.version < 0 or page.sent or page.unsettled:
@@ -249,7 +245,7 @@ class Ledger:
             return page.unparcelled
 
     def take_parcel(self, fragment: int) -> UnmergedWork:
-        """The figures of a parcel that is taken now. From here on it waits for its outcome."""
+        """Record a pushed update as in flight, and return its metadata."""
         with self._lock:
             page = self._pages[fragment]
             figures = Figures(processed=self.processed, discarded=page.discarded, pending=page.pending)
@@ -259,12 +255,12 @@ class Ledger:
             return UnmergedWork(page.version, tokens, steps, figures, page.newest)
 
     def left_by_parcels(self, fragment: int) -> int:
-        """How many tokens in the parameters no parcel has."""
+        """Count the tokens in the parameters that were not pushed."""
         with self._lock:
             return self._pages[fragment].unparcelled
 
     def has_parcels(self, fragment: int) -> bool:
-        """Whether a call cannot be answered because a parcel has some of the work, or is on its way."""
+        """Whether a pushed update overlaps the current work or is in flight, which prevents answering calls."""
         with self._lock:
             return bool(self._pages[fragment].parcels)
 
@@ -275,15 +271,13 @@ class Ledger:
             return (page.settled or 0) if page.applied else 0
 
     def refused(self, fragment: int) -> bool:
-        """Whether the run refused the work in these parameters for what it is (not finite, too large a step). Carried
-        over to the next version it would be refused again."""
+        """Whether the current work was rejected as non-finite or too large, and so must not be carried over."""
         with self._lock:
             page = self._pages[fragment]
             return bool(page.settled) and not page.applied
 
     def adopt(self, fragment: int, version: int, *, keep: bool = False) -> int:
-        """The fragment has a new base. Returns tokens discarded: none if what was not merged is kept (`keep`), else
-        all that was not sent."""
+        """Record a new base. Returns the tokens discarded: none with `keep`, otherwise all unsent ones."""
         with self._lock:
             page = self._pages[fragment]
             if not keep:
@@ -292,7 +286,7 @@ class Ledger:
             return 0
 
     def restart(self, fragment: int) -> None:
-        """The parameters went back to their base: what was trained since and not sent is discarded."""
+        """Record a reset to the base, which discards unsent work."""
         with self._lock:
             self._pages[fragment].restart(self.processed)
 
@@ -313,17 +307,15 @@ class Ledger:
                 if parcel is None or parcel.settled:
                     return
                 parcel.settled = True
-                page.parcels_told.append((verdict.parcel, verdict.applied, tokens))
                 if not parcel.inside:
                     del page.parcels[verdict.parcel]
             elif page.version == base and page.waits:
                 page.settled, page.applied = tokens, verdict.applied
-                page.told.append((base, verdict.applied, tokens))
             elif (sent := page.in_flight.pop(base, None)) is not None:
-                page.told.append((base, verdict.applied, tokens))
-                page.discarded += max(0, sent.tokens - tokens)  # a newer snapshot replaced the booked one too late
+                page.discarded += max(0, sent.tokens - tokens)  # a newer snapshot arrived too late to count
             else:
                 return
+            page.outcomes[bool(verdict.parcel)].append((verdict.parcel or base, verdict.applied, tokens))
             self.merged[verdict.fragment] += tokens if verdict.applied else 0
 
     def withdraw(self, fragment: int, base: int) -> None:
@@ -334,7 +326,7 @@ class Ledger:
                 page.discarded += sent.tokens
 
     def has_outcome(self, fragment: int, base: int, parcel: int = 0) -> bool:
-        """Whether an answer on `base`, or a parcel, no longer waits."""
+        """Whether the answer on `base`, or the pushed update, is no longer pending."""
         with self._lock:
             page = self._pages[fragment]
             if parcel:
@@ -342,8 +334,7 @@ class Ledger:
             return base not in page.in_flight and not (page.version == base and page.waits)
 
     def read(self, number: int, *, anew: bool = False) -> None:
-        """Note that every broadcast entry up to `number` was taken in. `anew`: under a new timeline, whose numbers
-        may begin below the last ones."""
+        """Record the broadcast position. `anew` lets it move backwards, for a new timeline."""
         with self._lock:
             self._read = number if anew else max(self._read, number)
 
@@ -363,7 +354,7 @@ class Ledger:
             return True
 
     def keep_leases(self, numbers: Iterable[int]) -> list[int]:
-        """Give up all ranges but these, which the run knows as ours; returns those given up."""
+        """Drop all other leases, and return their numbers."""
         with self._lock:
             given_up = sorted(self._leases.keys() - set(numbers))
             for number in given_up:
@@ -392,7 +383,7 @@ class Ledger:
             }
 
     def _settle_leases(self) -> list[Held]:
-        """How far each range is; one that is settled to its end is dropped."""
+        """Return each range's progress, dropping fully settled ranges."""
         settled = min((page.oldest_pending(self.processed) for page in self._pages), default=self.processed)
         held = []
         for number, lease in list(self._leases.items()):
@@ -410,7 +401,7 @@ class Ledger:
             return [Held(number=n, delivered=h.delivered, settled=h.stepped) for n, h in self._leases.items()]
 
     def farewell(self) -> list[Figures]:
-        """The final figures of each fragment. Whatever was not sent is discarded. Called when leaving."""
+        """Discard unsent work and return each fragment's final counters."""
         with self._lock:
             for page in self._pages:
                 page.discarded += page.tokens - page.kept

@@ -1,4 +1,4 @@
-"""What a member says of itself in its log: what it waits for, how training goes, what it did in the end."""
+"""A member's log lines about waits, training progress and the final summary."""
 
 from __future__ import annotations
 
@@ -11,32 +11,34 @@ from anabranch.workers.member.ledger import Ledger
 
 log = logging.getLogger("anabranch.worker")
 
-SAID_AFTER_S = 3.0  # nobody waits longer without being told for what
+SAID_AFTER_S = 3.0  # delay before a wait is first logged
 AGAIN_S = 15.0
-EVERY_S = 15.0  # between two lines while all goes well
+EVERY_S = 15.0  # interval between progress lines
 
 
 class Waiting:
-    """Says in the log what is waited for: once it takes long, and now and then again."""
+    """Logs a long wait, and repeats the line periodically."""
 
     def __init__(self) -> None:
         self.what = ""
-        self._since = self._said_at = time.monotonic()
+        self._since = self._logged_at = time.monotonic()
 
     @property
     def due(self) -> bool:
-        """Whether `on` would say something now, if the same is still waited for."""
+        """Whether `on` would log the current wait now."""
         now = time.monotonic()
-        return now - self._since >= SAID_AFTER_S and (self._said_at < self._since or now - self._said_at >= AGAIN_S)
+        return now - self._since >= SAID_AFTER_S and (
+            self._logged_at < self._since or now - self._logged_at >= AGAIN_S
+        )
 
     def on(self, what: str, so_far: str = "") -> None:
-        """This is waited for now. `so_far`: how much of it has arrived."""
+        """Set the current wait, with an optional progress text."""
         if what != self.what:
-            self.what, self._since, self._said_at = what, time.monotonic(), 0.0
+            self.what, self._since, self._logged_at = what, time.monotonic(), 0.0
         elif self.due:
-            self._said_at = time.monotonic()
+            self._logged_at = time.monotonic()
             there = f": {so_far}" if so_far else ""
-            log.info("waiting: %s%s (for %.0f s)", what, there, self._said_at - self._since)
+            log.info("waiting: %s%s (for %.0f s)", what, there, self._logged_at - self._since)
 
     def over(self) -> None:
         self.what = ""
@@ -55,19 +57,19 @@ def part_of(sizes: Sequence[int], there: Sequence[bool], spent_s: float) -> str:
 
 
 class MemberLog:
-    """The figures of one process over all of its incarnations, as lines for people."""
+    """Formats a process's totals across all of its incarnations."""
 
     def __init__(self, vitals: Vitals) -> None:
         self._vitals = vitals
         self._began = time.monotonic()
-        self._past = 0, 0, 0.0  # of incarnations that are over: steps, tokens, tokens merged
+        self._past = 0, 0, 0.0  # steps, tokens and merged tokens of past incarnations
         self._told = 0, self._began  # tokens at the last line, and when
         self._yielded_s = 0.0  # until then
         self._heldout = -1
         self._summed = False
 
     def over(self, ledger: Ledger, sizes: Sequence[int]) -> None:
-        """Add the figures of an incarnation that is over."""
+        """Add the counters of an incarnation that has ended."""
         self._past = self._totals(ledger, sizes)
 
     def _totals(self, ledger: Ledger | None, sizes: Sequence[int]) -> tuple[int, int, float]:
@@ -79,7 +81,7 @@ class MemberLog:
         return steps + ledger.steps, tokens + ledger.processed, merged + mine
 
     def line(self, ledger: Ledger, sizes: Sequence[int], *, run_tokens: int, paused: bool) -> str | None:
-        """How training goes; None if there is nothing new to say."""
+        """Return a progress line, or None if nothing has changed."""
         vitals, now = self._vitals, time.monotonic()
         run = f"; the run has merged {run_tokens:,} tokens"
         if vitals.heldout_loss is not None:
@@ -90,7 +92,7 @@ class MemberLog:
         steps, tokens, merged = self._totals(ledger, sizes)
         before, at = self._told
         if tokens == before and not (paused or vitals.idle):
-            why = ": waits for data, which the run hands out" if vitals.hungry else ""
+            why = ": waiting for the run to assign data" if vitals.waiting_for_data else ""
             return None if tokens == 0 else f"no step for {now - at:.0f} s{why}{run}"
         self._told = tokens, now
         parts = [f"step {steps:,}"]
@@ -100,22 +102,22 @@ class MemberLog:
         parts.append(f"{merged / tokens:.0%} merged" if tokens else "nothing trained yet")
         if (yielded_s := vitals.yielded_s - self._yielded_s) > 0:
             self._yielded_s = vitals.yielded_s
-            parts.append(f"gave way to requests for {yielded_s / max(now - at, 1e-9):.0%} of the time")
+            parts.append(f"yielded to requests for {yielded_s / max(now - at, 1e-9):.0%} of the time")
         if vitals.idle:
-            parts.append("waits for data")
+            parts.append("waiting for data")
         if paused:
             parts.append("no rounds open: the run is paused")
         return ", ".join(parts) + run
 
     def summary(self, ledger: Ledger | None, sizes: Sequence[int], bytes_sent: int, why: str) -> None:
-        """Say once in the log what this process did, however it ends."""
+        """Log the final summary, at most once."""
         if self._summed:
             return
         self._summed = True
         steps, tokens, merged = self._totals(ledger, sizes)
         did = "nothing trained"
         if self._vitals.heldout_loss is not None:
-            did = f"held-out loss {self._vitals.heldout_loss:.3f} in the end"
+            did = f"final held-out loss {self._vitals.heldout_loss:.3f}"
         elif tokens:
             did = f"{steps:,} steps, {tokens:,} tokens trained ({merged / tokens:.0%} merged)"
             did += f", {bytes_sent / 1e6:.1f} MB sent"

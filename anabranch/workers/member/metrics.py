@@ -1,4 +1,4 @@
-"""What one worker measures, for a Prometheus that scrapes it (`--metrics-port`); docs/metrics.md lists it."""
+"""A worker's Prometheus endpoint (`--metrics-port`). docs/metrics.md lists the metrics."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from anabranch.errors import UsageError
 
 PREFIX = "anabranch_worker_"
 
-#: Name without the prefix: what it is. A total is a counter.
+#: Help texts by name without the prefix. Names that end in `_total` are counters.
 FIGURES = {
-    "joined": "1 while it takes part in a run",
+    "joined": "1 while the worker is in a run",
     "steps_total": "training steps since it joined",
     "step_seconds": "average time of a step",
     "tokens_trained_total": "tokens trained on since it joined",
     "loss": "training loss",
     "training_seconds_total": "time spent in steps",
-    "resting_seconds_total": "time spent resting for a duty cycle, or for requests",
+    "resting_seconds_total": "time spent idle for a duty cycle or for inference requests",
     "sent_bytes_total": "payload sent",
     "memory_bytes": "resident memory of the process",
-    "pressure_ratio": "how busy its machine is with requests",
+    "pressure_ratio": "inference load of the machine, from 0 to 1",
 }
 
 Figures = Mapping[str, float | None]  # by name; None: not known
@@ -46,7 +46,7 @@ class _Worker(Collector):
 
 @contextmanager
 def exposed(figures: Callable[[], Figures], host: str, port: int | None) -> Iterator[None]:
-    """Answer scrapes until the block ends; `port` None: do not. `UsageError` for a port that is taken."""
+    """Serve metrics during the block, unless `port` is None. Raises `UsageError` if the port is taken."""
     if port is None:
         yield
         return

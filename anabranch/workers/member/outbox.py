@@ -1,7 +1,6 @@
-"""What one incarnation sends: contributions, kept until they have an outcome, and refusals.
+"""Sends an incarnation's contributions and declines, and keeps each contribution until it has an outcome.
 
-An outbox lives as long as its incarnation. Uploads carry a TTL that is refreshed while the outcome is unknown;
-after a gap everything without an outcome is sent again (a repeat is harmless).
+Payload TTLs are refreshed until then. After a broadcast gap, pending contributions are resent, which is idempotent.
 """
 
 from __future__ import annotations
@@ -29,10 +28,7 @@ Post = Callable[[messages.Message], Awaitable[None]]
 
 
 class Outbox:
-    """Sends in the order submitted, one at a time, so that a fragment's contributions arrive in order.
-
-    On a slow network they may come faster than they go: of each fragment only the newest waits.
-    """
+    """Sends one item at a time, in order. On a slow link, only each fragment's newest contribution stays queued."""
 
     def __init__(
         self,
@@ -46,8 +42,7 @@ class Outbox:
         on_free: Callable[[], None],
         transfers: Transfers,
     ) -> None:
-        """`post` puts a message into the worker's inbox; `ttl_s` is that of uploads. `on_sent` is told bytes;
-        `on_free` is called when nothing is left to send. `transfers` measures uploads."""
+        """`on_sent` receives the size of each upload, and `on_free` is called when the queue becomes empty."""
         self._connection = connection
         self._payloads = payloads
         self._incarnation = incarnation
@@ -57,14 +52,14 @@ class Outbox:
         self._on_sent = on_sent
         self._on_free = on_free
         self._transfers = transfers
-        self._queue: asyncio.Queue[int | DeclinedCall] = asyncio.Queue()  # a number: of the fragment that waits
+        self._queue: asyncio.Queue[int | DeclinedCall] = asyncio.Queue()  # an int is a key of `_waiting`
         self._waiting: dict[int, Outgoing] = {}  # by fragment
-        self._under_way: tuple[int, int] | None = None  # fragment and base of what is being uploaded
-        # By its key; without its bytes if these are not kept.
+        self._under_way: tuple[int, int] | None = None  # fragment and base of the current upload
+        # Sent contributions by key, with their payloads if kept.
         self._unsettled: dict[tuple[int, int, int], tuple[messages.Contribution, memoryview | None]] = {}
 
     def submit(self, item: Outgoing | DeclinedCall) -> None:
-        """Hand over what the learner gave. Call it in the I/O thread (`loop.call_soon_threadsafe`)."""
+        """Queue an item from the learner. Must be called in the I/O thread."""
         if isinstance(item, DeclinedCall):
             self._queue.put_nowait(item)
             return
@@ -93,8 +88,7 @@ class Outbox:
                     self._on_free()
 
     def _was_sent(self, fragment: int, base: int) -> bool:
-        """Whether a contribution on this base has an outcome or waits for one, which then holds for all of its
-        tokens."""
+        """Whether a contribution on this base is in flight. Its outcome then covers all of that base's tokens."""
         return self.sent(fragment, base) or self._under_way == (fragment, base)
 
     async def flush(self) -> None:
@@ -125,21 +119,21 @@ class Outbox:
         if earlier is not None:
             await self._discard(earlier[0].claim)
         if item.needed_again:
-            await off_loop(4 * encoded.size, encoded.as_sent)  # now, so that the training thread finds it done
+            await off_loop(4 * encoded.size, encoded.as_sent)  # decode now, to spare the training thread
 
     def sent(self, fragment: int, base: int) -> bool:
         """Whether an answer on this base waits for its outcome."""
         return (fragment, base, 0) in self._unsettled
 
     def settle(self, verdicts: Sequence[messages.Verdict]) -> list[messages.Claim]:
-        """Note outcomes in the ledger. Returns payloads that nobody needs any more."""
+        """Record outcomes in the ledger, and return the payloads that can be deleted."""
         done = []
         for verdict in verdicts:
             if verdict.incarnation != self._incarnation:
                 continue
             key = verdict.fragment, verdict.base, verdict.parcel
             if not verdict.applied and not self._ledger.has_outcome(*key):
-                late = verdict.reason.startswith(("late", "stale"))  # happens to the best; the share merged tells
+                late = verdict.reason.startswith(("late", "stale"))  # routine, and visible in the merged share
                 level = logging.DEBUG if late else logging.WARNING
                 log.log(level, "fragment %d rejected: %s", verdict.fragment, verdict.reason)
             self._ledger.outcome(verdict)
@@ -148,7 +142,7 @@ class Outbox:
         return done
 
     async def discard(self, claims: Sequence[messages.Claim]) -> None:
-        """Delete payloads. If that fails, they expire by themselves."""
+        """Delete payloads. If that fails, their TTL removes them."""
         for claim in claims:
             await self._discard(claim)
 
@@ -158,8 +152,7 @@ class Outbox:
             await self.send_again(*key)
 
     async def send_again(self, fragment: int, base: int, parcel: int = 0) -> None:
-        """Send a contribution again, whose message or payload may be lost or cannot be reached from the synchronizer.
-        Now the payload goes by the run's own server."""
+        """Resend a contribution that the synchronizer could not read, this time through the main server."""
         if (sent := self._unsettled.get((fragment, base, parcel))) is None:
             return
         message, data = sent
@@ -179,6 +172,6 @@ class Outbox:
                 await self._connection.persist(refresh, "refresh a payload")  # bounded: its connection may be dead
 
     async def _discard(self, claim: messages.Claim) -> None:
-        with suppress(ServerError, *STALL):  # it runs out by itself
+        with suppress(ServerError, *STALL):  # the TTL will remove it
             async with asyncio.timeout(REPLY_S):
                 await self._payloads.delete(claim)

@@ -1,7 +1,4 @@
-"""What a training thread hands over to be sent: a Δ with the work that is in it, or that there is none.
-
-A Δ is encoded by the I/O side (`EncodedDelta`), so that the training thread goes on at once.
-"""
+"""Contributions and declines passed to the I/O thread, which encodes Δ so that training need not wait."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ class EncodedDelta:
     """One Δ, flat float32 [size], and its bytes. Each is computed once, by whichever thread needs it first."""
 
     def __init__(self, codec: Codec, delta: Float32 | ComingDelta, exact: int = 0) -> None:
-        """`exact` as in `encode`. `delta` must not be changed by anybody else from now on."""
+        """Take ownership of `delta`. See `encode` for `exact`."""
         self.codec: Codec = codec
         self.size = delta.size
         self._exact = exact
@@ -47,7 +44,7 @@ class EncodedDelta:
 
 
 def work_of(parcels: Sequence[EncodedDelta]) -> Float32 | None:
-    """The Δ of several parcels together, as sent; None if there is none."""
+    """Sum the decoded pushed updates, or return None if there are none."""
     if not parcels:
         return None
     total = parcels[0].as_sent().copy()
@@ -57,15 +54,16 @@ def work_of(parcels: Sequence[EncodedDelta]) -> Float32 | None:
 
 
 def finite(loss: float | None) -> float | None:
-    """A loss as messages take it: training that diverges is no reason to fall silent."""
+    """Map a non-finite loss to None, so that a diverged worker can still send valid messages."""
     return loss if loss is not None and math.isfinite(loss) else None
 
 
 @dataclass(frozen=True)
 class Outgoing:
-    """A Δ on its way to the I/O thread. `round` 0: nobody called for it, it is a farewell or a parcel.
-    `needed_again`: it may be asked for as it was sent, when its work is taken out of the parameters. `kept`: its
-    bytes stay here until it has an outcome, to be sent again if the server loses them."""
+    """A contribution for the I/O thread. `round` is 0 for pushed updates and last contributions.
+
+    `needed_again` means that adoption will need the decoded Δ. `kept` retains the bytes for a resend.
+    """
 
     fragment: int
     round: int
@@ -78,7 +76,7 @@ class Outgoing:
     kept: bool = True
 
     def message(self, incarnation: int, claim: messages.Claim) -> messages.Contribution:
-        """Its envelope, once the Δ lies where `claim` says."""
+        """Build the message for the uploaded payload `claim`."""
         done = self.snapshot
         return messages.Contribution(
             incarnation=incarnation,

@@ -1,4 +1,4 @@
-"""Registering: who joins asks for an incarnation, and repeats that until there is an answer. In the I/O thread."""
+"""Registration: requests an incarnation and retries until the synchronizer answers. Runs in the I/O thread."""
 
 from __future__ import annotations
 
@@ -23,16 +23,15 @@ from anabranch.workers.member.broadcast import Broadcast
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.log_lines import Waiting
 
-LABEL_LIMIT = 200  # characters: what a message takes
+LABEL_LIMIT = 200  # characters, as in the wire format
 
 
 def default_name(role: str = "worker") -> str:
-    """A name for a member nobody named."""
     return f"{role}-{secrets.token_hex(3)}"
 
 
 def name_for(url: RunUrl, given: str | None, role: str = "worker") -> str:
-    """The name given, else that of the invitation, else one made up. `UsageError` if an invitation is for another."""
+    """Return the explicit, invited or a generated name. Raises `UsageError` if the first two differ."""
     invited = url.invitation.name if url.invitation is not None else None
     if given and invited and given != invited:
         raise UsageError(f"--name {given!r}: this URL is the invitation of {invited!r}; leave the name out")
@@ -41,18 +40,20 @@ def name_for(url: RunUrl, given: str | None, role: str = "worker") -> str:
 
 @dataclass(frozen=True)
 class Identity:
-    """Who joins."""
+    """The attributes that a member registers with."""
 
     name: str
     label: str = ""
     role: Literal["worker", "evaluator"] = "worker"
     device: str = ""
     can_init: bool = True  # whether its model may become version 0
-    task: str = ""  # that it trains, as in `task.name`; "": a loop of its own
+    task: str = ""  # as in `task.name`; "" for a custom loop
 
     def __post_init__(self) -> None:
         if not re.fullmatch(ID_PATTERN, self.name) or self.name.startswith(SYNCHRONIZER):
-            raise UsageError(f"--name {self.name!r}: 1 to 64 of A-Z a-z 0-9 . _ - are allowed, the first not a _")
+            raise UsageError(
+                f"--name {self.name!r}: 1 to 64 of A-Z a-z 0-9 . _ - are allowed, and it must not start with _"
+            )
         if len(self.label) > LABEL_LIMIT:
             raise UsageError(f"--label: {len(self.label)} characters, at most {LABEL_LIMIT} are allowed")
 
@@ -60,15 +61,15 @@ class Identity:
 log = logging.getLogger("anabranch.worker")
 
 REPEAT_S = 0.25
-RARER, RAREST_S = 1.5, 2.0  # thousands may be waiting: each knocks more and more rarely
-REFUSED_HEARTBEATS = 6.0  # how long a passing refusal is waited for
-FULL_HEARTBEATS = 60.0  # between two requests to a run that is full: all members read each answer, perhaps for days
-JITTER = 0.75, 1.25  # of the time until it is asked again: many may have come at the same moment
+RARER, RAREST_S = 1.5, 2.0  # backoff between knocks, since thousands of members may be waiting
+REFUSED_HEARTBEATS = 6.0  # how long a temporary refusal is retried
+FULL_HEARTBEATS = 60.0  # retry interval for a full run; long, because all members read every refusal
+JITTER = 0.75, 1.25  # spreads the retries of members that started together
 
 
 @dataclass(frozen=True)
 class Admission:
-    """What an incarnation begins with. `broadcast` is read from a place before its registration."""
+    """A successful registration. `broadcast` is positioned before the request."""
 
     number: int
     nonce: bytes
@@ -77,7 +78,7 @@ class Admission:
 
 
 class Registration:
-    """One request to be let in. Only its `Admission` is kept afterwards."""
+    """One request for admission."""
 
     def __init__(
         self,
@@ -91,7 +92,7 @@ class Registration:
         self._connection = connection
         self._record = record
         self._layout = layout
-        self._nonce = secrets.token_bytes(16)  # tells two processes of one name apart, and two lives of one
+        self._nonce = secrets.token_bytes(16)  # distinguishes processes and incarnations with the same name
         self._request = messages.Register(
             nonce=self._nonce,
             name=identity.name,
@@ -112,22 +113,21 @@ class Registration:
         self._ask_every = 1.0  # heartbeats
 
     async def answer(self) -> Admission | messages.Stop:
-        """Wait for the synchronizer's answer.
+        """Wait for the synchronizer's answer. Raises `MemberRefused`.
 
-        A refusal that may pass is waited out for a while. A worker that was killed and started again has to wait
-        until its former self has expired; that one ages only while somebody leads, and begins anew with each new
-        leader. For a place in a run that is full it waits as long as it takes. Raises `MemberRefused`.
+        Temporary refusals are retried: a restarted worker must wait for its old incarnation to expire, and that timer
+        runs only under a leader and restarts with each new one. A full run is retried indefinitely.
         """
         await self._broadcast.to_end()
         ask_at = 0.0
         while True:
             if time.monotonic() >= ask_at:
-                # While nobody leads, the first request is enough: it waits there, perhaps for weeks.
+                # Without a leader, the first request stays queued, so repeats would only pile up.
                 if ask_at == 0.0 or await self._connection.is_led():
                     await self._connection.post(self._request, self._record.schema)
                 ask_at = time.monotonic() + self._ask_every * self._heartbeat_s * random.uniform(*JITTER)
             if self._refused_at is None:
-                self._waiting.on(f"run {self._connection.keys.run} lets us in; perhaps no synchronizer leads it now")
+                self._waiting.on(f"admission to run {self._connection.keys.run}; its synchronizer may be down")
             for message in await self._ask():
                 match message:
                     case messages.Welcome(incarnation=number) if message.nonce == self._nonce:
@@ -136,9 +136,9 @@ class Registration:
                             "joined run %s as %s, incarnation %d", self._connection.keys.run, message.name, number
                         )
                         return Admission(number, self._nonce, self._record, self._broadcast)
-                    case messages.Stop():  # nobody may be left who could answer
+                    case messages.Stop():  # a stopped run may never answer
                         return message
-                    case messages.Closed() if self._ask_every > 1.0:  # there may be a place
+                    case messages.Closed() if self._ask_every > 1.0:  # a slot may have opened
                         ask_at = time.monotonic()
                     case messages.Refused() if message.nonce == self._nonce:
                         if self._is_final(message, await self._connection.term()):
@@ -146,7 +146,7 @@ class Registration:
                         self._waiting.on(f"{message.reason}. {self._outlook(message)}")
 
     async def _ask(self) -> list[messages.Message]:
-        """Make the synchronizer look into our inbox, and read what it says soon after that."""
+        """Notify the synchronizer of the request, and read the next broadcast entries."""
         connection = self._connection
         if (now := time.monotonic()) >= self._knock_at:
             await connection.persist(
@@ -161,8 +161,8 @@ class Registration:
 
     def _outlook(self, message: messages.Refused) -> str:
         if _is_full(message):
-            return "We join once a member has left"
-        return f"Whether that changes is looked at for {REFUSED_HEARTBEATS * self._heartbeat_s:.0f} s"
+            return "Joining when a member leaves"
+        return f"Retrying for {REFUSED_HEARTBEATS * self._heartbeat_s:.0f} s"
 
     def _is_final(self, message: messages.Refused, term: object) -> bool:
         now = time.monotonic()
@@ -191,5 +191,5 @@ async def refusal(connection: RunConnection, layout: Layout, message: messages.R
     if record is not None and record.layout is not None:
         difference = layout.first_difference(record.layout)
         if difference is not None:
-            return LayoutMismatch(f"this model is not the run's: {difference}")
+            return LayoutMismatch(f"this model differs from the run's: {difference}")
     return MemberRefused(f"run {connection.keys.run!r} refused {connection.name!r}: {message.reason}")

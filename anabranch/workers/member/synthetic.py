@@ -27,8 +27,8 @@ from anabranch.workers.member.data_ranges import DataFeed
 from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.member.registration import Identity
 
-IDLE_S = 0.005  # between two looks at the mailboxes while there is nothing to train
-UNREADY_S = 0.25  # the same before there is a model: something is left there first, and hundreds may be waiting
+IDLE_S = 0.005  # polling interval while there is nothing to train
+UNREADY_S = 0.25  # longer before the model arrives: that wakes the worker anyway, and hundreds may be waiting
 
 
 class NumpyStore:
@@ -97,7 +97,7 @@ class SyntheticOptions:
 
 
 Train = Callable[[NumpyStore, int], float | None]
-"""What one simulated step, of that number, does to `store.theta`; returns a loss or None."""
+"""Applies the step with this number to `store.theta`, and returns a loss or None."""
 
 
 def decay(store: NumpyStore, step: int) -> float | None:
@@ -141,7 +141,7 @@ class SyntheticWorker:
         can_init: bool = True,
         serving: Source | None = None,
     ) -> None:
-        self._changed = asyncio.Event()  # something was left in the mailboxes
+        self._changed = asyncio.Event()  # a call, version or stop arrived
         identity = Identity(name, label="synthetic", device="none", can_init=can_init, task=SYNTHETIC)
         self.client = Client(url, identity, on_change=self._changed.set, serving=serving)
         self.store: NumpyStore | None = None
@@ -162,8 +162,7 @@ class SyntheticWorker:
         reason: Callable[[], str | None] = lambda: None,
         on_joined: Callable[[], None] = lambda: None,
     ) -> None:
-        """Join, take part until the run stops or `ending()`, say farewell (within `drain_s()`, for that `reason()`),
-        and return."""
+        """Train until the run stops or `ending()` is true, then leave within `drain_s()`."""
         async with AsyncExitStack() as stack:
             record = await self.client.open(stack)
             layout = record.layout or SyntheticOptions.parse(record.spec.task.options).layout(record.spec)
@@ -190,7 +189,7 @@ class SyntheticWorker:
         reason: Callable[[], str | None],
         on_joined: Callable[[], None],
     ) -> None:
-        """What the training side does, from joining to leaving."""
+        """Run the training side, from joining to leaving."""
         await self.client.joined.wait()
         on_joined()
         await self._loop(store, ending)
@@ -203,11 +202,11 @@ class SyntheticWorker:
         await self.client.leave(self.client.over or reason() or "done", drain_s())
 
     async def _loop(self, store: NumpyStore, ending: Callable[[], bool]) -> None:
-        """Steps on the event loop's time; boundaries as a training thread would have them."""
+        """Simulate a training thread's steps and boundaries on the event loop."""
         client = self.client
         if self._data is not None and (life := client.life) is not None:
-            seed, hungry = life.record.spec.seed, client.range_requests.hungry
-            self._feed = DataFeed(self._data.items, self._data.fingerprint, seed, life.ledger, hungry)
+            seed, wake = life.record.spec.seed, client.range_requests.wake
+            self._feed = DataFeed(self._data.items, self._data.fingerprint, seed, life.ledger, wake)
             client.feed(self._feed)
         self._began = self._last = time.monotonic()
         while not ending() and client.over is None:

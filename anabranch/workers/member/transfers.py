@@ -1,5 +1,4 @@
-"""How long one fragment is on this worker's network: it tells the run whether to call it or to let it send by
-itself."""
+"""Measures the transfer time of a fragment, which the run uses to put slow workers into push mode."""
 
 from __future__ import annotations
 
@@ -9,18 +8,17 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Literal
 
-KEPT = 4  # samples of each way, of which the shortest counts: an outage or a busy machine is no slow network
+KEPT = 4  # samples per direction; the minimum counts, which filters out outages and CPU stalls
 ENOUGH = 2
-TINY = 0.5  # of an average fragment: below that it is the delay that is measured
+TINY = 0.5  # fraction of an average fragment below which latency dominates a sample
 
 Way = Literal["up", "down"]
 
 
 class Transfers:
-    """Measures uploads and downloads of fragments. Several at once share the network: they are one sample."""
+    """Times uploads and downloads. Overlapping transfers share the link, so they form one sample."""
 
     def __init__(self, sizes: Sequence[int]) -> None:
-        """`sizes` of the fragments."""
         self._average = sum(sizes) / max(1, len(sizes))
         self._under_way = {"up": 0, "down": 0}
         self._began = {"up": 0.0, "down": 0.0}
@@ -29,7 +27,7 @@ class Transfers:
 
     @contextmanager
     def measured(self, way: Way, size: int) -> Iterator[None]:
-        """Around one transfer; what fails is not counted."""
+        """Time one transfer. Failed transfers are ignored."""
         if not self._under_way[way]:
             self._began[way], self._moved[way] = time.monotonic(), 0
         self._under_way[way] += 1
@@ -44,12 +42,12 @@ class Transfers:
 
     @property
     def upload_s(self) -> float:
-        """Of an average fragment; 0: not known yet."""
+        """The upload time of an average fragment, or 0 if unknown."""
         return self._takes_s("up")
 
     @property
     def transfer_s(self) -> float:
-        """The same, the slower way."""
+        """The transfer time in the slower direction."""
         return max(self._takes_s("up"), self._takes_s("down"))
 
     def _takes_s(self, way: Way) -> float:

@@ -1,9 +1,7 @@
-"""Inner optimizer state from a peer (`--warm-start`): asking as a joiner, giving as a peer. In the I/O thread.
+"""Requests and serves inner optimizer state for `--warm-start`, in the I/O thread.
 
-The training thread looks at `wanted` and `arrived` at its step boundaries, and answers with `give` and `tried`.
-
-A state travels in parts, one payload for each fragment, so that nobody needs room for all of it. Then a list of their
-claims is offered.
+The training thread checks `wanted` and `arrived` at step boundaries, and replies with `give` and `tried`. State is
+sent as one payload per fragment to bound memory use, and offered as a list of blob references.
 """
 
 from __future__ import annotations
@@ -24,14 +22,14 @@ from anabranch.workers.member.connection import RunConnection
 log = logging.getLogger("anabranch.worker")
 
 PART = "optimizer part"  # codec of a payload: safetensors, see `optimizer_state`
-PARTS = "optimizer parts"  # of the msgpack list of their claims
+PARTS = "optimizer parts"  # codec of the msgpack list of their references
 TRIES = 3
 PATIENCE_S = 20.0  # for one try: a peer answers at a step boundary, and uploads
-SHARED_S = 30.0  # for so long a state is good enough for the next joiner, too
-UPLOAD_S = 60.0  # what takes longer is not sent
-TTL_S = 180.0  # of a payload, after it was uploaded
-WAIT_S = 20.0  # a joiner waits at most so long before its first step
-_LATE = 2  # times without an answer until a peer is not asked again
+SHARED_S = 30.0  # an upload is reused for other joiners for this long
+UPLOAD_S = 60.0  # upload timeout
+TTL_S = 180.0
+WAIT_S = 20.0  # maximum delay of a joiner's first step
+_LATE = 2  # a peer is skipped after this many timeouts
 
 Post = Callable[[messages.Message], Awaitable[None]]
 Parts = Iterator[memoryview]
@@ -39,7 +37,7 @@ Parts = Iterator[memoryview]
 
 @dataclass(frozen=True)
 class Part:
-    """One of a peer's state, for the training thread."""
+    """One fragment of a peer's state, for the training thread."""
 
     data: memoryview
     first: bool
@@ -47,42 +45,42 @@ class Part:
 
 
 class StateStore(Protocol):
-    """What a session's optimizer keeps, wherever that is: for step boundaries."""
+    """Access to a session's possibly sharded optimizer state, at step boundaries."""
 
     def parts(self) -> Parts:
-        """Copy it. The parts are made of that copy one after the other, in another thread. Raises `StateUnusable`."""
+        """Snapshot the state. Another thread serializes the parts lazily. Raises `StateUnusable`."""
 
     def take(self, part: Part) -> int | None:
-        """Take over a part of a peer's. Our optimizer has it with the last one: for how many parameters. Raises
-        `StateUnusable`, and then our optimizer is as before."""
+        """Accept a part. The last one loads the state and returns the number of parameters covered. Raises
+        `StateUnusable`, leaving the optimizer unchanged."""
 
     def drop(self) -> None:
-        """Forget the parts that were taken: there will be no last one."""
+        """Discard the parts of an incomplete state."""
 
 
 def limit_bytes(fragments: Sequence[Fragment]) -> int:
-    """What a part of a peer's state may have at most: four values of eight bytes per parameter, and a header."""
+    """Return the size limit of a part: four 8-byte values per parameter, plus a header."""
     return max(32 * fragment.size + 4096 * len(fragment.tensors) for fragment in fragments) + 65_536
 
 
 class WarmStart:
-    """What one incarnation asks of peers, and gives to them."""
+    """One incarnation's side of warm starts, as a joiner and as a peer."""
 
     def __init__(
         self, connection: RunConnection, incarnation: int, post: Post, on_change: Callable[[], None], *, wished: bool
     ) -> None:
-        """`wished`: ask for a state when joining a run that is under way. `on_change` wakes the training thread."""
+        """`wished` enables requesting a state. `on_change` wakes the training thread."""
         self._connection = connection
         self._incarnation = incarnation
         self._post = post
-        self.wanted = False  # a copy of our state, at the next boundary
-        self.arrived: Part | None = None  # of a peer's, to be tried at the next boundary
+        self.wanted = False  # the next boundary must snapshot the local state
+        self.arrived: Part | None = None  # the next boundary must load this part
         self.over = not wished  # nothing will arrive any more
-        self.in_vain = False  # parts that were taken are of no use: to be dropped at the next boundary
+        self.in_vain = False  # the next boundary must drop the parts received so far
         self._on_change = on_change
         self._offers: asyncio.Queue[messages.PeerState] = asyncio.Queue()
         self._tried: asyncio.Queue[str | None] = asyncio.Queue()
-        self._asked: dict[int, int] = {}  # incarnations that were asked on our behalf: times without an answer
+        self._asked: dict[int, int] = {}  # timeouts by peer incarnation
         self._not_from: dict[int, None] = {}
         self._for: set[int] = set()  # incarnations that wait for ours
         self._busy = False  # from wanting a copy to the end of its upload
@@ -104,7 +102,7 @@ class WarmStart:
                     self._offers.put_nowait(message)
 
     async def seek(self, fragments: Sequence[Fragment]) -> None:
-        """Ask peers until a state was taken over, or nobody can help. `fragments`: what it has to be about."""
+        """Ask peers until a state is loaded or no candidate is left."""
         taken = False
         for _ in range(TRIES):
             await self._post(messages.StateRequest(incarnation=self._incarnation, not_from=list(self._not_from)))
@@ -133,16 +131,16 @@ class WarmStart:
                 self._not_from[peer] = None
 
     async def _try(self, offer: messages.PeerState, fragments: Sequence[Fragment]) -> str | None:
-        """Fetch a state and have it taken over, part by part. Returns why that did not work, if it did not."""
+        """Fetch and load a state part by part. Returns the reason on failure."""
         if offer.claim is None:
             return offer.reason
         if offer.claim.codec != PARTS:
-            return f"it is given as {offer.claim.codec!r}, as another release does"
+            return f"it has the format {offer.claim.codec!r} of another release"
         try:
             listed = await self._fetch(offer.claim, len(fragments) * messages.ENVELOPE_LIMIT)
             claims = messages.read_claims(bytes(listed), "parts of an optimizer state")
             if not 0 < len(claims) <= len(fragments) or any(claim.owner != offer.claim.owner for claim in claims):
-                return f"it comes in {len(claims)} parts, not all of them its own, or not 1 to {len(fragments)}"
+                return f"it has {len(claims)} parts; expected 1 to {len(fragments)}, all owned by the peer"
             async with self._connection.blobs.keeping(claims, TTL_S):
                 for number, claim in enumerate(claims, 1):
                     first, last = number == 1, number == len(claims)
@@ -159,18 +157,18 @@ class WarmStart:
         return await self._connection.persist(get, "fetch a peer's optimizer state", bounded=False)
 
     def tried(self, reason: str | None) -> None:
-        """Say what became of `arrived`: None if it was taken over, else why not."""
+        """Report the result of loading `arrived`: None, or the reason for failure."""
         self._tried.put_nowait(reason)
 
     def came_too_late(self) -> None:
-        """Say that `arrived` and what follows it is not needed any more."""
+        """Cancel the transfer, because the state is no longer needed."""
         self.over = True
         self._tried.put_nowait("it came too late")
 
     # --- as a peer ----------------------------------------------------------------------------------------
 
     def _wish_of(self, joiner: int) -> None:
-        """One copy at a time: who asks meanwhile gets the same."""
+        """Register a request. Concurrent requests share one snapshot."""
         self._for.add(joiner)
         if self._busy:
             return
@@ -182,11 +180,11 @@ class WarmStart:
             self._on_change()
 
     def give(self, state: Parts | str) -> None:
-        """Hand over a copy of the optimizer's state, whose parts are made in another thread, or why there is none."""
+        """Queue a state snapshot for upload, or the reason why there is none."""
         self._work.put_nowait(state)
 
     async def serve(self) -> None:
-        """Upload what joiners ask for, until cancelled."""
+        """Answer state requests until cancelled."""
         while True:
             reason = await self._prepare()
             self._busy = False
@@ -198,8 +196,7 @@ class WarmStart:
                 )
 
     async def _prepare(self) -> str:
-        """Upload the state, if the last upload is too old. Returns why there is none. Older uploads expire by
-        themselves: somebody may still fetch one."""
+        """Upload a queued state, and return an error or "". Old uploads may be in use, so they expire by TTL."""
         state = await self._work.get()
         if state is None:
             return ""
@@ -214,7 +211,7 @@ class WarmStart:
                 listed = messages.pack([claim.model_dump() for claim in claims])
                 self._claim = await self._upload(memoryview(listed), PARTS)
         except Exception as error:
-            log.warning("our optimizer state could not be given to a joiner: %r", error)
+            log.warning("could not send the optimizer state to a joining worker: %r", error)
             return f"its state could not be uploaded ({type(error).__name__})"
         self._uploaded_at = time.monotonic()
         return ""

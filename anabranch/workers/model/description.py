@@ -1,4 +1,4 @@
-"""The description of a run's model: what exports and merges need to know besides its tensors.
+"""Model metadata that exports and merges need besides the tensors.
 
 | key | value |
 | --- | --- |
@@ -23,7 +23,7 @@ from anabranch.workers.model.tensors import plain_name, unwrapped
 
 log = logging.getLogger("anabranch.worker")
 
-_SCALE = ("lora_alpha", "alpha_pattern", "use_rslora")  # of PEFT's config; tensors have the rank
+_SCALE = ("lora_alpha", "alpha_pattern", "use_rslora")  # PEFT config keys; the rank is visible in the tensors
 
 
 def described(model: torch.nn.Module) -> dict[str, Any]:
@@ -47,15 +47,14 @@ def _for_export(model: torch.nn.Module) -> dict[str, Any]:
         description = _architecture(inner, config) if hasattr(config, "to_json_string") else {}
         if isinstance(adapters, Mapping):
             description["adapters"] = {name: _plain(adapter.to_dict()) for name, adapter in adapters.items()}
-    except (AttributeError, TypeError, ValueError) as error:  # whatever other libraries make of a config
-        log.info("the model does not describe itself (%s): `anabranch export` will need --config", error)
+    except (AttributeError, TypeError, ValueError) as error:  # third-party configs vary
+        log.info("cannot read the model's config (%s): `anabranch export` will need --config", error)
         return {}
     return description
 
 
 def other_scale(model: torch.nn.Module, run: Mapping[str, Any]) -> str:
-    """How adapters of the model are scaled otherwise than those that the `run` describes; "" if they are not. No
-    tensor tells it."""
+    """Describe how the model's LoRA scaling differs from the run's, or return ""."""
     theirs = run.get("adapters")
     for name, ours in _for_export(model).get("adapters", {}).items():
         if isinstance(theirs, Mapping) and isinstance(first := theirs.get(name), Mapping):  # from another member

@@ -1,14 +1,12 @@
-"""Which parameters of a model are hidden matrices: those that map one layer's features to the next one's.
+"""Finds the hidden matrices that Muon updates.
 
-Hidden are the weights of `nn.Linear`, of convolutions, and of transformers' `Conv1D` (GPT-2's linear layer), those of
-adapters among them, unless they are
+These are the weights of `nn.Linear`, convolutions and transformers' `Conv1D`, including adapters, except for:
 
-* an embedding: the weight of `nn.Embedding` or `nn.EmbeddingBag`, and whatever shares memory with it (tied heads);
-* the output head: all parameters of what a Hugging Face model's `get_output_embeddings()` gives, and all below a
-  module named `head`, `lm_head` or as `HEADS` has it. If there is neither, and no tied head, it is the last linear
-  layer with as many outputs as an embedding has rows.
+- embeddings (`nn.Embedding`, `nn.EmbeddingBag`) and weights tied to them;
+- the output head: `get_output_embeddings()` and modules named in `HEADS`. Without these or a tied head, it is the
+  last linear layer with as many outputs as an embedding has rows.
 
-All else is none: biases, gains, position tables, recurrent weights, whatever is not known here.
+Biases, gains, position tables, recurrent weights and unknown layers are not hidden matrices.
 """
 
 from __future__ import annotations
@@ -25,10 +23,7 @@ HEADS = frozenset({"head", "lm_head", "output_head", "embed_out", "unembed", "un
 
 
 def divide(model: nn.Module) -> tuple[list[nn.Parameter], list[nn.Parameter]]:
-    """What is trained: (hidden matrices, all others), both in the model's order; each shared parameter once.
-
-    Raises `UsageError` if nothing is trained, or if a parameter is sharded, complex or without values.
-    """
+    """Split `trainable(model)` into hidden matrices and other parameters, preserving the order."""
     trained = [parameter for _, parameter in trainable(model)]
     inner = unwrapped(model)
     embeddings = [m.weight for m in inner.modules() if isinstance(m, nn.Embedding | nn.EmbeddingBag)]

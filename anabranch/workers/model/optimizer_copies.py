@@ -1,13 +1,11 @@
-"""Second copies of the parameters, as some optimizers keep them: what is adopted has to reach these, too.
+"""Applies global updates to the parameter copies that some optimizers keep.
 
-Schedule-free AdamW steps from a point `z` of its own, mixed-precision optimizers from float32 masters: a value that
-was only put into the parameter is undone by their next steps. So whatever adoption adds to a parameter is added to
-its copies, which leaves the optimizer where it was relative to the parameter.
+Schedule-free AdamW steps from its own `z`, and mixed-precision optimizers from float32 master weights, which would
+undo a change made only to the parameter. So adoption adds the same change to every copy.
 
-Which tensors are copies is tried out when a session joins, on stand-ins of a few elements: one optimizer of the same
-kind begins at w, one at w + 1, both step with gradients of zero. What then differs by 1 between the two is a place,
-what does not (averages of gradients) is none. A third one adopts in between; if that does not last as long as it does
-for the one that began there, there is a copy that we did not find. Optimizers of torch itself are known.
+Torch's own optimizers are known. Others are probed on tiny dummy parameters: two instances start at w and w + 1 and
+step with zero gradients. State that then differs by 1 is a copy; gradient averages do not differ. A third instance
+adopts the offset midway. If the offset fades faster than in the second, a copy was missed.
 """
 
 from __future__ import annotations
@@ -29,16 +27,15 @@ from anabranch.workers.model.tensors import is_sharded, local
 log = logging.getLogger("anabranch.worker")
 
 OnAdopt = Callable[[dict[str, torch.Tensor]], object]
-"""By parameter name what was added to it, float32 and of its shape; the parameter has it already. Of a sharded one
-this is about the rank's share."""
+"""Receives the float32 change just applied to each parameter (or local shard), by name."""
 
-_STEPS = 30  # without gradients, in which a copy would show
-_WARM_UP = 2  # of them before the adoption: state is made by then
-_FADED = 0.1  # share of what was adopted that may be missing after them: rounding of half precision
+_STEPS = 30  # zero-gradient steps in a probe
+_WARM_UP = 2  # steps before the adoption, which create the state
+_FADED = 0.1  # fraction of the offset that may be lost to half-precision rounding
 _STAND_IN = 4  # elements of a stand-in, at most, in each dimension
-_SMALL = 1 << 24  # elements: up to so many an optimizer that cannot be made anew is copied as a whole
+_SMALL = 1 << 24  # size limit in elements for deep-copying an optimizer that cannot be reconstructed
 _OF_TORCH = {"ASGD": frozenset({"ax"})}
-_KNOWN = ("torch.optim.", "anabranch.")  # modules whose optimizers keep no copies but those
+_KNOWN = ("torch.optim.", "anabranch.")  # their optimizers keep no copies beyond `_OF_TORCH`
 
 _State = tuple[str, Any]  # where a tensor is: ("state", key), ("group", key) or ("attribute", name)
 
@@ -63,7 +60,7 @@ class Copies:
                 yield kept
 
     def move(self, parameter: torch.nn.Parameter, change: torch.Tensor) -> None:
-        """Add to all copies what was added to the parameter. A copy that is not finite becomes the parameter."""
+        """Add the parameter's change to its copies. Non-finite elements are reset to the parameter."""
         live = local(parameter).detach()
         for kept in map(local, self.of(parameter)):
             moved = kept.detach().float() + change.to(kept.device)
@@ -71,7 +68,7 @@ class Copies:
 
 
 class Adopter:
-    """Puts values into parameters, and tells whoever has copies of them."""
+    """Writes values to parameters and their copies, and calls `on_adopt`."""
 
     def __init__(self, copies: Copies | None = None, on_adopt: OnAdopt | None = None) -> None:
         self.copies = copies or Copies()
@@ -79,8 +76,7 @@ class Adopter:
 
     @torch.no_grad()
     def put(self, parts: Iterable[tuple[str, torch.nn.Parameter, torch.Tensor]]) -> None:
-        """(name, parameter, value of any shape): each parameter gets its value; a sharded one gets that of its
-        share."""
+        """Write each (name, parameter, value), reshaping the value to the local shard."""
         changes: dict[str, torch.Tensor] = {}
         for name, parameter, value in parts:
             live = local(parameter)
@@ -99,8 +95,7 @@ class Adopter:
 def adopter_for(
     parameters: Mapping[str, torch.nn.Parameter], optimizer: torch.optim.Optimizer | None, on_adopt: OnAdopt | None
 ) -> Adopter:
-    """For the trained parameters, by name. `on_adopt`: the user writes adoption through himself, so nothing is tried
-    out. Raises `UsageError` if the optimizer keeps copies that cannot be found."""
+    """Build an adopter, probing the optimizer unless the user handles copies in `on_adopt`."""
     if optimizer is None or on_adopt is not None:
         return Adopter(on_adopt=on_adopt)
     return Adopter(find_copies(list(parameters.values()), inner(optimizer)))
@@ -113,8 +108,7 @@ def inner(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
 
 
 def find_copies(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer) -> Copies:
-    """What this optimizer keeps of these parameters; it and they stay as they are. `UsageError` if it keeps something
-    that cannot be found."""
+    """Locate the optimizer's parameter copies without modifying it. Raises `UsageError` if some stay hidden."""
     kind = type(optimizer)
     masters = _masters(parameters, optimizer)
     if kind.__module__.startswith(_KNOWN):
@@ -122,18 +116,18 @@ def find_copies(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Opt
     try:
         with _undisturbed(parameters):
             roots, left = _try_out(parameters, optimizer)
-    except Exception as error:  # whatever an optimizer does with stand-ins is no reason not to train
+    except Exception as error:  # a failed probe must not prevent training
         log.warning(
-            "%s could not be tried out (%s: %s): if it keeps a second copy of the parameters (masters, averages), "
-            "what is adopted may be undone; join(on_adopt=…) is called to write it through",
+            "%s could not be probed (%s: %s): if it keeps a second copy of the parameters (masters, averages), it "
+            "may undo global updates; update that copy with join(on_adopt=…)",
             kind.__qualname__, type(error).__name__, error,
         )  # fmt: skip
         return Copies(optimizer, fixed=masters)
     if left is not None:
         raise UsageError(
-            f"{kind.__qualname__} keeps a second copy of the parameters where it cannot be found: of what is adopted "
-            f"{left:.0%} is left after {_STEPS - _WARM_UP} steps without gradients. Give anabranch.join "
-            "`on_adopt`, a function that writes it through, or use another optimizer"
+            f"{kind.__qualname__} keeps a second copy of the parameters that cannot be found: only {left:.0%} of a "
+            f"global update is left after {_STEPS - _WARM_UP} steps without gradients. Update that copy with "
+            "`on_adopt` in anabranch.join, or use another optimizer"
         )
     found = _collect(parameters, optimizer, roots)
     for parameter, kept in masters.items():
@@ -143,13 +137,13 @@ def find_copies(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Opt
     return found
 
 
-# --- where copies are -----------------------------------------------------------------------------------------
+# --- locating copies ------------------------------------------------------------------------------------------
 
 
 def _masters(
     parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer
 ) -> dict[torch.nn.Parameter, list[torch.Tensor]]:
-    """For parameters that the optimizer does not have: the tensors of the same values that it has instead."""
+    """Find master weights: equal-valued tensors that the optimizer holds in place of the parameters."""
     theirs = [p for group in optimizer.param_groups for p in group["params"]]
     ours = {id(p) for p in parameters}
     known = {id(p) for p in theirs}
@@ -184,12 +178,12 @@ def _matched(
 
 
 def _same(tensor: torch.Tensor, parameter: torch.nn.Parameter) -> bool:
-    live = local(parameter).detach()  # what ranks compare may differ, so none waits for another
+    live = local(parameter).detach()  # stay local: ranks may compare different tensors
     return torch.equal(local(tensor).detach().to(live.device, live.dtype), live)
 
 
 def _collect(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer, roots: set[_State]) -> Copies:
-    """The copies at `roots`. `UsageError` if it is not clear whose they are."""
+    """Match the tensors at `roots` to parameters. Raises `UsageError` if that fails."""
     found = Copies(optimizer, frozenset(key for where, key in roots if where == "state"))
     theirs = [p for group in optimizer.param_groups for p in group["params"]]
     for root in sorted(roots):
@@ -210,7 +204,7 @@ def _collect(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimi
 
 
 def _elsewhere(optimizer: torch.optim.Optimizer) -> Iterator[tuple[_State, torch.Tensor]]:
-    """Tensors outside of `state`, with what they are kept in: entries of groups, attributes."""
+    """Yield the tensors in group entries and attributes, with their locations."""
     for group in optimizer.param_groups:
         for key, value in group.items():
             if key != "params":
@@ -228,7 +222,7 @@ def _tensors(value: Any, depth: int = 3) -> Iterator[torch.Tensor]:
             yield from _tensors(entry, depth - 1)
 
 
-# --- trying out -----------------------------------------------------------------------------------------------
+# --- probing --------------------------------------------------------------------------------------------------
 
 
 @dataclass
@@ -253,7 +247,7 @@ class _Rehearsal:
 def _try_out(
     parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer
 ) -> tuple[set[_State], float | None]:
-    """Where this kind of optimizer keeps copies, and which share is left of what was adopted if it does not last."""
+    """Return the locations of copies, and the remaining fraction of an adopted update if it fades."""
     make = _maker(parameters, optimizer)
     low, high, adopting = make(0.0), make(1.0), make(0.0)
     for rehearsal in (low, high, adopting):
@@ -265,7 +259,7 @@ def _try_out(
     for below, above, adopted in zip(low.parameters, high.parameters, adopting.parameters, strict=True):
         expected, got = float(_between(below, above)), float(_between(below, adopted))
         if not expected > 0.5:
-            raise ValueError("without gradients it does not leave parameters where they are")
+            raise ValueError("it moves the parameters even with zero gradients")
         if expected - got > _FADED:
             return roots, got / expected
     return roots, None
@@ -295,7 +289,7 @@ def _is_place(low: Any, high: Any) -> bool:
 
 
 def _maker(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer) -> Callable[[float], _Rehearsal]:
-    """A function that makes an optimizer of this kind, whose parameters begin so much higher."""
+    """Return a factory for probes whose parameters start at a given offset."""
 
     def anew(offset: float) -> _Rehearsal:
         takes = inspect.signature(type(optimizer)).parameters
@@ -388,7 +382,7 @@ def in_training(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
 
 @contextmanager
 def _undisturbed(parameters: list[torch.nn.Parameter]) -> Iterator[None]:
-    """In this block the user's random number generators stay as they are."""
+    """Preserve the user's random number generators."""
     devices = sorted({p.device.index or 0 for p in parameters if p.device.type == "cuda"})
     with torch.random.fork_rng(devices=devices):
         yield

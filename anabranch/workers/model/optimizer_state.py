@@ -1,11 +1,7 @@
-"""An optimizer's state as safetensors, by parameter name, so that it can travel to another worker.
+"""Serializes optimizer state as safetensors, by parameter name, for warm starts.
 
-What an optimizer averages about gradients (AdamW's two moments, say) is nearly the same for all workers of a run.
-Only the state of each parameter travels, not the settings of parameter groups: learning rate and weight decay are
-everybody's own.
-
-It travels in parts, one for each fragment. Where the model is sharded over processes, each has its share of the state
-(`sharded_state.py`).
+Gradient statistics such as AdamW's moments are nearly equal across workers. Only per-parameter state is sent, one
+part per fragment; learning rate and weight decay stay local. For sharded models, see `sharded_state.py`.
 """
 
 from __future__ import annotations
@@ -30,7 +26,7 @@ from anabranch.workers.model.tensors import is_sharded, local, share_in, trainab
 log = logging.getLogger("anabranch.worker")
 
 ABOUT = "/about"  # JSON: no parameter has an empty name
-LEAST_COVERED = 0.9  # of what is trained: with less, the joiner warms up by itself
+LEAST_COVERED = 0.9  # fraction of trainable elements that a peer's state must cover
 _NOT_NEGATIVE = {"exp_avg_sq", "max_exp_avg_sq", "square_avg", "sum", "exp_inf", "acc_delta", "row_var", "col_var"}
 
 State = dict[str, torch.Tensor]
@@ -41,7 +37,7 @@ Moments = dict[torch.Tensor, dict[str, Any]]
 
 @dataclass(frozen=True)
 class Share:
-    """What one process has of a value, on the host, and where in the whole of it that is."""
+    """A process's shard of a state tensor, on the host, with its position in the full tensor."""
 
     values: torch.Tensor
     shape: torch.Size
@@ -53,8 +49,8 @@ Shares = dict[str, Share]
 
 
 def copy_state(model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) -> Shares:
-    """A copy of what this process has, to be made at a step boundary. Raises `StateUnusable` if there is nothing."""
-    optimizer = _given(optimizer)
+    """Snapshot the local state at a step boundary. Raises `StateUnusable` if there is none."""
+    optimizer = _required(optimizer)
     copied: Shares = {}
     for name, parameter in trainable(model):
         state = optimizer.state.get(parameter, {})
@@ -63,7 +59,7 @@ def copy_state(model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) 
         for key, value in state.items():
             if isinstance(value, torch.Tensor):
                 if value.ndim and is_sharded(parameter) != is_sharded(value):
-                    raise StateUnusable(f"{_kind(optimizer)} keeps {key!r} of {name!r} in a way of its own")
+                    raise StateUnusable(f"{_kind(optimizer)} keeps {key!r} of {name!r} with unsupported sharding")
                 values = local(value).detach().to("cpu", copy=True).contiguous()
                 copied[f"{name}/{key}"] = Share(values, value.shape, share_in(value))
             elif isinstance(value, (int, float)):
@@ -83,7 +79,7 @@ def parameter_of(path: str) -> str:
 
 
 def pack(shares: Sequence[Shares]) -> memoryview:
-    """The whole for the wire, of what each process has of it. CPU-bound. `StateUnusable` if something is missing."""
+    """Assemble and serialize the shards. CPU-bound. Raises `StateUnusable` if one is missing."""
     if len(shares) == 1:
         return memoryview(save({path: share.values for path, share in shares[0].items()}))
     state: State = {}
@@ -98,7 +94,7 @@ def pack(shares: Sequence[Shares]) -> memoryview:
 
 
 def unpacked(data: memoryview) -> State:
-    """What `pack` made. `StateUnusable` for anything else."""
+    """Invert `pack`. Raises `StateUnusable` for invalid data."""
     try:
         return load(bytes(data))
     except Exception as error:
@@ -106,7 +102,7 @@ def unpacked(data: memoryview) -> State:
 
 
 class OptimizerState:
-    """What the optimizer keeps in this process: all of it, or this rank's share."""
+    """The optimizer state in this process, which may be one rank's shard."""
 
     def __init__(
         self,
@@ -115,19 +111,19 @@ class OptimizerState:
         fragments: Sequence[Sequence[str]],
         copies: frozenset[str] = frozenset(),
     ) -> None:
-        """`fragments`: names of the tensors in each. `copies`: keys that hold copies of the parameter
-        (`optimizer_copies.py`): the peer is elsewhere, so these become copies of ours."""
+        """`copies` names the state keys that hold parameter copies. These are set from the local weights, since the
+        peer's weights differ."""
         self._model, self._optimizer, self._copies = model, optimizer, copies
         self._fragments = [{"", *names} for names in fragments]
         self._taken: Moments = {}
-        self._before: Moments | None = None  # what `finish` replaced
+        self._before: Moments | None = None  # the state before `finish`
 
     def parts(self) -> Parts:
         copied = self.shares()
         return (pack([copied.popleft()]) for _ in range(len(copied)))
 
     def shares(self) -> deque[Shares]:
-        """A copy of what this process has, by fragment."""
+        """Snapshot the local state, split by fragment."""
         copied = copy_state(self._model, self._optimizer)
         return deque({path: copied[path] for path in copied if parameter_of(path) in of} for of in self._fragments)
 
@@ -138,42 +134,39 @@ class OptimizerState:
         return self.finish() if part.last else None
 
     def begin(self) -> None:
-        """Take over a peer's state, unless our optimizer has one already."""
+        """Start loading a peer's state. The local optimizer must have none."""
         self._taken, self._before = {}, None
         self._check_is_new()
 
     def _check_is_new(self) -> None:
-        state = _given(self._optimizer).state
+        state = _required(self._optimizer).state
         if any(_is_warm(state.get(parameter, {})) for _, parameter in trainable(self._model)):
-            raise StateUnusable("our optimizer has a state of its own")
+            raise StateUnusable("the local optimizer already has state")
 
     def check(self, part: State) -> None:
-        """Keep a part of it until `finish`, for the parameters of the same names.
-
-        It is compared with the state that our optimizer makes for a parameter by itself: another kind of optimizer,
-        other keys or shapes, a value that is not finite, a second moment below zero raise `StateUnusable`."""
+        """Validate a part against the local optimizer, and stage it for `finish`. A different class, key or shape, a
+        non-finite value, or a negative second moment raises `StateUnusable`."""
         try:
-            self._taken |= _checked(self._model, _given(self._optimizer), part)
+            self._taken |= _checked(self._model, _required(self._optimizer), part)
         except StateUnusable:
             raise
         except Exception as error:  # it came from somewhere else, and optimizers differ
             raise _unusable(error) from error
 
     def finish(self) -> int:
-        """Give it to our optimizer; for how many parameters. Of less than 90 % of what is trained it is no use:
-        `StateUnusable`, and nothing has changed."""
+        """Load the staged state and return the parameter count. On `StateUnusable`, nothing has changed."""
         self._check_is_new()  # it may have made steps since the first part
         size = sum(parameter.numel() for _, parameter in trainable(self._model))
         covered = sum(parameter.numel() for parameter in self._taken)
         if covered < LEAST_COVERED * size:
-            raise StateUnusable(f"what the peer sent is about {covered / size:.0%} of our parameters only")
+            raise StateUnusable(f"the peer's state covers only {covered / size:.0%} of the parameters")
         taken, self._taken = self._taken, {}
         for parameter, kept in taken.items():
             for key in self._copies & kept.keys():
                 kept[key] = parameter.detach().to(kept[key].dtype, copy=True)
-        self._before = {parameter: dict(kept) for parameter, kept in _given(self._optimizer).state.items()}
+        self._before = {parameter: dict(kept) for parameter, kept in _required(self._optimizer).state.items()}
         try:
-            _apply(_given(self._optimizer), taken)
+            _apply(_required(self._optimizer), taken)
         except Exception as error:
             self.undo()
             raise _unusable(error) from error
@@ -183,9 +176,9 @@ class OptimizerState:
         self._taken = {}
 
     def undo(self) -> None:
-        """Give our optimizer what it had before `finish`, if that gave it anything."""
+        """Revert `finish`, if it ran."""
         if self._before is not None:
-            state = _given(self._optimizer).state
+            state = _required(self._optimizer).state
             state.clear()
             state.update(self._before)
             self._before = None
@@ -194,18 +187,18 @@ class OptimizerState:
 def exchange(
     warm: WarmStart, store: StateStore, soon: Callable[[Callable[[], object]], None], *, wanted: bool
 ) -> bool:
-    """At a step boundary: give our state to a joiner, and take over a part of a peer's if it is `wanted`. Returns
-    whether we have all of it now. `soon` calls something in the I/O thread."""
+    """At a step boundary, serve a state request and load a received part if `wanted`. Returns whether a peer's state
+    is now fully loaded. `soon` schedules a call in the I/O thread."""
     if warm.wanted:
         warm.wanted = False
         try:
             mine: Parts | str = store.parts()
-        except Exception as error:  # whatever optimizer it is: a joiner's wish is no reason to stop training
+        except Exception as error:  # another worker's request must not stop training
             mine = f"{type(error).__name__}: {error}"
         soon(partial(warm.give, mine))
     if (part := warm.arrived) is None:
         return False
-    warm.arrived = None  # not before it was seen: the other thread may bring one meanwhile
+    warm.arrived = None  # clear only after reading, since the I/O thread may set it at any time
     if not wanted:
         log.info("a peer's optimizer state came too late")
         store.drop()
@@ -227,10 +220,8 @@ def forget_spoilt(
     copies: frozenset[str],
     agree: Callable[[list[bool]], list[bool]] = list,
 ) -> int:
-    """After training that diverged: forget what the optimizer keeps of a parameter, where that is not finite. A
-    single NaN in an average would spoil every later step. Returns for how many parameters.
-
-    `agree`: of what holds for this rank's share of each parameter, what holds for all shares."""
+    """Reset non-finite optimizer state, which would corrupt every later step, and return the number of parameters
+    affected. `agree` combines per-parameter flags across ranks."""
     if optimizer is None:
         return 0
     optimizer = inner(optimizer)
@@ -247,11 +238,10 @@ def forget_spoilt(
 def _fresh(
     optimizer: torch.optim.Optimizer, group: dict[str, Any], parameter: torch.nn.Parameter, kept: dict[str, Any]
 ) -> dict[str, Any]:
-    """What our optimizer keeps of such a parameter in the beginning: zeros, if that cannot be tried out. It may take
-    more arguments than it tells, or a closure."""
+    """Return a parameter's initial state, or zeros if probing fails (it may need more arguments or a closure)."""
     try:
         return _template(optimizer, group, parameter)
-    except Exception:  # whatever optimizer it is: training has to go on
+    except Exception:  # training must continue with any optimizer
         return {key: _zero(value) for key, value in kept.items()}
 
 
@@ -265,7 +255,7 @@ def _is_finite(value: Any) -> bool:
     return not isinstance(value, torch.Tensor) or bool(torch.isfinite(local(value)).all())
 
 
-def _given(optimizer: torch.optim.Optimizer | None) -> torch.optim.Optimizer:
+def _required(optimizer: torch.optim.Optimizer | None) -> torch.optim.Optimizer:
     if optimizer is None:
         raise StateUnusable("the session was not given its optimizer")
     return inner(optimizer)
@@ -281,7 +271,7 @@ def _kind(optimizer: torch.optim.Optimizer) -> str:
 
 
 def _unusable(error: Exception) -> StateUnusable:
-    return StateUnusable(f"what the peer sent cannot be used: {type(error).__name__}: {error}")
+    return StateUnusable(f"the peer's state cannot be used: {type(error).__name__}: {error}")
 
 
 def _whole(value: torch.Tensor) -> Share:
@@ -297,7 +287,7 @@ def _checked(model: torch.nn.Module, optimizer: torch.optim.Optimizer, part: Sta
     for path, value in part.items():
         found.setdefault(parameter_of(path), {})[path.rpartition("/")[2]] = value
     known = [(name, parameter) for name, parameter in trainable(model) if name in found and parameter in groups]
-    # All of them first: they are steps, which the ranks of a sharded model may have to make together.
+    # Build all templates before validating: they run optimizer steps, which may be collective.
     templates = [_template(optimizer, groups[parameter], parameter) for _, parameter in known]
     pairs = zip(known, templates, strict=True)
     return {parameter: _as_ours(name, found[name], template) for (name, parameter), template in pairs}
@@ -306,7 +296,7 @@ def _checked(model: torch.nn.Module, optimizer: torch.optim.Optimizer, part: Sta
 def _template(
     optimizer: torch.optim.Optimizer, group: dict[str, Any], parameter: torch.nn.Parameter
 ) -> dict[str, Any]:
-    """What our optimizer keeps of such a parameter, found by a step of a stand-in with a gradient of zeros."""
+    """Find the state's structure by stepping a dummy parameter with a zero gradient."""
     stand_in = torch.nn.Parameter(torch.zeros_like(parameter))
     stand_in.grad = torch.zeros_like(parameter)
     takes = inspect.signature(type(optimizer)).parameters
@@ -317,10 +307,10 @@ def _template(
 
 
 def _as_ours(name: str, found: State, template: dict[str, Any]) -> dict[str, Any]:
-    """The peer's values, or our share of them, as our optimizer keeps them."""
+    """Validate the peer's values and convert them to the local optimizer's types."""
     wanted = {key: value for key, value in template.items() if value is not None}
     if found.keys() != wanted.keys():
-        raise StateUnusable(f"{name!r}: the peer keeps {', '.join(sorted(found))}, we {', '.join(sorted(wanted))}")
+        raise StateUnusable(f"{name!r}: the peer keeps {', '.join(sorted(found))}, not {', '.join(sorted(wanted))}")
     ours: dict[str, Any] = dict(template)
     for key, value in found.items():
         like = wanted[key]
@@ -333,7 +323,7 @@ def _as_ours(name: str, found: State, template: dict[str, Any]) -> dict[str, Any
         if key in _NOT_NEGATIVE and bool((value < 0).any()):
             raise StateUnusable(f"{key} of {name!r} is below zero")
         if key == "step" and not 1 <= value.item() < 2**53:
-            raise StateUnusable(f"step of {name!r} is no count of steps")
+            raise StateUnusable(f"step of {name!r} is not a valid step count")
         there.copy_(value)
         ours[key] = like if isinstance(like, torch.Tensor) else type(like)(value.item())
     return ours

@@ -1,4 +1,4 @@
-"""Which tensors of a torch model a run synchronizes: what is trained, and the buffers that training changes."""
+"""Selects the tensors that a run synchronizes: trainable parameters, and buffers that training changes."""
 
 from __future__ import annotations
 
@@ -15,10 +15,8 @@ from anabranch.merge.names import Kind
 from anabranch.model import layout_for
 from anabranch.spec import MergeSpec, RunSpec, is_running
 
-#: Where wrappers keep what they wrap. A machine may need one that another does without.
-WRAPPERS = frozenset(
-    {"_orig_mod", "_checkpoint_wrapped_module"}
-)  # torch.compile; activation checkpointing, offloading
+#: Name components added by torch.compile and by activation checkpointing or offloading, which may differ by worker.
+WRAPPERS = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
 
 
 def plain_name(name: str) -> str:
@@ -27,13 +25,9 @@ def plain_name(name: str) -> str:
 
 
 def trainable(model: torch.nn.Module) -> list[tuple[str, torch.nn.Parameter]]:
-    """The parameters a run synchronizes: those that require gradients and have elements, each shared tensor once.
+    """List the non-empty trainable parameters, each shared tensor once, named as in the unwrapped model.
 
-    Their names are the plain model's: `DistributedDataParallel`, `DataParallel`, `torch.compile` and activation
-    checkpointing add nothing.
-    Frozen parameters stay what each member has; for buffers see `buffers_of`. Raises `UsageError` if there are none,
-    or if one cannot be synchronized: sharded by something else than FSDP2 (FSDP1, DeepSpeed ZeRO-3, tensor parallel),
-    complex, or without values yet.
+    Raises `UsageError` if there are none, or if one is complex, uninitialized, or sharded by anything but FSDP2.
     """
     reshard(model)
     named = [(plain_name(name), p) for name, p in unwrapped(model).named_parameters() if p.requires_grad]
@@ -54,7 +48,7 @@ def trainable(model: torch.nn.Module) -> list[tuple[str, torch.nn.Parameter]]:
 
 
 def _unfit(name: str, parameter: torch.Tensor) -> str | None:
-    """Why it cannot be synchronized, and what to do."""
+    """Explain why a tensor cannot be synchronized, or return None."""
     if hasattr(parameter, "ds_id") or "_flat_param" in name or "_fsdp_wrapped_module" in name:
         return (
             "is sharded by FSDP1 or DeepSpeed ZeRO-3, which a run cannot synchronize: shard the model with "
@@ -66,7 +60,7 @@ def _unfit(name: str, parameter: torch.Tensor) -> str | None:
         return "is on the meta device, without values: load or initialise the model before it joins"
     if parameter.is_complex():
         return (
-            f"is {str(parameter.dtype).removeprefix('torch.')}, and a run carries real numbers: make it a real one "
+            f"is {str(parameter.dtype).removeprefix('torch.')}, but only real tensors are supported: make it real "
             "with a last dimension of 2 (torch.view_as_real; in forward torch.view_as_complex), or freeze it"
         )
     return None
@@ -84,21 +78,21 @@ def unwrapped(model: torch.nn.Module) -> torch.nn.Module:
 
 
 def is_sharded(tensor: torch.Tensor) -> bool:
-    """Whether it is a DTensor, of which this rank has a share."""
-    tensors = sys.modules.get("torch.distributed.tensor")  # slow to import, and imported by whoever made a DTensor
+    """Whether the tensor is a DTensor."""
+    tensors = sys.modules.get("torch.distributed.tensor")  # slow to import, and already loaded if a DTensor exists
     return tensors is not None and isinstance(tensor, tensors.DTensor)
 
 
 @torch.no_grad()
 def local(tensor: torch.Tensor) -> torch.Tensor:
-    """The share that this rank has, in the same memory; all of it, if the tensor is not sharded."""
+    """Return a view of the local shard, or the tensor itself if it is not sharded."""
     dtensor: Any = tensor
     share: torch.Tensor = dtensor.to_local() if is_sharded(tensor) else tensor
     return share
 
 
 def gathered(share: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
-    """The whole of which every rank has a `share`, as it has one of `like`: a collective call, if that is sharded."""
+    """Gather a tensor that is sharded like `like`. This is a collective call if `like` is sharded."""
     if not is_sharded(like):
         return share
     dtensor: Any = like
@@ -110,23 +104,23 @@ def gathered(share: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
 
 
 def share_in(tensor: torch.Tensor) -> tuple[slice, ...]:
-    """Where in the whole of it this rank's share is."""
+    """Return the position of the local shard in the full tensor."""
     if not is_sharded(tensor):
         return (slice(None),) * tensor.ndim
     dtensor: Any = tensor
-    [chunk] = dtensor.__create_chunk_list__()  # what torch.distributed.checkpoint asks it, too
+    [chunk] = dtensor.__create_chunk_list__()  # torch.distributed.checkpoint uses this too
     return tuple(slice(start, start + size) for start, size in zip(chunk.offsets, chunk.sizes, strict=True))
 
 
 def reshard(model: torch.nn.Module) -> None:
-    """Let the model have its shares again. After a forward pass without a backward one FSDP2 leaves the root's
-    parameters whole: the model names these copies, and its next forward pass takes them, whatever was adopted."""
+    """Drop the unsharded copies that FSDP2 keeps after a forward pass without a backward pass. Otherwise the model
+    would list them as its parameters, and reuse them instead of the adopted weights."""
     for module in _fsdp_modules(model):
         module.reshard()
 
 
 def _fsdp_modules(model: torch.nn.Module) -> list[Any]:
-    """Where `fully_shard` was called."""
+    """List the modules wrapped by `fully_shard`."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     return [module for module in model.modules() if isinstance(module, fsdp.FSDPModule)] if fsdp is not None else []
 
@@ -138,13 +132,13 @@ def _is_plain(parameter: Any) -> bool:
 
 
 def shapes(model: torch.nn.Module) -> list[tuple[str, Sequence[int]]]:
-    """(name, shape) of what is trained, as `anabranch.model.layout_for` takes them."""
+    """List the trainable (name, shape) pairs for `layout_for`."""
     return [(name, tuple(p.shape)) for name, p in trainable(model)]
 
 
 @dataclass(frozen=True)
 class Buffer:
-    """One buffer, by where it is: modules may put another tensor in its place."""
+    """A buffer, referenced by module and name because modules may replace the tensor."""
 
     module: torch.nn.Module
     name: str
@@ -153,14 +147,13 @@ class Buffer:
 
     @property
     def value(self) -> torch.Tensor | None:
-        """What is there now; None if that is nothing of the shape that the run knows."""
+        """The current tensor, or None if it is missing or has changed shape."""
         there = self.module._buffers.get(self.name)
         return there if there is not None and there.shape == self.shape else None
 
     @torch.no_grad()
     def put(self, value: torch.Tensor) -> None:
-        """Give it the `value`, float32 of as many elements. Where that is the present value as float32 rounds it,
-        nothing changes: a large number must not be rounded just by travelling."""
+        """Write a float32 value. Elements that are equal in float32 are kept, so large numbers lose no precision."""
         if (there := self.value) is None:
             return
         new = value.to(there.device).view(self.shape)
@@ -173,9 +166,8 @@ class Buffer:
 
 
 def buffers_of(model: torch.nn.Module, settings: MergeSpec) -> dict[str, Buffer]:
-    """Those that travel, by name and in the model's own order: persistent ones with real numbers, as the settings say
-    (`MergeSpec.carries`). `UsageError` if one cannot be synchronized. Unless the settings name it, one that holds
-    infinities or NaN is a mask or a mark, and nothing that has an average."""
+    """Select the persistent real-valued buffers to synchronize (`MergeSpec.carries`), in model order. Non-finite ones
+    are treated as masks and skipped, unless the settings name them. Raises `UsageError` if one is unsupported."""
     inner = unwrapped(model)
     whole = all(parameter.requires_grad for parameter in inner.parameters())
     found: dict[str, Buffer] = {}
@@ -191,7 +183,7 @@ def buffers_of(model: torch.nn.Module, settings: MergeSpec) -> dict[str, Buffer]
 
 
 def persistent_buffers(model: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Module, torch.Tensor]]:
-    """(name, the module it is in, value) of those that a checkpoint of the model has, each shared one once."""
+    """Yield (name, module, tensor) for each persistent buffer, shared ones once."""
     seen = set[int]()
     for path, module in unwrapped(model).named_modules():
         for name, there in module._buffers.items():
@@ -213,11 +205,11 @@ def _kind(buffer: torch.Tensor) -> Kind | None:
 
 
 def names_in(layout: Layout) -> list[list[str]]:
-    """Of the tensors in each fragment."""
+    """List the tensor names of each fragment."""
     return [[tensor.name for tensor in fragment.tensors] for fragment in layout.fragments]
 
 
 def layout_of(spec: RunSpec, model: torch.nn.Module, buffers: Mapping[str, Buffer]) -> Layout:
-    """The run's layout of this model and those of its buffers that travel."""
+    """Compute the layout of the model's trainable parameters and these buffers."""
     named = [*shapes(model), *((name, tuple(buffer.shape)) for name, buffer in buffers.items())]
     return layout_for(spec, named, {name: buffer.kind for name, buffer in buffers.items()})

@@ -17,19 +17,15 @@ from anabranch.workers.model.tensors import Buffer, local, reshard, trainable
 log = logging.getLogger("anabranch.worker")
 
 _Change = Callable[[torch.Tensor, int, int], torch.Tensor]
-"""Of a parameter and where it begins and ends in its fragment: its new value, flat."""
+"""Maps a parameter and its start and stop in the fragment to its new flat value."""
 
 
 class TorchStore:
-    """Keeps one flat float32 base per fragment: 4 extra bytes per parameter on the model's device, or on the host.
+    """Keeps one flat float32 base per fragment: 4 extra bytes per parameter, on the device or the host.
 
-    Whatever the model's dtype, base and Δ are float32. A parameter in half precision rounds what it adopts, so its
-    base is rounded, too: Δ is what was trained, and exactly zero before that. The run's own Θ stays float32.
-
-    Buffers are overwritten by whatever policy: it may keep work, and in them is none.
-
-    Of a sharded model this is one rank's share: its fragments are flat vectors of that share, one tensor after the
-    other (`sharded_store.py`).
+    A half-precision parameter rounds adopted values, so its base is rounded too, and Δ is exactly zero until it
+    trains. Buffers hold no unmerged work and are overwritten under every policy. For a sharded model, fragments
+    contain only this rank's shards (`sharded_store.py`).
     """
 
     def __init__(
@@ -41,14 +37,12 @@ class TorchStore:
         offload_base: bool = False,
         adopter: Adopter | None = None,
     ) -> None:
-        """`buffers`: those that the layout has (`buffers_of`). `offload_base`: keep the base on the host; a snapshot
-        then moves one fragment at a time to the device. `adopter`: what writes to parameters, and to an optimizer's
-        copies of them."""
+        """With `offload_base`, bases stay on the host and move to the device one fragment at a time."""
         named, buffers = dict(trainable(model)), buffers or {}
         whole, layout = layout, _share_of(layout, named)
         self.is_whole = layout == whole
         self._model = model
-        self.agree: Callable[[bool], bool] = bool  # whether what holds for this share holds for all of them
+        self.agree: Callable[[bool], bool] = bool  # logical AND across ranks
         self._parts = [
             [(tensor.name, named[tensor.name], start, stop) for tensor, start, stop in found if not tensor.is_buffer]
             for found in (fragment.segments for fragment in layout.fragments)
@@ -59,8 +53,8 @@ class TorchStore:
         ]
         if rounded := [name for name, p in named.items() if p.dtype.itemsize < torch.float32.itemsize]:
             log.warning(
-                "%d parameters are in half precision (%s …): they round what they adopt, and updates smaller than "
-                "their spacing are lost; float32 parameters with autocast lose nothing", len(rounded), rounded[0],
+                "%d parameters are in half precision (%s …): they round global updates, and lose those smaller "
+                "than their spacing; use float32 parameters with autocast", len(rounded), rounded[0],
             )  # fmt: skip
         self._adopter = adopter or Adopter()
         self._first = next(iter(named.values()))
@@ -69,7 +63,7 @@ class TorchStore:
 
     @property
     def _device(self) -> torch.device:
-        """Where the model is now: it may move after it joined."""
+        """The model's current device, which may change after joining."""
         return self._first.device
 
     @torch.no_grad()
@@ -177,7 +171,7 @@ class TorchStore:
 
 
 def _share_of(layout: Layout, named: Mapping[str, torch.nn.Parameter]) -> Layout:
-    """The same layout of this rank's shares; buffers are whole."""
+    """Convert the layout to local shard shapes. Buffers are not sharded."""
 
     def share(tensor: TensorSpec) -> TensorSpec:
         return replace(tensor, shape=tuple(local(named[tensor.name]).shape)) if tensor.name in named else tensor
@@ -187,21 +181,21 @@ def _share_of(layout: Layout, named: Mapping[str, torch.nn.Parameter]) -> Layout
 
 
 def _are_finite(tensors: Sequence[torch.Tensor]) -> bool:
-    """Whether all values are finite. Nearly always their sum tells, with one question to the device."""
+    """Whether all values are finite. Checking the sums usually suffices, and needs only one device sync."""
     sums = [tensor.sum(dtype=torch.float32) for tensor in tensors]
     known = not sums or bool(torch.stack([total.to(sums[0].device) for total in sums]).isfinite().all())
     return known or all(bool(tensor.isfinite().all()) for tensor in tensors)
 
 
 def _room(size: int, device: torch.device) -> torch.Tensor:
-    """A vector to write to. On a CPU it is numpy's, which asks for huge pages: page faults cost more than sums."""
+    """Allocate a vector. On the CPU, use numpy for its huge pages: page faults cost more than the arithmetic."""
     if device.type == "cpu":
         return torch.from_numpy(np.empty(size, np.float32))
     return torch.empty(size, dtype=torch.float32, device=device)  # the user may have another default
 
 
 def _tensor(flat: Float32) -> torch.Tensor:
-    """A tensor on the host that shares the array's memory, if torch allows it: it knows no read-only tensors."""
+    """Wrap the array without copying if it can be made writable, since torch has no read-only tensors."""
     array = flat.view()
     try:
         array.flags.writeable = True

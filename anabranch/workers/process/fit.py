@@ -1,6 +1,4 @@
-"""Which device a worker trains on, and whether a run fits on it: memory by use, training speed, and the batch that
-makes the most of it. CUDA, MPS and XPU are chosen when torch reports them; only CPU was ever run here.
-"""
+"""Device selection, memory estimates, throughput logging and batch-size tuning. CUDA, MPS and XPU are untested."""
 
 from __future__ import annotations
 
@@ -24,7 +22,7 @@ _ORDER = ("cuda", "mps", "xpu")
 
 
 def choose_device(wish: str = "auto") -> torch.device:
-    """`auto`: the first of cuda, mps, xpu that is available, else cpu. A wish that cannot be had is an error."""
+    """Resolve `--device`. `auto` picks the first available of cuda, mps, xpu and cpu."""
     if wish == "auto":
         return torch.device(next((kind for kind in _ORDER if _available(kind)), "cpu"))
     try:
@@ -57,10 +55,10 @@ BASE_BYTES = 4  # per parameter, whatever the policy: float32
 STATE_BYTES = 8  # per parameter: two float32 averages of Adam and its relatives
 PROBE_S = 0.5  # per batch size
 LONGEST_S = 60.0  # for all of them
-GAIN = 1.05  # a batch twice as large is worth it only if it is so much faster
+GAIN = 1.05  # speedup required to prefer a larger batch
 _MEASURED_STEPS = 20
 _OUT_OF_MEMORY = (MemoryError, torch.OutOfMemoryError)
-_NO_MEMORY = ("can't allocate memory", "out of memory")  # on a CPU torch has only words for that
+_NO_MEMORY = ("can't allocate memory", "out of memory")  # on the CPU, torch raises a plain RuntimeError
 
 
 def memory_needed(
@@ -70,26 +68,23 @@ def memory_needed(
     *,
     offload_base: bool = False,
 ) -> str:
-    """One line: the model's device memory in MB by use, and what taking part adds to it per trained parameter.
-
-    Activations are not in it: they depend on the batch. Optimizer state is Muon's, if it is one, else that of Adam.
-    """
+    """Summarize memory use without activations. Optimizers other than Muon are assumed to be Adam-sized."""
     trained = sum(parameter.numel() for _, parameter in trainable(model))
     model_bytes = sum(tensor.numel() * tensor.element_size() for tensor in [*model.parameters(), *model.buffers()])
     gradients = sum(parameter.numel() * parameter.element_size() for _, parameter in trainable(model))
     state = optimizer.state_bytes if isinstance(optimizer, Muon) else STATE_BYTES * trained
     extra = 0 if offload_base else BASE_BYTES
     where = "on the host" if offload_base else "on the device"
-    copies = []  # what is on its way, and what the next difference leads on from
+    copies = []  # the contribution in flight, and the base for the next difference
     if settings.adoption == "rebase":
         copies.append(settings.codec)
     if settings.whole != settings.broadcast:
         copies.append(settings.whole)
     held = sum(encoded_bytes(codec, trained) for codec in copies) / max(1, trained)
-    kept = f", and {brief(held)} on the host for what is in flight" if copies else ""
+    kept = f", and {brief(held)} on the host for transfers" if copies else ""
     return (
-        f"{trained:,} parameters are trained together: model {_mb(model_bytes)}, gradients {_mb(gradients)}, "
-        f"optimizer about {_mb(state)}; taking part adds {extra} bytes per parameter "
+        f"{trained:,} parameters are synchronized: model {_mb(model_bytes)}, gradients {_mb(gradients)}, "
+        f"optimizer about {_mb(state)}; Anabranch adds {extra} bytes per parameter "
         f"({_mb(extra * trained)}): the base of adoption {settings.adoption!r} is {where}{kept}"
     )
 
@@ -99,7 +94,7 @@ def _mb(size: int) -> str:
 
 
 class Speedometer:
-    """Says once how fast training goes."""
+    """Logs the training throughput once."""
 
     def __init__(self) -> None:
         self._steps = self._tokens = 0
@@ -118,17 +113,14 @@ class Speedometer:
 
 
 def choose_batch(task: SharedTask, model: torch.nn.Module, wish: str | None) -> int:
-    """Items per step: what the task says, a number, or `auto`: the size with the most tokens/s of those that fit.
-
-    Probing leaves the model as it was. `UsageError` for anything else.
-    """
+    """Resolve `--batch`. `auto` probes for the fastest size that fits, and leaves the model unchanged."""
     if wish is None:
         return task.batch
     if wish.isdecimal() and int(wish) > 0:
         return int(wish)
     if wish != "auto":
-        raise UsageError(f"--batch {wish!r}: a number of items per step, or auto")
-    # What a step may change. Frozen weights may be many, and those in few bits cannot be loaded again.
+        raise UsageError(f"--batch {wish!r}: expected a number of items per step, or auto")
+    # Save only tensors that a step can change: frozen weights are large, and quantized ones cannot be reloaded.
     changed = [*((name, p) for name, p in model.named_parameters() if p.requires_grad), *model.named_buffers()]
     kept = {name: value.detach().cpu().clone() for name, value in changed}
     with torch.random.fork_rng():

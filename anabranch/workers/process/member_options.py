@@ -1,4 +1,4 @@
-"""What `anabranch worker` and `anabranch evaluator` take, and whether it fits the run."""
+"""The options of `anabranch worker` and `anabranch evaluator`."""
 
 from __future__ import annotations
 
@@ -14,8 +14,6 @@ _PLACES = ("model", "data", "column")
 
 @dataclass(frozen=True)
 class MemberOptions:
-    """What `anabranch worker` and `anabranch evaluator` take."""
-
     name: str | None = None
     label: str = ""
     device: str = "auto"
@@ -23,23 +21,22 @@ class MemberOptions:
     duty: float = 1.0
     every_s: float = 5.0  # evaluator: seconds between two measurements
     task: str | None = None  # overrides the run's task: `module:Class`
-    batch: str | None = None  # items per step, or `auto`; None: as the task says
+    batch: str | None = None  # items per step, or `auto`; None: the task's default
     offload_base: bool = False  # keep the base on the host
     warm_start: bool = False  # take over a peer's optimizer state
-    own_data: bool = False  # train on the task's own batches, not on what the run hands out
-    task_options: dict[str, Any] = field(default_factory=dict)  # of this machine; they go before the run's
+    own_data: bool = False  # use the task's own batches instead of assigned ranges
+    task_options: dict[str, Any] = field(default_factory=dict)  # local overrides of the run's options
     prompt: str | None = None  # evaluator: text to continue after each measurement
-    samples: Path | None = None  # evaluator: file for what comes of that
-    temperature: float = 0.8  # evaluator: of that text
-    diary: Path | None = None  # folder for what `anabranch replay train` needs
-    serving: Source | None = None  # what says how busy the machine is with requests
+    samples: Path | None = None  # evaluator: output file for the continuations
+    temperature: float = 0.8  # evaluator: sampling temperature
+    diary: Path | None = None  # folder for the training trace
+    serving: Source | None = None  # source of the inference load
     metrics_host: str = "127.0.0.1"
-    metrics_port: int | None = None  # where Prometheus may ask this worker; None: nowhere
+    metrics_port: int | None = None  # None disables the Prometheus endpoint
 
 
 def another_task(spec: RunSpec, options: MemberOptions) -> str | None:
-    """Why a member's own options make another task of the run's; None if they do not. Where a machine keeps model and
-    data may differ."""
+    """Describe how local options change the run's task, or return None. Model and data paths may differ."""
     if options.task not in (None, spec.task.name):
         return f"its task is {spec.task.name!r}, this worker's {options.task!r}"
     for key, value in options.task_options.items():

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("anabranch.worker")
 
-SAMPLE_LENGTH = 64  # what an evaluator with a prompt shows, in the task's units
+SAMPLE_LENGTH = 64  # tokens that an evaluator generates for `--prompt`
 
 _NICENESS = 5  # an evaluator gives way to workers on the same machine
 
@@ -41,13 +41,13 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     options = replace(options, name=name_for(url, options.name))
     Identity(options.name or "", options.label)  # a bad name is refused before anything is waited for
     if not 0 < options.duty <= 1:
-        raise UsageError(f"--duty {options.duty}: a share of time above 0 and at most 1")
+        raise UsageError(f"--duty {options.duty}: expected a fraction above 0 and at most 1")
     record = read_run_record(url)
     spec, other = record.spec, another_task(record.spec, options)
     if other is not None and record.layout is None:
         raise MemberRefused(
-            f"run {url.run!r} has no model yet, and {other}: version 0 would be of another task, and everybody else "
-            "refused. Start a worker of the run's own task first, or begin the run with this one (--set task.name=…)"
+            f"run {url.run!r} has no model yet, and {other}: this worker's initial model would lock out the others. "
+            "Start a worker with the run's task first, or create the run with this task (--set task.name=…)"
         )
     if SYNTHETIC in (options.task, spec.task.name):
         _run_synthetic(url, options, ending, can_init=other is None)
@@ -90,7 +90,7 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
 
 
 def _batch(task: Task, model: torch.nn.Module, wish: str | None) -> int:
-    """Items per step, before joining: probing must not look like a worker that is stuck."""
+    """Choose the batch size before joining, so that probing does not look like a stuck worker."""
     from anabranch.workers.process.fit import choose_batch
     from anabranch.workers.tasks.base import SharedTask
 
@@ -102,7 +102,7 @@ def _batch(task: Task, model: torch.nn.Module, wish: str | None) -> int:
 
 
 def _with_own_batches(spec: RunSpec, options: MemberOptions, task: Task, batch: int) -> tuple[Task, MemberOptions]:
-    """The task with so many items in the batches that it makes itself, and the options that say so."""
+    """Rebuild a built-in task and its options with this batch size."""
     if (name := options.task or spec.task.name) not in BUILT_IN:
         log.warning("--batch %s has no effect: with --own-data the task %s makes its own batches", batch, name)
         return task, options
@@ -124,7 +124,7 @@ def _dataset_size(task: Task) -> int | None:
 def _source(
     session: Participation, task: Task, seed: int, batch: int, diary: Diary | None, *, own: bool
 ) -> Iterator[Any]:
-    """What to train on: what the run hands out, if the task has a shared dataset."""
+    """Iterate over assigned ranges of a shared dataset, or over the task's own batches."""
     from anabranch.workers.tasks.base import SharedTask
 
     if not own and isinstance(task, SharedTask):
@@ -149,7 +149,7 @@ def _train(
     speed = Speedometer()
     model.train()
     while not ending() and (batch := next(batches, None)) is not None:
-        rate = task.learning_rate(session.tokens) * session.warmth
+        rate = task.learning_rate(session.tokens) * session.warmup_factor
         if diary is not None:
             diary.note("step", rate)
         loss = train_step(task, model, optimizer, batch, rate)
@@ -194,16 +194,16 @@ def _show_sample(task: Task, model: torch.nn.Module, options: MemberOptions, tok
     prompt = options.prompt or ""
     try:
         text = continue_text(task, model, prompt, SAMPLE_LENGTH, options.temperature)
-    except RuntimeError as error:  # its logits left float32's range: the next model may write again
-        log.warning("the global model writes no text after %s tokens: %s", f"{tokens:,}", error)
+    except RuntimeError as error:  # the logits overflowed; a later version may recover
+        log.warning("the global model cannot generate text after %s tokens: %s", f"{tokens:,}", error)
         return
     log.info("the global model continues %r: %r", prompt, text)
     if options.samples is not None:
         try:
             with options.samples.open("a", encoding="utf-8") as file:
                 file.write(json.dumps({"tokens": tokens, "prompt": prompt, "text": text}) + "\n")
-        except OSError as error:  # a full disk, say: the next one may be kept again
-            log.warning("%s: this text was not kept: %s", options.samples, error.strerror)
+        except OSError as error:  # such as a full disk; the next write may succeed
+            log.warning("%s: could not save the sample: %s", options.samples, error.strerror)
 
 
 def _diary(spec: RunSpec, options: MemberOptions, device: str) -> Diary | None:
@@ -212,7 +212,7 @@ def _diary(spec: RunSpec, options: MemberOptions, device: str) -> Diary | None:
     if options.diary is None:
         return None
     if options.warm_start:
-        raise UsageError("--diary with --warm-start: a peer's optimizer state is in no diary; choose one of them")
+        raise UsageError("--diary with --warm-start: a training trace omits the peer's optimizer state; choose one")
     about = {
         "spec": spec.model_dump(mode="json"), "task": options.task, "options": options.task_options,
         "device": device, "threads": torch.get_num_threads(), "torch": torch.__version__,
@@ -221,7 +221,7 @@ def _diary(spec: RunSpec, options: MemberOptions, device: str) -> Diary | None:
 
 
 def build(spec: RunSpec, options: MemberOptions) -> tuple[Task, torch.nn.Module, str]:
-    """The run's task as this member has it, a fresh model, and what it is on, in words."""
+    """Return the task, a new model and a description of its device."""
     import torch
 
     from anabranch.workers.process.fit import choose_device, describe

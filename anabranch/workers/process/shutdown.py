@@ -1,4 +1,4 @@
-"""How a worker or an evaluator is asked to end, and how long it may take."""
+"""Graceful shutdown of a worker or evaluator process."""
 
 from __future__ import annotations
 
@@ -18,15 +18,14 @@ log = logging.getLogger("anabranch.worker")
 
 
 class Ending:
-    """How a member ends when it is asked to. Before it has joined, the process just ends: nothing is at stake yet.
-    Later the worker finishes its step, sends its last contributions and says farewell, all within `drain_s`. A step
-    that takes longer is dropped."""
+    """A shutdown request. Before joining, the process exits immediately. Afterwards, it finishes its step, sends its
+    last contributions and leaves within `drain_s`, abandoning a step that takes longer."""
 
     def __init__(self, drain_s: float = LEAVE_S, on_notice: str | None = None) -> None:
-        """`on_notice`: a shell's command, run at the first wish."""
+        """`on_notice` is a shell command to run at the first request."""
         self.reason: str | None = None
         self.joined = False
-        self.session: Participation | None = None  # what is left without its step when that takes too long
+        self.session: Participation | None = None  # abandoned if its step takes too long
         self._drain_s = drain_s
         self._on_notice = on_notice
         self._asked_at = 0.0
@@ -37,19 +36,18 @@ class Ending:
 
     @property
     def left_s(self) -> float:
-        """What is left of the time to leave in."""
+        """The time remaining for the shutdown."""
         spent_s = time.monotonic() - self._asked_at if self.reason is not None else 0.0
         return max(0.0, self._drain_s - spent_s)
 
     def ask(self, reason: str) -> None:
-        """Called by a signal handler, in the main thread in the middle of whatever it does, or by another thread.
-        Whoever asks again changes nothing."""
+        """Request shutdown. Idempotent, and safe to call from a signal handler or another thread."""
         if self.reason is not None:
             return
         self._asked_at = time.monotonic()
         self.reason = reason
         if self._on_notice is not None:
-            # It outlives us if need be; the last work is not sent any later because of it.
+            # Run it detached, so that it can outlive this process and does not delay the last contributions.
             told = {**os.environ, "ANABRANCH_NOTICE": reason}
             try:
                 subprocess.Popen(self._on_notice, shell=True, start_new_session=True, env=told)
@@ -57,11 +55,13 @@ class Ending:
                 self._failed = error
         if not self.joined:
             os._exit(0)
-        # A thread: whatever the main one is doing, a signal handler may not take a lock that it holds.
+        # Use a thread, because a signal handler must not take a lock that the main thread may hold.
         threading.Thread(target=self._drop_the_step, name="anabranch drain", daemon=True).start()
 
     def _drop_the_step(self) -> None:
-        log.info("%s: finishing what is in flight, in at most %g s; again: at once", self.reason, self._drain_s)
+        log.info(
+            "%s: finishing in-flight work within %g s; a second signal stops immediately", self.reason, self._drain_s
+        )
         if self._failed is not None:
             log.warning("--on-notice %s: it could not be run: %s", self._on_notice, self._failed)
         if (session := self.session) is None:

@@ -1,8 +1,8 @@
-"""The training of a run's workers, done again in one process from their diaries and the run's archive.
+"""Repeats all workers' training in one process, from their traces and the run's archive.
 
-Each contribution has to have the bits that were sent. Since every version is computed again from contributions
-(`orchestrator/replay/archive.py`), then the whole run is what its definition, data and diaries make of it. That
-holds for one build of torch, one instruction set and the same number of threads, on a CPU.
+Each contribution must match bit for bit. Since `orchestrator/replay/archive.py` recomputes versions from
+contributions, this reproduces the whole run. It requires a CPU and the same torch build, instruction set and thread
+count.
 """
 
 from __future__ import annotations
@@ -29,12 +29,11 @@ from anabranch.workers.process.run import build, train_step
 from anabranch.workers.replay.trace import SUFFIX, read_diary
 from anabranch.workers.tasks.base import SharedTask
 
-Given = Mapping[bytes, tuple[str, bytes | memoryview]]
-"""Versions as members got them, codec and bytes, by digest."""
+Versions = Mapping[bytes, tuple[str, bytes | memoryview]]
+"""The codec and bytes of each broadcast version, by digest."""
 
 Sent = Mapping[tuple[int, int, bytes | int], tuple[int, bytes | memoryview]]
-"""Tokens and payload of contributions that were merged, by incarnation, fragment, and digest of the base or number of
-the parcel."""
+"""Tokens and payload of merged contributions, by (incarnation, fragment, base digest or pushed update number)."""
 
 
 @dataclass
@@ -51,29 +50,31 @@ class Retrained(Comparison):
 
 
 def retrain(
-    folder: Path, given: Given, sent: Sent, on_worker: Callable[[str, Retrained], None] = lambda name, so_far: None
+    folder: Path,
+    versions: Versions,
+    sent: Sent,
+    on_worker: Callable[[str, Retrained], None] = lambda name, so_far: None,
 ) -> Retrained:
-    """Go through every diary in `folder`, up to the first contribution that differs. `UsageError` if there is none,
-    or the archive lacks what one needs."""
+    """Replay each trace in `folder` until a contribution differs. Raises `UsageError` if inputs are missing."""
     total = Retrained()
     for path in sorted(folder.glob(f"*{SUFFIX}")):
         total.workers += 1
-        again = _Again(path, given, sent, total)
+        again = _Replay(path, versions, sent, total)
         again.go()
         on_worker(again.name, total)
         if total.difference is not None:
             return total
     if not total.workers:
-        raise UsageError(f"no diary in {folder}: `anabranch worker --diary {folder}` writes them")
+        raise UsageError(f"no training trace in {folder}: `anabranch worker --diary {folder}` writes them")
     return total
 
 
 @dataclass
-class _Again:
-    """One worker that trains again."""
+class _Replay:
+    """The replay of one worker."""
 
     path: Path
-    given: Given
+    versions: Versions
     sent: Sent
     total: Retrained
     name: str = ""
@@ -86,7 +87,7 @@ class _Again:
         _, about = next(frames)
         self.name = about["name"]
         spec = parse_spec(about["spec"])
-        same = {"device": "cpu", "threads": about.get("threads")}  # sums of other parts have other last bits
+        same = {"device": "cpu", "threads": about.get("threads")}  # the thread count affects rounding in sums
         self._prepare(spec, MemberOptions(task=about["task"], task_options=about["options"], **same))
         own = self.task.batches(spec.seed, self.name)
         shared = self.task.dataset() if isinstance(self.task, SharedTask) else None
@@ -130,12 +131,12 @@ class _Again:
         self.model.train()
 
     def _adopt(self, index: int, digest: bytes, kept: bool, tokens: int) -> None:
-        if digest not in self.given:
+        if digest not in self.versions:
             raise UsageError(
                 f"{self.path.name}: it adopted a version of fragment {index} that the archive does not have: "
-                "that has to be large enough (--archive-mb), and kept from the beginning of the run"
+                "it must be large enough (--archive-mb) and enabled from the start of the run"
             )
-        codec, data = self.given[digest]
+        codec, data = self.versions[digest]
         fragment = self.layout.fragments[index]
         theta = decode(cast("Codec", codec), data, fragment.size, fragment.exact)
         encoded = self.encoded.pop(index, {}).get(tokens)
@@ -165,5 +166,5 @@ class _Again:
         if bytes(encoded.data()) != bytes(payload):
             self.total.difference = (
                 f"{self.name}, incarnation {self.incarnation}: after {self.total.steps} steps its contribution to "
-                f"fragment {index} has other bits than it sent"
+                f"fragment {index} differs from the one it sent"
             )

@@ -1,8 +1,7 @@
-"""A worker's diary (`anabranch worker --diary FOLDER`): all that determined its training and is not in the run.
+"""A worker's training trace (`--diary FOLDER`): the inputs of `anabranch replay train` that the run does not record.
 
-With it and the run's archive `anabranch replay train` does the same training again (`workers/replay/retrain.py`). No
-message carries it, since it is needed only where training repeats to the bit. One file per process, of msgpack arrays
-whose first item says what happened:
+It is only useful where training is bit-reproducible, so it stays local. Each process writes one file of msgpack
+arrays, whose first item is the entry's kind:
 
     began     the run's definition, the worker's name, its own task and options, torch's version
     life      number of the incarnation that follows
@@ -12,7 +11,7 @@ whose first item says what happened:
     adopted   fragment, digest of the version, whether unmerged work was kept, tokens of ours that were in it
     recovered fragments that were not finite and went back to their bases, and with them the optimizer's averages
     copied    fragment, digest of its base, tokens: a Δ, which may have been sent
-    parcel    fragment, number, tokens: a Δ without what earlier parcels had, which was sent
+    parcel    fragment, number, tokens: a pushed update
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ T = TypeVar("T")
 
 
 class Diary:
-    """Written by the training thread. What a killed process had not written yet was in no contribution."""
+    """Written by the training thread, and flushed before each contribution so that a crash loses nothing needed."""
 
     def __init__(self, folder: Path, name: str, about: dict[str, Any]) -> None:
         try:
@@ -50,7 +49,7 @@ class Diary:
         self.note("began", {"name": name, **about})
 
     def note(self, what: str, *details: Any) -> None:
-        """Nothing more once the disk is full: training is worth more than its diary."""
+        """Append an entry. A write error ends the trace, but not training."""
         if self._file.closed:
             return
         try:
@@ -58,16 +57,18 @@ class Diary:
             if what in ("copied", "parcel"):  # it may be sent at once
                 self._file.flush()
         except OSError as error:
-            log.warning("the diary ends here, and training goes on: %s: %s", self._file.name, error.strerror)
+            log.warning(
+                "stopped writing the training trace; training continues: %s: %s", self._file.name, error.strerror
+            )
             self.close()
 
     def close(self) -> None:
-        with suppress(OSError):  # what could not be written is tried once more
+        with suppress(OSError):  # closing retries the failed write
             self._file.close()
 
 
 class Noted(Generic[T]):
-    """A shared dataset that writes each of its batches into a diary."""
+    """A shared dataset that records each batch in a training trace."""
 
     def __init__(self, shards: Shards[T], diary: Diary) -> None:
         self._shards, self._diary = shards, diary
@@ -82,6 +83,6 @@ class Noted(Generic[T]):
 
 
 def read_diary(path: Path) -> Iterator[list[Any]]:
-    """What happened, in order; an end that was cut off is left out."""
+    """Yield the entries in order, ignoring a truncated last one."""
     with path.open("rb") as file:
         yield from msgpack.Unpacker(file)

@@ -227,7 +227,7 @@ class HFTask:
 
     @cached_property
     def _conversations(self) -> tuple[Conversations, Conversations]:
-        require(bool(self.config.data), "data", "", "named with chat = true: --data")
+        require(bool(self.config.data), "data", "", "set with --data when chat = true")
         place, config = folder(self.config.data), self.config
         found = load_conversations(place, self.tokenizer, config.context, round(config.max_mb * 1e6))
         self._check_known(lambda: max(part.largest for part in found))
@@ -246,9 +246,9 @@ class HFTask:
         if self._embedded is None or len(self.tokenizer) <= self._embedded or (token := largest()) < self._embedded:
             return
         raise SpecError(
-            f"task.options.model = {self.config.model!r}: its tokenizer makes token {token} "
-            f"({self.tokenizer.convert_ids_to_tokens(token)!r}) of this data, and the model knows {self._embedded}: "
-            "take the tokenizer that belongs to it, or save it again after model.resize_token_embeddings"
+            f"task.options.model = {self.config.model!r}: its tokenizer produces token {token} "
+            f"({self.tokenizer.convert_ids_to_tokens(token)!r}) for this data, but the vocabulary size is "
+            f"{self._embedded}: use the matching tokenizer, or save the model after model.resize_token_embeddings"
         )
 
     @cached_property
@@ -282,15 +282,15 @@ class HFTask:
         """Generate an answer, prefixed with a newline."""
         asked = [{"role": "user", "content": question}]
         text = self.tokenizer.apply_chat_template(asked, tokenize=False, add_generation_prompt=True)
-        given = self.tokenizer(text, add_special_tokens=False, return_tensors="pt").to(
+        inputs = self.tokenizer(text, add_special_tokens=False, return_tensors="pt").to(
             next(model.parameters()).device
         )
         likeliest: dict[str, Any] = {"do_sample": False, "temperature": None, "top_p": None, "top_k": None}
         chosen = {"do_sample": True, "temperature": temperature} if temperature > 0 else likeliest
         with torch.random.fork_rng():
             torch.manual_seed(seed)
-            made = model.generate(**given, max_new_tokens=length, use_cache=True, **chosen)
-        answer: str = self.tokenizer.decode(made[0, given["input_ids"].shape[1] :], skip_special_tokens=True)
+            made = model.generate(**inputs, max_new_tokens=length, use_cache=True, **chosen)
+        answer: str = self.tokenizer.decode(made[0, inputs["input_ids"].shape[1] :], skip_special_tokens=True)
         return f"\n{answer}"
 
 
@@ -307,4 +307,6 @@ def _needed(module: str) -> Any:
     try:
         return import_module(module)
     except ImportError as error:
-        raise UsageError(f"the task hf needs {module}: pip install 'anabranch[hf]' ({error})") from error
+        raise UsageError(
+            f"the task hf needs {module}; in the Anabranch checkout, run: pip install '.[hf]' ({error})"
+        ) from error

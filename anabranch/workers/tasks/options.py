@@ -52,7 +52,7 @@ def read_options(kind: type[T], options: Mapping[str, Any], task: str) -> T:
     name, value = str(first["loc"][0]), first["input"]
     if name not in wanted:
         known = ", ".join(sorted(wanted))
-        raise SpecError(f"task.options.{name} = {value!r} is unknown: the task {task} knows {known}")
+        raise SpecError(f"task.options.{name} = {value!r} is unknown: the task {task} accepts {known}")
     quotes = ", which is text in quotes" if types[name] is str else ""
     raise SpecError(f"task.options.{name} = {value!r} is not of type {getattr(types[name], '__name__', '')}{quotes}")
 

@@ -346,5 +346,5 @@ async def test_a_demo_says_what_did_not_come(tmp_path: Path, monkeypatch: pytest
     with pytest.raises(AnabranchError, match=f"no held-out loss of version 0 within 0 s; see the logs in {tmp_path}"):
         await demo.run()
     stage.task.set_result(None)
-    with pytest.raises(AnabranchError, match="the synchronizer ended by itself"):
+    with pytest.raises(AnabranchError, match="the synchronizer exited unexpectedly"):
         await demo._tick(stage)

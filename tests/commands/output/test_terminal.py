@@ -94,8 +94,8 @@ run mine: training
 tokens merged 1.23M (1.5k/s), held-out loss 2.250, rounds: 7 all arrived, 2 grace expired, 1 abandoned
   round 11 of fragment 3: quorum 1/2
   round 12 of fragment 0: grace
-data: epoch 2 of 3, 40 of 64 ranges handed out, 5 in hand, 4 to be redone, 31 done
-member      state  steps    step            loss  trained  merged  lately  behind
+data: epoch 2 of 3, 40 of 64 ranges handed out, 5 leased, 4 to be redone, 31 done
+member      state  steps    step            loss  trained  merged  recent  behind
 box (A100)  live    1200  250 ms           2.500    76.8k     60k     90%       2
 eval        live                  2.250 held out
 home        stuck   1200  250 ms           2.500    76.8k     60k       –       2
@@ -107,7 +107,7 @@ box        76,800     60,000       8,000          700     100      8,000
   merged     all arrived: 2 of 2
 """
 NARROW = """\
-member  state   loss  trained  lately
+member  state   loss  trained  recent
 box     live   2.500    76.8k     90%
 eval    live   2.250
 home    stuck  2.500    76.8k       –
@@ -124,7 +124,7 @@ tokens merged 1.23M (1.5k/s), held-out loss 2.250, rounds: 7
 all arrived, 2 grace expired, 1 abandoned
   round 11 of fragment 3: quorum 1/2
   round 12 of fragment 0: grace
-member  state   loss  trained  lately
+member  state   loss  trained  recent
 home    stuck  2.500    76.8k       –
 box     live   2.500    76.8k     90%
 and 1 more: anabranch workers
@@ -270,7 +270,7 @@ status page: answered 3 times, failed 1
 checkpoint: runs/demo/checkpoints/1
 half ended with status -9 before the demo did; its log: runs/demo/logs
 
-read what it learned:  anabranch sample runs/demo
+sample from the model:  anabranch sample runs/demo
 """
 
 

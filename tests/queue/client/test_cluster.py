@@ -128,7 +128,7 @@ async def test_a_server_by_itself_is_no_cluster() -> None:
     assert await nodes.find() == A
     nodes.slot.doubt(A)
     assert (nodes.slot.node, nodes.slot.nodes) == (A, ())
-    with pytest.raises(UnsuitableServer, match=r"10\.0\.0\.1:7001 is no node of a cluster"):
+    with pytest.raises(UnsuitableServer, match=r"10\.0\.0\.1:7001 is not a cluster node"):
         await Nodes(A, B, a=None).find()
 
 

@@ -90,7 +90,7 @@ async def test_nobody_has_to_wait_for_it(
     caplog.set_level(logging.INFO)
     server = slow_server(data, monkeypatch, loads_s=3600)
     async with starting(server):
-        await wait_until(lambda: "it reads its data" in caplog.text, "it says what it waits for")
+        await wait_until(lambda: "loading its data" in caplog.text, "it says what it waits for")
     assert not server.running
 
 
@@ -167,11 +167,13 @@ async def test_a_server_that_says_nothing(
     os.kill(server.pid, signal.SIGSTOP)
     try:
         waiting = asyncio.create_task(check_server(redis, url, patient=True), name="wait")
-        await wait_until(lambda: "takes connections and does not answer" in caplog.text, "it says what it waits for")
+        await wait_until(
+            lambda: "accepts connections but does not answer" in caplog.text, "it says what it waits for"
+        )
         monkeypatch.setattr(fitness, "CONNECT_S", 0.2)
         caplog.clear()
         hurried = connect(url, name="test")
-        with pytest.raises(ServerUnreachable, match="as a server that loads its data: look at its log"):
+        with pytest.raises(ServerUnreachable, match="it may be loading its data: look at its log"):
             await check_server(hurried, url)
         assert "waiting: " in caplog.text, "it says so before it gives up"
         await hurried.aclose()
@@ -191,7 +193,9 @@ async def test_a_synchronizer_that_waits_for_its_server_can_be_ended(
     os.kill(server.pid, signal.SIGSTOP)
     try:
         task = asyncio.create_task(synchronizer.run(), name="synchronizer")
-        await wait_until(lambda: "takes connections and does not answer" in caplog.text, "it says what it waits for")
+        await wait_until(
+            lambda: "accepts connections but does not answer" in caplog.text, "it says what it waits for"
+        )
         synchronizer.end()
         await task
     finally:

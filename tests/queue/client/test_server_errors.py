@@ -148,7 +148,7 @@ def node(tmp_path: Path, nobody: str) -> Iterator[EmbeddedServer]:
 def test_that_a_cluster_takes_no_more_clients_passes() -> None:
     refusal = ResponseError("max number of clients + cluster connections reached")  # a plain server says less
     assert is_passing(refusal)
-    assert words(refusal) == "the server takes no more clients (maxclients)"
+    assert words(refusal) == "the server accepts no more clients (maxclients)"
 
 
 def test_what_a_cluster_answers_is_known(node: EmbeddedServer) -> None:
@@ -165,7 +165,7 @@ def test_what_a_cluster_answers_is_known(node: EmbeddedServer) -> None:
     for code in ("MOVED", "ASK", "CROSSSLOT"):
         said = str(refused(errors[code], ("GET", "key")))
         assert f"GET key: {code} " in said
-        assert "one node of a cluster, and whoever may ask it" in said
+        assert "one node of a cluster; the URL's user needs" in said
 
 
 async def test_a_node_that_has_the_run_and_is_down_is_named(node: EmbeddedServer, nobody: str) -> None:
@@ -232,14 +232,15 @@ def test_a_refusal_is_one_line_with_a_remedy(error: ResponseError, remedy: str) 
 @pytest.mark.parametrize(
     ("error", "says"),
     [
-        (AuthenticationError("invalid password"), "the server does not take our password: invalid password"),
-        (RedisConnectionError("max number of clients reached"), "the server takes no more clients (maxclients)"),
+        (AuthenticationError("invalid password"), "the server rejected the password: invalid password"),
+        (RedisConnectionError("max number of clients reached"), "the server accepts no more clients (maxclients)"),
         (RedisConnectionError("[SSL] certificate verify failed: expired. (_ssl.c:1)"),
          "is not trusted here (expired): end the URL with &ssl_ca_certs=FILE"),
         (RedisConnectionError("[SSL] certificate verify failed: not valid for 'box'. (_ssl.c:1)"),
          "is not trusted here (not valid for 'box'): name the host in the URL as its certificate does"),
         (ReadOnlyError("You can't write"), "the server refuses writes: it is a replica, by a fail-over or the URL"),
-        (ResponseError(f"something\n {'x' * 200}"), f"the server refuses for now: something {'x' * 110}"),
+        (ResponseError(f"something\n {'x' * 200}"),
+         f"the server is temporarily refusing commands: something {'x' * 110}",),
         (RedisConnectionError("refused"), "Redis does not answer"),
         (OSError("refused"), "Redis does not answer"),
     ],

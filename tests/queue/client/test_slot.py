@@ -181,7 +181,7 @@ async def test_a_node_that_was_loading_when_it_was_asked_who_has_the_run() -> No
     slot = Slot("run", [A])
     assert await found(slot, Nodes({A: BusyLoadingError()})) == A
     connection = answering(slot, MovedError(f"1 {B[0]}:{B[1]}"))
-    with pytest.raises(RedisConnectionError, match=f"at {B[0]}:{B[1]} by now"):
+    with pytest.raises(RedisConnectionError, match=f"has moved to {B[0]}:{B[1]}"):
         await connection.read_response()
     assert connection.ended, "the next command asks again"
 
@@ -244,7 +244,7 @@ async def test_a_silent_node_is_waited_for_as_long_as_it_has_the_run(monkeypatch
 
     line: Any = Waiting(B)
     async with asyncio.timeout(PATIENCE_S):
-        with pytest.raises(RedisConnectionError, match="the run is at another node by now"):
+        with pytest.raises(RedisConnectionError, match="the run has moved to another node"):
             await cluster.Following._unless_moved(line, never())
     assert line.done == ["looked", "looked", "left"]
     line = Waiting(B)

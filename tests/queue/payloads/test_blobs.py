@@ -74,7 +74,7 @@ async def test_one_changed_byte_is_found(redis: Redis, keys: Keys, blobs: RedisB
     data = payload(3 * CHUNK)
     claim = await blobs.put("w", data, "fp32", TTL_S)
     await redis.setrange(chunk_keys(keys, claim)[1], 17, bytes([data[CHUNK + 17] ^ 1]))
-    with pytest.raises(BlobCorrupt, match=r":1: BLAKE3 differs from the claim"):
+    with pytest.raises(BlobCorrupt, match=r":1: BLAKE3 differs from the blob reference"):
         await blobs.get(claim, 3 * CHUNK)
 
 
@@ -99,7 +99,7 @@ async def test_a_key_of_another_kind_is_no_chunk(redis: Redis, keys: Keys, blobs
     key = chunk_keys(keys, claim)[0]
     await redis.delete(key)
     await redis.lpush(key, b"x")
-    with pytest.raises(BlobCorrupt, match="is no chunk"):
+    with pytest.raises(BlobCorrupt, match="is not a chunk"):
         await blobs.get(claim, CHUNK)
 
 

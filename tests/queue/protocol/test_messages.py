@@ -270,7 +270,7 @@ def test_a_damaged_record_is_a_message_error() -> None:
 
 @pytest.mark.parametrize("said", [7, [7], [{"owner": "w"}]])
 def test_what_a_member_sent_as_claims_may_be_anything(said: Any) -> None:
-    with pytest.raises(MalformedMessage, match="the list of fragments is not one of claims: "):
+    with pytest.raises(MalformedMessage, match="the list of fragments has invalid blob references: "):
         messages.read_claims(messages.pack(said), "fragments")
 
 

@@ -149,7 +149,7 @@ def test_a_server_starts_with_an_end_that_is_damaged(
     file.write_bytes(before)
     server.start()
     assert held(server) == (left, left)
-    assert ("bytes that are no command" in caplog.text) is said
+    assert ("invalid bytes" in caplog.text) is said
     if said:
         [copy] = server.options.directory.glob("damaged-*")
         assert copy.read_bytes() == before
@@ -169,7 +169,7 @@ def test_where_the_end_is_not_what_is_wrong_it_says_what_to_do(server_factory: S
     [file] = (server.options.directory / aof.FOLDER).glob("*.incr.aof")
     file.write_bytes(file.read_bytes() + b"junk, too")
     with pytest.raises(
-        ServerError, match=r"Move .*appendonlydir away .*: a run then goes on from its newest checkpoint"
+        ServerError, match=r"Move .*appendonlydir away .*: the run then resumes from its newest checkpoint"
     ):
         server.start()
     (server.options.directory / aof.FOLDER).rename(server.options.directory / "away")

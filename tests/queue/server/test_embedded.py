@@ -345,10 +345,10 @@ def test_a_child_deaf_to_sigterm_is_killed_with_its_owner() -> None:
 @pytest.mark.parametrize(
     ("read", "words"),
     [
-        (-1, "it starts"),
-        (None, "it reads its data, 3,000 MB"),
-        (1_000_000_000, "it reads its data, 1,000 of 3,000 MB"),
-        (9_000_000_000, "it reads its data, 3,000 of 3,000 MB"),
+        (-1, "starting"),
+        (None, "loading its data, 3,000 MB"),
+        (1_000_000_000, "loading its data, 1,000 of 3,000 MB"),
+        (9_000_000_000, "loading its data, 3,000 of 3,000 MB"),
     ],
 )
 def test_how_much_of_its_data_a_server_has_read(tmp_path, read, words):
@@ -466,7 +466,7 @@ def test_a_server_that_loads_is_waited_for_as_long_as_it_gets_on(
     waited = Waited(tmp_path, monkeypatch, iter([*["loading"] * 12, "ready"]), itertools.count(1))
     waited.wait()
     assert waited.now == 240
-    assert caplog.messages[0] == "waiting for the server: it reads its data, 0 of 0 MB (for 20 s)"
+    assert caplog.messages[0] == "waiting for the server: loading its data, 0 of 0 MB (for 20 s)"
     assert len(caplog.messages) == 11
     waited = Waited(tmp_path, monkeypatch, itertools.repeat("loading"), itertools.repeat(1))
     with pytest.raises(ServerError, match=f"did not answer within 120 s; .*{tmp_path}/valkey.log"):
@@ -480,7 +480,7 @@ def test_a_server_that_says_nothing_or_ends_is_not_waited_for(
     with pytest.raises(ServerError, match="did not answer within 20 s"):
         waited.wait()
     waited.server._unwanted = True
-    with pytest.raises(ServerError, match="was not wanted any more"):
+    with pytest.raises(ServerError, match="was cancelled"):
         waited.wait()
     waited.server._unwanted = False
     waited.server._dead.set_result(1)
@@ -541,7 +541,7 @@ def test_what_cannot_be_repaired_is_said(tmp_path: Path, monkeypatch: pytest.Mon
 
     for repair, says in (
         (fail, "cannot be repaired: disk full"),
-        (lambda *_: None, "and not at its end only. Move "),
+        (lambda *_: None, "damaged beyond its last entries. Move "),
     ):
         monkeypatch.setattr(aof, "repair", repair)
         with pytest.raises(ServerError, match=f"^bad\\n(.|\\n)*{says}"):

@@ -441,7 +441,7 @@ def finish(url: str, rank: int, *, shards: bool, closing: tuple[int, ...] = (0, 
 
 
 def join_sharded(url: str, rank: int, *, how: str) -> Result:
-    """A model or an optimizer that cannot take part."""
+    """A model or an unsupported optimizer."""
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
     from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module

@@ -68,7 +68,7 @@ def test_what_lies_beside_conversations_is_left_out(tmp_path: Path, caplog: pyte
     (tmp_path / "b.jsonl").touch()
     (tmp_path / "dataset_infos.json").write_text('{"default": {"description": ""}}')
     assert learned(tmp_path, tokenizer()) == ["a</s>"] * 2
-    assert f"left out: 2 of 3 files, as {tmp_path}/b.jsonl has the columns none; " in caplog.text
+    assert f"skipped 2 of 3 files; for example, {tmp_path}/b.jsonl has the columns none; " in caplog.text
 
 
 def test_a_greeting_is_no_answer(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_what_a_template_refuses_is_said(tmp_path: Path) -> None:
     refuses = "{% if messages[0].role == 'system' %}{{ raise_exception('System role not supported') }}{% endif %}"
     said = [("system", "be kind"), ("user", "hi"), ("assistant", "hello")]
     talk = {"messages": [{"role": role, "content": text} for role, text in said]}
-    with pytest.raises(UsageError, match="refuses a conversation of system, user, assistant: System role not supp"):
+    with pytest.raises(UsageError, match="rejects a conversation of system, user, assistant: System role not supp"):
         load_conversations(write(tmp_path / "a.jsonl", talk), tokenizer(refuses + TEMPLATE), 200, 10**6)
 
 
@@ -121,7 +121,7 @@ def test_no_more_is_read_than_was_allowed(tmp_path: Path, caplog: pytest.LogCapt
     size = (tmp_path / "a.jsonl").stat().st_size
     train, heldout = load_conversations(tmp_path, tokenizer(), 40, size + size // 2)
     assert len(train) + len(heldout) == 15
-    assert f"{tmp_path}/b.jsonl: what comes after 0 MB is left out (task.options.max_mb)" in caplog.text
+    assert f"{tmp_path}/b.jsonl: skipping data after 0 MB (task.options.max_mb)" in caplog.text
 
 
 def test_of_a_list_in_one_file_as_much_is_read(tmp_path: Path) -> None:
@@ -146,10 +146,10 @@ def test_what_has_no_answer_within_the_context_is_left_out_and_said(
     [
         (
             {"text": "a", "score": 1},
-            "has the columns text, score; conversations are in one of: messages, ",
+            "has the columns text, score; conversations need one of: messages, ",
         ),
-        ({"messages": "hello"}, r'"messages": "hello"\} is no conversation: messages is a list of '),
-        ({"prompt": "a", "completion": 3}, "is no conversation"),
+        ({"messages": "hello"}, r'"messages": "hello"\} is not a conversation: messages must be a list of '),
+        ({"prompt": "a", "completion": 3}, "is not a conversation"),
         (
             {"prompt": "q" * 90, "completion": "b"},
             r"no answer in their first 40 tokens: choose a longer task\.options",
@@ -174,7 +174,7 @@ def test_without_a_template_only_answers_have_an_end(tmp_path):
 def test_a_table_may_hold_what_is_no_json(tmp_path):
     records = [{"prompt": date(2024, 7, 26), "completion": "a"}] * 2
     pq.write_table(pa.Table.from_pylist(records), tmp_path / "a.parquet")
-    with pytest.raises(UsageError, match=r'\{"prompt": "2024-07-26", "completion": "a"\} is no conversation'):
+    with pytest.raises(UsageError, match=r'\{"prompt": "2024-07-26", "completion": "a"\} is not a conversation'):
         load_conversations(tmp_path, tokenizer(), 40, 10**6)
 
 
@@ -183,7 +183,7 @@ def test_a_template_that_changes_earlier_answers_is_refused(tmp_path: Path) -> N
     forgets = "{% for m in messages %}{% if loop.last or m.role == 'user' %}{{ m.content }}{% endif %}{% endfor %}"
     talk = {"messages": [{"role": role, "content": role} for role in ("user", "assistant", "user", "assistant")]}
     place = write(tmp_path / "a.jsonl", talk, talk)
-    with pytest.raises(UsageError, match="chat template changes what was said before: give it single answers"):
+    with pytest.raises(UsageError, match="chat template rewrites earlier turns: use single-turn conversations"):
         load_conversations(place, tokenizer(forgets), 40, 10**6)
 
 

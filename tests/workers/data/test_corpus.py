@@ -27,7 +27,7 @@ from anabranch.workers.data.corpus import (
     sides,
     text_files,
 )
-from anabranch.workers.data.records import Records, rows
+from anabranch.workers.data.records import TextColumn, rows
 from anabranch.workers.data.text_files import Beyond, record_files
 
 
@@ -66,7 +66,7 @@ def test_a_folder_is_read_in_a_fixed_order(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("make", "said"),
     [
-        (True, r"^no text files in .*/empty: it needs at least one, as of \.c .* \.yml, outside of \.git, "),
+        (True, r"^no text files in .*/empty: expected an extension such as \.c .* \.yml, outside of \.git, "),
         (False, r"^data folder .*/empty is not a folder: name one that holds text files, or a file$"),
     ],
 )
@@ -216,7 +216,7 @@ def test_a_mark_at_the_start_of_utf_8_is_no_text() -> None:
     [
         (
             "é".encode("latin-1"),
-            r"a\.txt is not utf-8: byte 0xe9 at 7\. Name .* task\.options\.encoding",
+            r"a\.txt is not utf-8: byte 0xe9 at 7\. Set task\.options\.encoding",
         ),
         ("é".encode()[:1], "byte 0xc3 at 7"),
     ],
@@ -245,7 +245,7 @@ def test_what_is_not_in_the_encoding_is_named_with_its_place(data: bytes, words:
     ],
 )
 def test_a_mark_of_another_encoding_is_told(mark: bytes, looks: str) -> None:
-    with pytest.raises(UsageError, match=f"it looks like {looks}\\. Name"):
+    with pytest.raises(UsageError, match=f"it looks like {looks}\\. Set"):
         Decoder(Path("a.txt"), "ascii").decode(mark + b"a\x00")
 
 
@@ -298,7 +298,7 @@ def test_one_file_in_another_encoding_spoils_no_other(tmp_path, caplog):
         (tmp_path / f"{number}.txt").write_text("Gänse " * 50, "utf-8")
     (tmp_path / "old.txt").write_text("Brücke " * 50, "latin-1")
     (tmp_path / "plain.txt").write_text("plain " * 50)  # in any encoding
-    with pytest.raises(UsageError, match=r"old\.txt is not utf-8: .* task\.options\.encoding \(say, latin-1"):
+    with pytest.raises(UsageError, match=r"old\.txt is not utf-8: .* task\.options\.encoding \(for example, latin-1"):
         ByteCorpus.load(tmp_path, encoding="utf-8")
     text = everything(ByteCorpus.load(tmp_path, encoding="latin-1"))
     assert (text.count("Gänse "), text.count("Brücke "), text.count("Ã")) == (450, 50, 0)
@@ -339,11 +339,11 @@ def test_text_without_a_known_ending_is_read_if_it_is_the_larger_part(tmp_path, 
     (tmp_path / "picture").write_bytes(bytes(1000))
     (tmp_path / ".hidden").write_text("text " * 100)
     assert names(text_files(tmp_path)) == ["README.md", "wiki_00"]
-    assert "left out, as picture: 1 no ending" in caplog.text
+    assert "such as picture: 1 without extension" in caplog.text
     (tmp_path / "README.md").write_text("about " * 1000)
     caplog.clear()
     assert names(text_files(tmp_path)) == ["README.md"]
-    assert "6.0 kB are read as text; 1.5 kB are left out, as picture: 2 no ending; give text an ending" in caplog.text
+    assert "reading 6.0 kB as text; skipped 1.5 kB, such as picture: 2 without extension; give text" in caplog.text
 
 
 def test_one_line_names_what_is_left_out_by_its_endings(tmp_path, caplog):
@@ -353,8 +353,8 @@ def test_one_line_names_what_is_left_out_by_its_endings(tmp_path, caplog):
         (tmp_path / name).write_bytes(bytes(100))
     text_files(tmp_path)
     assert caplog.messages == [
-        f"{tmp_path}: 6.0 kB are read as text; 1.0 kB are left out, as a.gz: 3 .png, 2 .gz, 1 .so, 1 .o, 1 .pyc, "
-        "2 other kinds; give text an ending as .txt, or a folder of its own"
+        f"{tmp_path}: reading 6.0 kB as text; skipped 1.0 kB, such as a.gz: 3 .png, 2 .gz, 1 .so, 1 .o, 1 .pyc, "
+        "2 other kinds; give text files a .txt extension or their own folder"
     ]
 
 
@@ -382,7 +382,7 @@ def test_a_folder_that_cannot_be_entered_is_named(tmp_path, monkeypatch, caplog)
 
     monkeypatch.setattr(os, "scandir", scandir)
     assert names(text_files(tmp_path)) == ["a.txt"]
-    assert caplog.messages == [f"left out of {tmp_path}: {closed} cannot be read (Permission denied)"]
+    assert caplog.messages == [f"skipped in {tmp_path}: {closed} cannot be read (Permission denied)"]
 
 
 def test_linked_folders_are_read_if_they_are_the_larger_part_and_once(tmp_path, caplog):
@@ -403,7 +403,7 @@ def test_what_is_beyond_the_limit_is_told(folder, caplog):
     ByteCorpus.load(folder, max_bytes=10_000)
     [line] = [record.message for record in caplog.records if "max_mb" in record.message]
     assert re.search(
-        r"3\d\.\d kB are left out, in 1\d\d files from .* task\.options\.max_mb = 0\.01 allows no more", line
+        r"skipped 3\d\.\d kB in 1\d\d files, starting at .* limit is task\.options\.max_mb = 0\.01 ", line
     )
 
 
@@ -411,7 +411,7 @@ def test_of_a_file_that_is_read_in_part_the_rest_is_left_out(tmp_path):
     (path := tmp_path / "a.txt").write_text("x" * 5000)
     beyond = Beyond()
     beyond.add(path, 2000)
-    assert beyond.line(tmp_path, 2000).startswith(f"{tmp_path}: 3.0 kB are left out, in 1 files from {path} on")
+    assert beyond.line(tmp_path, 2000).startswith(f"{tmp_path}: skipped 3.0 kB in 1 files, starting at {path}")
 
 
 def test_a_single_file_will_do(tmp_path):
@@ -422,9 +422,9 @@ def test_a_single_file_will_do(tmp_path):
 
 def test_a_single_file_that_is_no_text_is_refused(tmp_path):
     (path := tmp_path / "a.txt.gz").write_bytes(gzip.compress(b"text" * 1000))
-    with pytest.raises(UsageError, match=r"a\.txt\.gz is no text: unpack or convert it"):
+    with pytest.raises(UsageError, match=r"a\.txt\.gz is not text: unpack or convert it"):
         text_files(path)
-    with pytest.raises(UsageError, match=r"task\.options\.column takes"):
+    with pytest.raises(UsageError, match=r"select the text column"):
         text_files(write_records(tmp_path / "a.parquet"))
 
 
@@ -467,17 +467,17 @@ def test_the_text_of_a_column(tmp_path, name, caplog):
     assert f"{name}: 200 of 600 records have no text in 'text'" in caplog.text
     with pytest.raises(UsageError, match=rf"{name} has no column 'texts', but id, text: name one"):
         text_files(tmp_path, "texts")
-    with pytest.raises(UsageError, match=r"id = 1 is no text: name another column"):
+    with pytest.raises(UsageError, match=r"id = 1 is not text: name another column"):
         ByteCorpus.load(tmp_path, column="id")
 
 
 def test_records_without_a_column_say_what_to_do(tmp_path, caplog):
     write_records(tmp_path / "a.parquet")
-    with pytest.raises(UsageError, match=r"a\.parquet: task\.options\.column takes .* \(there: id, text\)"):
+    with pytest.raises(UsageError, match=r"a\.parquet: select the text column .* \(available: id, text\)"):
         text_files(tmp_path)
     write_records(tmp_path / "b.jsonl")
     assert names(text_files(tmp_path)) == ["b.jsonl"]
-    assert "left out, as a.parquet: 1 .parquet; task.options.column takes" in caplog.text
+    assert "such as a.parquet: 1 .parquet; select the text column" in caplog.text
     assert "1 files are JSON lines" in caplog.text
 
 
@@ -485,18 +485,18 @@ def test_records_that_cannot_be_read_spoil_no_text(tmp_path, caplog):
     (tmp_path / "a.jsonl").write_text('{"text": ' * 100)
     (tmp_path / "b.parquet").write_text("none")
     assert names(text_files(tmp_path)) == ["a.jsonl"]
-    assert "task.options.column takes the text of one column" in caplog.text
+    assert "select the text column with task.options.column" in caplog.text
 
 
 def test_whoever_has_a_table_is_told_how_to_save_it(tmp_path: Path) -> None:
     (path := tmp_path / "answers.csv").write_text("question,answer\na,b\n")
-    with pytest.raises(UsageError, match=r"answers\.csv: records are read of JSON lines, JSON and Parquet: save"):
+    with pytest.raises(UsageError, match=r"answers\.csv: only JSON lines, JSON and Parquet are supported"):
         ByteCorpus.load(path, column="answer")
 
 
 def test_a_column_needs_data() -> None:
     """Whoever forgot --data was told that Python's sources are no JSON."""
-    with pytest.raises(UsageError, match=r"column = 'text', and no data that has it: .* with --data"):
+    with pytest.raises(UsageError, match=r"column = 'text', but no data is set: .* with --data"):
         ByteCorpus.load(None, column="text")
 
 
@@ -508,7 +508,7 @@ def test_settings_beside_records_stop_nobody(tmp_path, caplog):
         text_files(tmp_path, "text")
     (tmp_path / "data.jsonl").write_text('{"text": "words"}\n')
     assert text_files(tmp_path, "text") == [tmp_path / "data.jsonl"]
-    assert f"left out: 1 of 2 files, as {settings}: not JSON" in caplog.text
+    assert f"skipped 1 of 2 files; for example, {settings}: not JSON" in caplog.text
     (tmp_path / "more.jsonl").write_text('{"text": "words"}\n{"text": ')
     with pytest.raises(UsageError, match=r"more\.jsonl, line 2: not JSON"):  # that is data
         text_files(tmp_path, "text")
@@ -519,7 +519,7 @@ def test_files_of_records_are_found_by_their_endings(tmp_path):
         record_files(tmp_path / "missing")
     (tmp_path / "README.md").write_text("about")
     for found in (record_files, lambda place: text_files(place, "text")):
-        with pytest.raises(UsageError, match=r"^no files of records in .*: a column is of .*\.jsonl"):
+        with pytest.raises(UsageError, match=r"^no record files in .*: a column requires one of .*\.jsonl"):
             found(tmp_path)
     (tmp_path / "far").mkdir()
     for name in ("b.JSONL", "far/a.parquet", "a.json"):
@@ -533,7 +533,7 @@ def test_a_column_takes_files_of_records_alone(tmp_path, caplog):
     (tmp_path / "README.md").write_text("about")
     (tmp_path / "infos.json").write_text('{"version": 1}')
     assert names(text_files(tmp_path, "text")) == ["a.jsonl"]
-    assert "left out: 1 of 2 files, as" in caplog.text
+    assert "skipped 1 of 2 files, such as" in caplog.text
 
 
 def test_a_list_over_many_lines_is_records_whatever_the_file_is_called(tmp_path):
@@ -544,7 +544,7 @@ def test_a_list_over_many_lines_is_records_whatever_the_file_is_called(tmp_path)
 def test_a_column_is_found_in_either_spelling(tmp_path):
     name, half = "Gr\xf6\xdfe", "\ud83d"
     (path := tmp_path / "a.jsonl").write_text(json.dumps({unicodedata.normalize("NFD", name): f"ab{half}"}) + "\n")
-    assert list(Records(path, name)) == ["ab?"]
+    assert list(TextColumn(path, name)) == ["ab?"]
     assert text_files(tmp_path, name) == [path]
 
 
@@ -609,11 +609,11 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path):
 def test_parquet_needs_a_library_and_says_so(tmp_path, monkeypatch):
     write_records(tmp_path / "a.parquet")
     monkeypatch.setitem(sys.modules, "pyarrow", None)
-    with pytest.raises(UsageError, match=r"a\.parquet: Parquet needs pyarrow: pip install 'anabranch\[datasets\]'"):
+    with pytest.raises(UsageError, match=r"a\.parquet: Parquet needs pyarrow: pip install pyarrow"):
         text_files(tmp_path, "text")
 
 
 def test_a_line_that_is_json_and_no_record_is_named(tmp_path):
     (path := tmp_path / "a.jsonl").write_text('{"text": "x"}\n["x"]\n')
-    with pytest.raises(UsageError, match=r"a\.jsonl, line 2: expected a record, as"):
-        list(Records(path, "text"))
+    with pytest.raises(UsageError, match=r"a\.jsonl, line 2: expected a record, such as"):
+        list(TextColumn(path, "text"))

@@ -47,8 +47,8 @@ def test_what_a_limit_leaves_out_is_told_each_time(tmp_path, monkeypatch, caplog
     read = sum(int((part != reads.eos_token_id).sum()) for part in (found.train, found.heldout))
     [once, again] = [message for message in caplog.messages if "max_mb" in message]
     assert once == again
-    left = f"{(40_000 - read) / 1000:.1f} kB are left out, in"
-    assert re.match(rf"{re.escape(f'{text}: {left}')} \d+ files from .* task\.options\.max_mb = 0\.01 allows", once)
+    left = f"skipped {(40_000 - read) / 1000:.1f} kB in"
+    assert re.match(rf"{re.escape(f'{text}: {left}')} \d+ files, starting .* task\.options\.max_mb = 0\.01 ", once)
 
 
 def test_a_folder_and_the_one_above_it_hold_out_their_own_files(tmp_path, monkeypatch):
@@ -165,5 +165,5 @@ def test_tokens_that_were_written_and_are_not_there_are_an_error(tmp_path, monke
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(tokens, "_kept", lambda place: None)
     (text := tmp_path / "a.txt").write_text("a few words " * 100)
-    with pytest.raises(UsageError, match="tokens were written there and cannot be read: set XDG_CACHE_HOME"):
+    with pytest.raises(UsageError, match="cannot read the token cache after writing it: set XDG_CACHE_HOME"):
         load_tokens(text, tokenizer(), 10**6)

@@ -203,7 +203,7 @@ async def test_a_single_process_begins_with_the_optimizer_state_of_a_sharded_mod
 async def test_shares_of_an_optimizer_state_are_taken_over_on_all_ranks_or_on_none(nobody: str, ranks: Ranks) -> None:
     """Also after a copy that a joiner took only the beginning of."""
     zero, one = await ranks.play("give_again", nobody)
-    assert zero["another has one: True"] == ["our optimizer has a state of its own", 0]
+    assert zero["another has one: True"] == ["the local optimizer already has state", 0]
     assert zero["another has one: False"] == [None, 4]
     assert zero["kept again"] == one["kept again"] == zero["kept"]
     assert zero["threads"] == one["threads"] == [], "nobody waits for a joiner that is gone"
@@ -420,7 +420,7 @@ async def test_an_error_in_one_ranks_data_ends_all_ranks(run_url: str, run_name:
         zero, one = await ranks.play("own_batches", run_url, counts=[5, 2], broken=1)
         assert one == {"error": "OSError", "text": "the disk is gone"}
         assert zero["error"] == "IslandBroken"
-        assert "data of another rank" in zero["text"]
+        assert "data loading failed on another rank" in zero["text"]
 
 
 async def test_the_end_of_the_run_ends_all_ranks_at_the_same_step(run_url: str, run_name: str, ranks: Ranks) -> None:
@@ -471,7 +471,7 @@ async def test_ranks_that_do_not_find_each_other_say_so(nobody: str, tmp_path: P
         assert (await asyncio.to_thread(ranks.result, 1)) == {}
         zero = await asyncio.to_thread(ranks.result, 0)
     assert zero["error"] == "IslandBroken"
-    assert zero["text"].startswith("the ranks of this island did not find each other")
+    assert zero["text"].startswith("the ranks of this island could not connect")
     assert "start it again" in zero["text"]
 
 
@@ -484,7 +484,7 @@ async def test_a_rank_that_dies_takes_the_island_with_it(run_url: str, run_name:
             ranks.processes[1].kill()
             zero = await asyncio.to_thread(ranks.result, 0)
         assert zero["error"] == "IslandBroken"
-        assert "start the island again" in zero["text"]
+        assert "restart the island" in zero["text"]
         assert (await run.taped("gone"))[0]["reason"].startswith("island left: IslandBroken")
         ledger = await departed(run)
         assert ledger.processed == pytest.approx(ledger.applied + ledger.rejected + ledger.discarded + ledger.lost)
@@ -533,7 +533,7 @@ def test_an_island_has_every_method_of_a_session() -> None:
     """Of those that a training loop uses; it is no session itself."""
     used = {name for name in vars(Participation) if not name.startswith("_")} | {"__enter__", "__exit__"}
     assert {"step", "batches", "close"} <= used
-    assert used <= set(vars(Island)) & set(vars(Session))
+    assert used <= set(dir(Island)) & set(dir(Session))
     assert not issubclass(Island, Session)
 
 
@@ -543,5 +543,5 @@ async def test_a_step_of_one_rank_that_cannot_be_counted_ends_the_island(
     async with bench(run_url, spec_of(run_name)):
         zero, one = await ranks.play("miscounts", run_url)
         assert one["error"] == "UsageError"
-        assert one["text"].startswith("tokens = 0.5: allowed is a whole number, 1 to")
+        assert one["text"].startswith("tokens = 0.5: expected a whole number, 1 to")
         assert zero["error"] == "IslandBroken"

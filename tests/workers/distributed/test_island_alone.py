@@ -154,7 +154,7 @@ def test_ranks_that_cannot_train_together_are_told_why(island):
     ranks.says = [mine]
     its._compare_models()
     ranks.others = [[1.0]]
-    with pytest.raises(IslandBroken, match="another rank of this island has an optimizer that cannot take part"):
+    with pytest.raises(IslandBroken, match="another rank of this island has an unsupported optimizer"):
         its._find_copies()
     model = tiny()
     its, ranks, _ = island(1, model, Hidden(model.parameters()))

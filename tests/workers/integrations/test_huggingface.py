@@ -320,7 +320,10 @@ async def test_adapters_of_another_shape_are_refused_naming_the_tensor(
             {"load_best_model_at_end": True, "save_strategy": "steps", "eval_strategy": "steps", "save_steps": 500},
             "load_best_model_at_end = True: it must be False",
         ),
-        ({"fsdp": True, "fsdp_config": {"version": 1}}, r'what FSDP2 shards, .* set fsdp_config = \{"version": 2\}'),
+        (
+            {"fsdp": True, "fsdp_config": {"version": 1}},
+            r'only FSDP2 is supported; set fsdp_config = \{"version": 2\}',
+        ),
     ],
 )
 def test_what_would_train_other_parameters_is_refused(
@@ -464,7 +467,7 @@ def test_a_trainer_joins_anew_and_stops_at_once_if_the_run_is_over(monkeypatch, 
     assert control.should_training_stop
     assert len(model._forward_hooks) == 1
     callback.on_train_end(args, None, control)
-    assert left == [("training began anew", False), ("epochs are done", True)]
+    assert left == [("training restarted", False), ("epochs are done", True)]
     assert not model._forward_hooks, "nothing is counted any more"
     callback.on_step_end(args, None, control)  # of a session that is left
 

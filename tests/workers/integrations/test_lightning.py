@@ -115,7 +115,7 @@ def test_a_strategy_that_shards_the_model_is_refused(nobody, strategy):
 
 
 def test_several_optimizers_are_refused(nobody, tmp_path):
-    with pytest.raises(UsageError, match="2 optimizers: a run needs a module with one"):
+    with pytest.raises(UsageError, match="2 optimizers: only modules with one optimizer"):
         trainer_of(tmp_path, AnabranchCallback(nobody)).fit(Module(optimizers=2), loader())
 
 

@@ -34,7 +34,7 @@ def test_closed_by_hand_it_contributes_nothing_more(membership):
 def test_left_before_training_ended_it_contributes_nothing_more(membership):
     with membership as entered:
         session = entered.session
-    assert session.left == [("training was left", False)]
+    assert session.left == [("training was interrupted", False)]
 
 
 @pytest.mark.parametrize(("stopped", "reason"), [(None, "done"), ("the run has stopped", "the run has stopped")])

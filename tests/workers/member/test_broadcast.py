@@ -48,4 +48,4 @@ async def test_a_lost_connection_is_remembered_until_it_begins_anew(*, lost: boo
 async def test_what_is_none_of_ours_is_left_out(caplog: pytest.LogCaptureFixture) -> None:
     connection: Any = RunConnection({b"m": b"\xc1"}, said(b"not a number"), said(b"4"), {b"x": b""})
     assert await Broadcast(connection).read(1) == [(4, messages.Pause())]
-    assert caplog.text.count("broadcast entry not understood") == 3
+    assert caplog.text.count("invalid broadcast entry") == 3

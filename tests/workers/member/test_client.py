@@ -254,7 +254,7 @@ async def test_a_damaged_record_of_the_run_is_waited_for(
         for field in damaged:
             await run.redis.hset(run.keys.state, field, b"\xc1 nothing")
         run.add("b", Pace(step_s=0.005))
-        await wait_until(lambda: "for its members is damaged" in caplog.text, "it is said")
+        await wait_until(lambda: "stored state is damaged" in caplog.text, "it is said")
         for worker in run.workers.values():
             assert not worker.client.stopped
         await run.command("resume")
@@ -541,7 +541,9 @@ async def test_a_farewell_has_its_own_time_and_keeps_nobody_from_leaving(
     client.joined.set()
     await client.leave("enough", 10.0)
     assert did == [7.0, "report", "bye: enough"]
-    said = [] if error is None else [f"no farewell: {str(error) or 'the server does not answer'}"]
+    said = (
+        [] if error is None else [f"could not send the leave message: {str(error) or 'the server does not answer'}"]
+    )
     assert caplog.messages[:-1] == said
     assert caplog.messages[-1].startswith("left (enough), after")
 
@@ -558,7 +560,7 @@ async def test_a_run_that_was_defined_anew_meanwhile_is_another_one(nobody: str)
     now += [None, later]
     assert [await client._same_run(begun) for _ in range(2)] == [later, begun]
     now.append(RunRecord(make_spec("r", merge={"outer_lr": 0.3}), None))
-    with pytest.raises(MemberRefused, match="run 'r' has another definition now than when 'w' began to join"):
+    with pytest.raises(MemberRefused, match="the definition of run 'r' has changed since 'w' began to join"):
         await client._same_run(begun)
 
 

@@ -236,7 +236,7 @@ async def test_ranges_are_asked_for_until_there_is_an_answer(monkeypatch: pytest
     asking = asyncio.create_task(requests.ask(7, post, heartbeat_s=2.0), name="ask")
     await wait_until(lambda: len(patience) == 5, "it has what it needs")
     assert len(bench.next(LENGTH)) == LENGTH
-    requests.hungry()
+    requests.wake()
     await wait_until(lambda: len(asked) > 4, "it needs more")
     asking.cancel()
     await asyncio.gather(asking, return_exceptions=True)

@@ -96,7 +96,7 @@ def test_one_that_leads_elsewhere_is_noticed_by_the_digest(caplog):
     server = Server()
     server.kept[server.records[1].difference.id] = server.kept[server.records[2].difference.id]
     assert fetched(server, [1], [2]) == ["bf16", "int4", "bf16", "int4"]
-    assert "differences lead elsewhere; it is fetched whole" in caplog.text
+    assert "digest mismatch after applying differences; fetching in full" in caplog.text
 
 
 def test_after_a_restore_versions_are_of_another_timeline():

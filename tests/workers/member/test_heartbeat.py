@@ -60,14 +60,15 @@ async def test_nothing_is_left_of_a_run_that_was_removed(
             await heartbeats.report()
             await heartbeats.report()
             assert await holdings(connection.redis, run_name) == {}
-    said = [record.getMessage() for record in caplog.records if "counts for nothing" in record.getMessage()]
+    said = [record.getMessage() for record in caplog.records if "is not merged until" in record.getMessage()]
     assert len(said) == 2, "once each time"
-    assert said[0].startswith(f"no run {run_name!r} on this server; there is none: it was removed, or lost.")
+    assert said[0].startswith(f"no run {run_name!r} on this server; there is none: it was removed or lost.")
 
 
 def test_a_heartbeat_has_all_that_was_measured() -> None:
     vitals = Vitals(
-        step_s=0.5, loss=2.5, train_s=7.0, rest_s=3.0, life_s=11.0, idle=True, hungry=True, heldout_loss=2.25,
+        step_s=0.5, loss=2.5, train_s=7.0, rest_s=3.0, life_s=11.0, idle=True, waiting_for_data=True,
+        heldout_loss=2.25,
         measured_tokens=500, load=Load(pressure=0.5), yielded_s=1.0, logged={"accuracy": 0.75},
     )  # fmt: skip
     books = {
@@ -76,7 +77,7 @@ def test_a_heartbeat_has_all_that_was_measured() -> None:
     }  # fmt: skip
     learner: Any = SimpleNamespace(timeline="0-a", ledger=SimpleNamespace(report=lambda: books))
     process = {"bytes_sent": 800, "memory_bytes": 900, "transfer_s": 0.25}
-    measured = {name: value for name, value in vars(vitals).items() if name not in ("hungry", "yielded_s")}
+    measured = {name: value for name, value in vars(vitals).items() if name not in ("waiting_for_data", "yielded_s")}
     everything = {**measured, **books, **process, "incarnation": 7, "timeline": "0-a", "diverged": False}
     assert everything.keys() == Progress.model_fields.keys()
     assert vitals.message(7, learner, **process) == Progress(**everything)

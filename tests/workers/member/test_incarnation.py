@@ -242,7 +242,7 @@ async def test_whether_to_wait_for_calls_is_heard_with_each_and_told_once(
         assert bench.life.learner.distant == (US in distant)
     assert bench.life.learner.upload_s == 1.5
     takes = "a fragment takes 2.5 s on this network"
-    assert caplog.messages == [f"{takes}: work is sent by itself, without calls", f"{takes}: calls are answered"]
+    assert caplog.messages == [f"{takes}: switching to push mode", f"{takes}: leaving push mode"]
 
 
 async def test_a_state_that_stays_damaged_ends_an_incarnation(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -258,7 +258,7 @@ async def test_a_state_that_stays_damaged_ends_an_incarnation(bench: Bench, monk
     object.__setattr__(bench.life._connection, "persist", damaged)
     with monkeypatch.context() as patched:
         patched.setattr("anabranch.workers.member.incarnation.asyncio", SimpleNamespace(sleep=note))
-        with pytest.raises(Over, match="stays damaged: nonsense") as over:
+        with pytest.raises(Over, match="is still damaged: nonsense") as over:
             await bench.life._snapshot()
     assert over.value.unknown
     assert sum(slept) == pytest.approx(3 * bench.life.record.spec.workers.heartbeat_s)

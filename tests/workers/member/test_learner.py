@@ -440,15 +440,15 @@ def test_a_version_that_is_being_adopted_as_its_timeline_ends_is_lost(
     monkeypatch.setattr(bench.store, "load", slow)
     bench.offer(1)
     assert bench.boundary() == [0]
-    assert ["is based on" in (reason or "") for reason in found] == [True, True]
+    assert ["lacks the base version" in (reason or "") for reason in found] == [True, True]
 
 
 def test_an_unknown_member_and_other_bits_and_a_version_that_is_gone_are_lost(bench: Bench) -> None:
     assert bench.learner.lost_to(shown(0, known=False), "0-old") == "unknown to the run"
-    assert "is based on" in (bench.learner.lost_to(shown(0, bits=9), "0-old") or "")
+    assert "lacks the base version" in (bench.learner.lost_to(shown(0, bits=9), "0-old") or "")
     bench.offer(1)
     bench.boundary()
-    assert "is based on" in (bench.learner.lost_to(shown(0), "0-old") or "")
+    assert "lacks the base version" in (bench.learner.lost_to(shown(0), "0-old") or "")
     assert bench.learner.lost_to(shown(0), "1-new") is None, "the same timeline: the leader has not seen it yet"
 
 
@@ -458,7 +458,7 @@ def test_what_was_sent_on_a_version_that_is_gone_is_lost(bench: Bench) -> None:
     sent_on(bench, 1)
     bench.offer(0)  # read from a server that had gone back
     bench.boundary()
-    assert "is based on" in (bench.learner.lost_to(shown(0), "0-old") or "")
+    assert "lacks the base version" in (bench.learner.lost_to(shown(0), "0-old") or "")
 
 
 def test_an_outcome_that_was_told_and_is_gone_is_lost(bench: Bench) -> None:
@@ -726,7 +726,7 @@ def test_a_fragment_that_went_back_sends_nothing_while_what_it_had_sent_waits() 
     bench.boundary()
     refused = bench.sent[-1]
     assert isinstance(refused, DeclinedCall)
-    assert refused.reason.endswith("what it had sent has no outcome yet")
+    assert refused.reason.endswith("its last contribution has no outcome yet")
     bench.offer(1, fragment=1, value=3.0)
     bench.boundary()
     bench.train()
@@ -876,7 +876,7 @@ def test_a_parcel_on_a_version_that_is_gone_is_lost(distant):
     distant.boundary()
     distant.offer(0)  # read from a server that had gone back
     distant.boundary()
-    assert "is based on" in distant.learner.lost_to(shown(0), "0-old")
+    assert "lacks the base version" in distant.learner.lost_to(shown(0), "0-old")
 
 
 def test_during_a_long_step_as_many_parcels_leave_as_the_network_takes(distant):

@@ -83,15 +83,15 @@ def test_how_training_goes_in_one_line(clock: Clock) -> None:
     assert tell.line(ledger, [3, 1], run_tokens=5000, paused=False) == (
         "no step for 10 s; the run has merged 5,000 tokens"
     )
-    vitals.hungry = True
+    vitals.waiting_for_data = True
     clock.now += 10.0
-    assert "no step for 20 s: waits for data, which the run hands out; " in str(
+    assert "no step for 20 s: waiting for the run to assign data; " in str(
         tell.line(ledger, [3, 1], run_tokens=5000, paused=False)
     )
     vitals.idle = True
     idle = tell.line(ledger, [3, 1], run_tokens=5000, paused=True)
     assert idle is not None
-    assert "waits for data, no rounds open: the run is paused" in idle
+    assert "waiting for data, no rounds open: the run is paused" in idle
 
 
 def test_giving_way_is_told_as_a_share_of_the_time_since_the_last_line(clock: Clock) -> None:
@@ -101,7 +101,7 @@ def test_giving_way_is_told_as_a_share_of_the_time_since_the_last_line(clock: Cl
         ledger.step(100)
         clock.now += 10.0
         line = tell.line(ledger, [1], run_tokens=0, paused=False) or ""
-        told.append(re.findall(r"gave way to requests for (\d+%) of the time", line))
+        told.append(re.findall(r"yielded to requests for (\d+%) of the time", line))
     assert told == [["50%"], ["25%"], []]
 
 
@@ -202,7 +202,7 @@ def test_the_share_merged_is_that_of_all_lives_of_the_process():
     [
         (Vitals(), 0, "nothing trained"),
         (Vitals(), 4, "4 steps, 2,000 tokens trained (25% merged), 2.5 MB sent"),
-        (Vitals(heldout_loss=2.25, measured_tokens=700), 0, "held-out loss 2.250 in the end"),
+        (Vitals(heldout_loss=2.25, measured_tokens=700), 0, "final held-out loss 2.250"),
     ],
 )
 def test_in_the_end_each_kind_of_member_says_what_it_did(clock, caplog, vitals, steps, did):

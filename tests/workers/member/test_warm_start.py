@@ -92,7 +92,7 @@ async def test_another_kind_of_optimizer_is_no_use(
 
 
 def test_a_warm_start_needs_the_optimizer(nobody: str) -> None:
-    with pytest.raises(UsageError, match="has to be given the optimizer"):
+    with pytest.raises(UsageError, match="requires the optimizer"):
         anabranch.join(nobody, tiny(), warm_start=True)
 
 
@@ -239,10 +239,10 @@ async def test_what_could_not_be_fetched_or_used_is_asked_of_another() -> None:
 @pytest.mark.parametrize(
     ("owners", "codec", "why"),
     [
-        (["peer"], "optimizer", "as another release does"),
-        ([], PARTS, "in 0 parts"),
-        (["peer"] * 3, PARTS, "in 3 parts"),
-        (["peer", "evil"], PARTS, "not all of them its own"),
+        (["peer"], "optimizer", "of another release"),
+        ([], PARTS, "has 0 parts"),
+        (["peer"] * 3, PARTS, "has 3 parts"),
+        (["peer", "evil"], PARTS, "all owned by the peer"),
     ],
 )
 async def test_a_list_of_odd_parts_is_not_fetched(

@@ -55,7 +55,7 @@ def test_a_model_that_cannot_describe_itself_trains_all_the_same(caplog):
     caplog.set_level(logging.INFO, "anabranch.worker")
     assert described(Described("no JSON")) == {}
     [line] = caplog.messages
-    assert line.startswith("the model does not describe itself (")
+    assert line.startswith("cannot read the model's config (")
     assert line.endswith("): `anabranch export` will need --config")
 
 

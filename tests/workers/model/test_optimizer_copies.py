@@ -248,7 +248,7 @@ def test_trying_out_changes_nothing() -> None:
 def test_what_cannot_be_tried_out_is_said(caplog: pytest.LogCaptureFixture) -> None:
     model = model_of()
     assert not adopter_for(named(model), NeedsClosure(model.parameters()), None).copies
-    assert "NeedsClosure could not be tried out (TypeError" in caplog.text
+    assert "NeedsClosure could not be probed (TypeError" in caplog.text
 
 
 def test_what_cannot_be_made_anew_is_copied_if_it_is_small_and_only_data(monkeypatch, caplog):
@@ -262,11 +262,11 @@ def test_what_cannot_be_made_anew_is_copied_if_it_is_small_and_only_data(monkeyp
     assert not heard
     optimizer.scale = [{"of": print}]
     assert not adopter_for(named(model), optimizer, None).copies
-    assert "NeedsMore could not be tried out (ValueError: its attribute 'scale' cannot be copied): " in caplog.text
+    assert "NeedsMore could not be probed (ValueError: its attribute 'scale' cannot be copied): " in caplog.text
     optimizer.scale = None
     monkeypatch.setattr(optimizer_copies, "_SMALL", 40)
     assert not adopter_for(named(model), optimizer, None).copies
-    assert "NeedsMore could not be tried out (TypeError: " in caplog.text
+    assert "NeedsMore could not be probed (TypeError: " in caplog.text
 
 
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, Plain, NeedsClosure])

@@ -245,9 +245,9 @@ SPOILT = {
     "a negative second moment": (spoilt(SQUARE, lambda t: -t - 1), "below zero"),
     "another shape": (spoilt(MOMENT, lambda t: t.repeat(2, 1)), "shape"),
     "no shape": (spoilt(MOMENT, lambda t: t.sum()), "shape"),
-    "no steps": (spoilt(STEP, lambda t: t * 0), "no count of steps"),
-    "a missing average": (without(SQUARE), "the peer keeps exp_avg, step, we exp_avg, exp_avg_sq, step"),
-    "too few parameters": (without(*ALL), "about 25% of our parameters only"),
+    "no steps": (spoilt(STEP, lambda t: t * 0), "not a valid step count"),
+    "a missing average": (without(SQUARE), "the peer keeps exp_avg, step, not exp_avg, exp_avg_sq, step"),
+    "too few parameters": (without(*ALL), "covers only 25% of the parameters"),
     "no description": (without(ABOUT), "cannot be used"),
     "a description that is none": (memoryview(save({ABOUT: about("[]")})), "the peer's optimizer is"),
     "a description of another type": (spoilt(ABOUT, lambda t: t.to(torch.bfloat16)), "cannot be used"),
@@ -276,7 +276,7 @@ def test_a_bad_part_spoils_those_before_it() -> None:
     giver, its = warmed()
     good, _ = OptimizerState(giver, its, [["0.weight", "2.weight"], ["2.bias"]]).parts()
     model, optimizer = made()
-    with pytest.raises(StateUnusable, match="no count of steps"):
+    with pytest.raises(StateUnusable, match="not a valid step count"):
         load_state(model, optimizer, good, spoilt("2.bias/step", lambda t: t * 0))
     assert not optimizer.state
 
@@ -285,12 +285,12 @@ def test_what_one_peer_did_not_finish_is_not_mixed_with_anothers() -> None:
     first, rest = OptimizerState(*warmed(), [["0.weight", "0.bias"], ["2.weight", "2.bias"]]).parts()
     state = OptimizerState(*made(), [])
     state.take(Part(first, first=True, last=False))
-    with pytest.raises(StateUnusable, match="of our parameters only"):
+    with pytest.raises(StateUnusable, match="covers only"):
         state.take(Part(rest, first=True, last=True))
 
 
 def test_a_state_of_our_own_is_not_replaced() -> None:
-    with pytest.raises(StateUnusable, match="has a state of its own"):
+    with pytest.raises(StateUnusable, match="already has state"):
         load_state(*warmed(), pack(copy_state(*warmed())))
 
 
@@ -300,7 +300,7 @@ def test_steps_between_two_parts_are_kept() -> None:
     part = pack(copy_state(*warmed()))
     assert state.take(Part(part, first=True, last=False)) is None
     train(model, optimizer, steps=1)
-    with pytest.raises(StateUnusable, match="has a state of its own"):
+    with pytest.raises(StateUnusable, match="already has state"):
         state.take(Part(part, first=False, last=True))
     state.undo()
     assert {float(kept["step"]) for kept in optimizer.state.values()} == {1.0}
@@ -327,7 +327,7 @@ def test_an_optimizer_that_refuses_the_state_has_what_it_had(monkeypatch):
         raise RuntimeError("no room")
 
     monkeypatch.setattr(optimizer, "load_state_dict", fail)
-    with pytest.raises(StateUnusable, match="what the peer sent cannot be used: RuntimeError: no room"):
+    with pytest.raises(StateUnusable, match="the peer's state cannot be used: RuntimeError: no room"):
         load_state(model, optimizer, pack(copy_state(*warmed())))
     assert not optimizer.state
 
@@ -368,7 +368,7 @@ def test_at_a_step_boundary_states_change_hands(caplog, asked, arrived, wanted, 
         ("0.weight/momentum_buffer", lambda t: t * float("nan"), "momentum_buffer of '0.weight' is not finite"),
         ("0.weight/momentum_buffer", lambda t: t[:2], r"has the shape \[2, 4\] instead of \[3, 4\]"),
         ("2.weight/exp_avg_sq", lambda t: -t - 1, "exp_avg_sq of '2.weight' is below zero"),
-        ("2.bias/step", lambda t: t * 0, "step of '2.bias' is no count of steps"),
+        ("2.bias/step", lambda t: t * 0, "step of '2.bias' is not a valid step count"),
     ],
 )
 def test_both_kinds_of_muons_state_are_checked(
@@ -401,7 +401,7 @@ def test_a_momentum_may_be_below_zero_and_has_no_count_of_steps() -> None:
 def test_a_muon_that_divides_the_model_otherwise_is_no_use() -> None:
     model = tiny()
     optimizer = Muon([p for p in model.parameters() if p.requires_grad], matrices=False)
-    with pytest.raises(StateUnusable, match="the peer keeps momentum_buffer, we exp_avg, exp_avg_sq, step"):
+    with pytest.raises(StateUnusable, match="the peer keeps momentum_buffer, not exp_avg, exp_avg_sq, step"):
         load_state(model, optimizer, pack(copy_state(*warmed("Muon"))))
 
 

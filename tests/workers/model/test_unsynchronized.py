@@ -75,10 +75,10 @@ def test_running_averages_that_stay_are_named_when_a_session_joins(caplog: pytes
     assert warn_of_staying(model, names[:1], trains=False) == set(names[1:])
     worker, evaluator = caplog.records
     assert worker.getMessage().startswith(
-        "3 buffers are changed by training and do not travel (merge.buffers says which do): 1.running_mean, 1.ru"
+        "3 buffers are changed by training and are not synchronized (see merge.buffers): 1.running_mean, 1.ru"
     )
     assert "each worker keeps its own" in worker.getMessage()
-    assert "not the run's model" in evaluator.getMessage()
+    assert "do not reflect the run" in evaluator.getMessage()
 
 
 @pytest.mark.parametrize("inplace", [False, True])
@@ -100,7 +100,7 @@ def test_other_buffers_are_named_once_they_change(caplog: pytest.LogCaptureFixtu
     watch.look()
     [record] = caplog.records
     assert record.getMessage().startswith(
-        "1 buffers are changed by training and do not travel (merge.buffers says which do): mean; each worker"
+        "1 buffers are changed by training and are not synchronized (see merge.buffers): mean; each worker"
     )
 
 

@@ -55,9 +55,9 @@ def test_what_a_policy_adds_is_said(
     line = memory_needed(model, settings, offload_base=offload)
     base, where = (0, "host") if offload else (4, "device")
     adds = f"{base} bytes per parameter ({base}.0 MB): the base of adoption {adoption!r} is on the {where}"
-    adds += f", and {held} on the host for what is in flight" if held else ""
+    adds += f", and {held} on the host for transfers" if held else ""
     sizes = "model 4.0 MB, gradients 4.0 MB, optimizer about 8.0 MB"
-    assert line == f"1,000,000 parameters are trained together: {sizes}; taking part adds {adds}"
+    assert line == f"1,000,000 parameters are synchronized: {sizes}; Anabranch adds {adds}"
 
 
 def test_muon_keeps_one_buffer_of_a_matrix() -> None:
@@ -73,7 +73,7 @@ def test_a_number_or_what_the_task_says(task: GPTTask) -> None:
     assert choose_batch(task, model, None) == 3
     assert choose_batch(task, model, "7") == 7
     for wish in ("0", "-1", "many", "1.5"):
-        with pytest.raises(UsageError, match=r"--batch .*: a number of items per step, or auto"):
+        with pytest.raises(UsageError, match=r"--batch .*: expected a number of items per step, or auto"):
             choose_batch(task, model, wish)
 
 

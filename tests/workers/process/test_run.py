@@ -137,7 +137,7 @@ async def test_a_worker_of_another_task_does_not_give_version_0(run_url: str, ru
         right = asyncio.create_task(asyncio.to_thread(run_worker, run.url, MemberOptions(name="right"), ending))
         await wait_until(lambda: run.state.born, "the run's own task gives it")
         assert (await run.taped("init asked"))[0]["reason"] == "version 0 comes from right"
-        with pytest.raises(LayoutMismatch, match="this model is not the run's"):
+        with pytest.raises(LayoutMismatch, match="this model differs from the run's"):
             await follows
         ending.reason = "test"
         await right
@@ -225,7 +225,7 @@ def test_a_model_that_writes_no_text_does_not_end_an_evaluator(
         model.head.weight.fill_(torch.finfo(torch.float32).max)  # finite, as all that was merged
         model.head.weight[::2] *= -1
     _show_sample(task, model, MemberOptions(prompt="a", samples=tmp_path / "samples"), 1000)
-    assert "the global model writes no text after 1,000 tokens: probability tensor" in caplog.text
+    assert "the global model cannot generate text after 1,000 tokens: probability tensor" in caplog.text
     assert not (tmp_path / "samples").exists()
 
 
@@ -234,7 +234,7 @@ def test_a_full_disk_does_not_end_an_evaluator(
 ) -> None:
     monkeypatch.setattr("anabranch.export.sample.continue_text", lambda *given: "text")
     _show_sample(None, None, MemberOptions(prompt="", samples=Path("/dev/full")), 100)
-    assert "/dev/full: this text was not kept: No space left on device" in caplog.text
+    assert "/dev/full: could not save the sample: No space left on device" in caplog.text
 
 
 async def _ends_with(child: Any, status: int) -> None:
@@ -306,7 +306,7 @@ async def test_a_worker_and_an_evaluator_take_part_until_the_run_stops(
 
 
 def test_a_worker_says_how_fast_it_trains(caplog):
-    task, session = TinyTask({}), SimpleNamespace(tokens=0, warmth=1.0, step=lambda tokens, loss: None)
+    task, session = TinyTask({}), SimpleNamespace(tokens=0, warmup_factor=1.0, step=lambda tokens, loss: None)
     model = task.build_model()
     batches = islice(task.batches(0, "w"), 100)
     with caplog.at_level(logging.INFO, logger="anabranch"):
@@ -314,7 +314,7 @@ def test_a_worker_says_how_fast_it_trains(caplog):
     assert [line.split(" at ")[0] for line in caplog.messages] == ["training"]
 
 
-def test_each_step_has_the_rate_of_its_tokens_and_warmth_and_is_told(monkeypatch):
+def test_each_step_has_the_rate_of_its_tokens_and_warmup_factor_and_is_told(monkeypatch):
     """The diary has it before the step, which may be the last."""
     told, task = [], TinyTask({})
     monkeypatch.setattr(task, "learning_rate", lambda tokens: 0.001 * tokens)
@@ -323,9 +323,9 @@ def test_each_step_has_the_rate_of_its_tokens_and_warmth_and_is_told(monkeypatch
 
     def step(tokens, loss):
         told.append((tokens, loss.requires_grad, optimizer.param_groups[0]["lr"]))
-        session.tokens, session.warmth = 200, 1.0
+        session.tokens, session.warmup_factor = 200, 1.0
 
-    session = SimpleNamespace(tokens=100, warmth=0.5, step=step)
+    session = SimpleNamespace(tokens=100, warmup_factor=0.5, step=step)
     diary = SimpleNamespace(note=lambda *what: told.append(what))
     ending = Ending()
 
@@ -453,7 +453,7 @@ def test_a_command_is_told_why_and_outlives_the_worker(monkeypatch, caplog):
     assert (command, how) == ("cordon", {"shell": True, "start_new_session": True})
     assert (told["ANABRANCH_NOTICE"], told["ANABRANCH_URL"]) == ("SIGTERM", "here")
     wait_until_sync(lambda: caplog.messages, "it is said")
-    assert caplog.messages == ["SIGTERM: finishing what is in flight, in at most 30 s; again: at once"]
+    assert caplog.messages == ["SIGTERM: finishing in-flight work within 30 s; a second signal stops immediately"]
 
 
 def test_who_has_not_joined_yet_ends_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -103,7 +103,7 @@ async def test_a_worker_alone_trained_what_it_trains_again(
     assert done.steps == [what for what, *_ in frames].count("step")
     next(frame for frame in frames if frame[0] == "step")[1] *= 1.01  # another learning rate, once
     path.write_bytes(b"".join(map(msgpack.packb, frames)))
-    assert "other bits than it sent" in (again().difference or "")
+    assert "differs from the one it sent" in (again().difference or "")
     index.given.clear()
     with pytest.raises(UsageError, match="that the archive does not have"):
         again()
@@ -164,7 +164,7 @@ def test_batches_parcels_and_recoveries_are_done_again_in_their_order(tmp_path):
     other = again(sent={(1, 0, 2): (20, np.float32(7.0).tobytes())})
     assert (other.steps, other.contributions) == (2, 2), "it ends there"
     assert other.difference == (
-        "w, incarnation 1: after 2 steps its contribution to fragment 0 has other bits than it sent"
+        "w, incarnation 1: after 2 steps its contribution to fragment 0 differs from the one it sent"
     )
 
 
@@ -223,7 +223,7 @@ async def test_a_warm_start_is_in_no_diary(run_url: str, run_name: str, tmp_path
         run_url, make_spec(run_name, task={"name": "tests.support.training.tiny_task:TinyTask", "options": {}})
     ) as run:
         options = MemberOptions(name="w", warm_start=True, diary=tmp_path)
-        with pytest.raises(UsageError, match="choose one of them"):
+        with pytest.raises(UsageError, match="omits the peer's optimizer state"):
             await asyncio.to_thread(run_worker, run.url, options, Ending())
 
 
@@ -235,5 +235,5 @@ def test_a_full_disk_ends_a_diary_and_not_the_training(tmp_path: Path, caplog: p
             diary.note("copied", 0)
         diary.close()
     assert [record.getMessage() for record in caplog.records] == [
-        "the diary ends here, and training goes on: /dev/full: No space left on device"
+        "stopped writing the training trace; training continues: /dev/full: No space left on device"
     ]

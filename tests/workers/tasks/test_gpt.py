@@ -191,7 +191,7 @@ def test_the_schedule_warms_up_and_then_falls() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"wdith": 3}, r"task\.options\.wdith = 3 is unknown: the task gpt knows batch, .*width"),
+        ({"wdith": 3}, r"task\.options\.wdith = 3 is unknown: the task gpt accepts batch, .*width"),
         ({"width": "wide"}, r"task\.options\.width = 'wide' is not of type int"),
         ({"layers": True}, r"task\.options\.layers = True is not of type int"),
         ({"width": 100, "heads": 3}, r"task\.options\.width = 100: it must be a multiple of 2 × heads = 6"),

@@ -86,7 +86,7 @@ def task_of(folder: Path, text: Path, **options: Any) -> HFTask:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"modle": "x"}, r"task\.options\.modle = 'x' is unknown: the task hf knows batch, .*model"),
+        ({"modle": "x"}, r"task\.options\.modle = 'x' is unknown: the task hf accepts batch, .*model"),
         ({"lora": 1}, r"task\.options\.lora = 1 is not of type bool"),
         ({"context": 0}, r"task\.options\.context = 0: it must be at least 1"),
         ({"lora_dropout": 1.0}, r"task\.options\.lora_dropout = 1\.0: it must be at least 0, below 1"),
@@ -105,7 +105,7 @@ def test_an_impossible_option_is_named(options: dict[str, Any], message: str) ->
 
 
 def test_conversations_have_to_be_named(folder: Path) -> None:
-    with pytest.raises(SpecError, match=r"task\.options\.data = '': it must be named with chat = true: --data"):
+    with pytest.raises(SpecError, match=r"task\.options\.data = '': it must be set with --data when chat = true"):
         HFTask({"model": str(folder), "chat": True}).heldout_batches()
 
 
@@ -128,7 +128,7 @@ def test_tokens_that_the_model_does_not_know_are_said_before_it_trains(
         task.build_model()
         if word == beyond:
             with pytest.raises(
-                SpecError, match=rf"makes token {known} .* the model knows {known}: take the tokenizer"
+                SpecError, match=rf"produces token {known} .* size is {known}: use the matching tokenizer"
             ):
                 task.heldout_batches()
         else:
@@ -197,7 +197,7 @@ def test_a_model_of_the_hub_is_known_by_its_revision(folder, tmp_path, monkeypat
 
 def test_a_missing_library_says_what_to_install(folder: Path, text: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "peft", None)
-    with pytest.raises(UsageError, match=r"needs peft: pip install 'anabranch\[hf\]'"):
+    with pytest.raises(UsageError, match=r"needs peft; .* checkout, run: pip install '\.\[hf\]'"):
         task_of(folder, text, **LORA).build_model()
 
 
@@ -281,12 +281,12 @@ def test_a_cache_that_cannot_be_written_to_is_named_with_the_variable(
     (tmp_path / "a.txt").write_text("a few words " * 500)
     (tmp_path / "home").write_text("no folder")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "home"))
-    with pytest.raises(UsageError, match=r"home/anabranch/tokens, .*: Not a directory; set XDG_CACHE_HOME"):
+    with pytest.raises(UsageError, match=r"home/anabranch/tokens: Not a directory; set XDG_CACHE_HOME"):
         _ = task_of(folder, tmp_path)._tokens
     monkeypatch.delenv("XDG_CACHE_HOME")
     monkeypatch.delenv("HOME", raising=False)
     monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)  # as in a container with a user that it does not know
-    with pytest.raises(UsageError, match="there is no home: set XDG_CACHE_HOME"):
+    with pytest.raises(UsageError, match="no home directory for the token cache: set XDG_CACHE_HOME"):
         _ = task_of(folder, tmp_path)._tokens
 
 
@@ -463,7 +463,7 @@ async def test_workers_with_their_own_places_fine_tune_one_checkpoint(
         with process("worker", run_url, "--name", "w", "--task", "hf", *places) as worker:
             await run.reach(3)
             whole = MemberOptions(name="x", task_options={"model": str(folder), "data": str(text), "lora": False})
-            with pytest.raises(LayoutMismatch, match=r"this model is not the run's: .*lm_head\.weight"):
+            with pytest.raises(LayoutMismatch, match=r"this model differs from the run's: .*lm_head\.weight"):
                 await asyncio.to_thread(run_worker, run.url, whole, Ending())
             await run.command("stop")
             said = (await asyncio.to_thread(worker.communicate, timeout=60))[0].decode()
@@ -655,8 +655,8 @@ def write_config(folder: Path, **changes: Any) -> Path:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"r": 5}, "has adapters of rank 4, the config says 5"),
-        ({"rank_pattern": {"q_proj": 9}}, r"q_proj has adapters of rank 4, the config says 9"),
+        ({"r": 5}, "has adapters of rank 4, the config has 5"),
+        ({"rank_pattern": {"q_proj": 9}}, r"q_proj has adapters of rank 4, the config has 9"),
         ({"use_dora": True}, "use_dora is True, the checkpoint has no magnitude vectors"),
         ({"init_lora_weights": "pissa"}, "init_lora_weights = 'pissa' changed the base model"),
         ({"peft_type": "LOHA"}, "peft_type is 'LOHA', the checkpoint has LoRA adapters"),
@@ -691,9 +691,9 @@ def test_adapters_of_another_scale_are_named(nobody, folder, text, caplog):
     spec = parse_spec({"task": {"name": "hf", "options": {}}})
     record = RunRecord(spec, layout_of(spec, first, {}), description=described(first))
     for model in (first, other):
-        assert "scaled otherwise" not in caplog.text
+        assert "scaling differs" not in caplog.text
         Session(nobody, model)._prepare(record)
-    assert "scaled otherwise than the run's: lora_alpha = 16 here, 8 in the run." in caplog.text
+    assert "scaling differs from the run's: lora_alpha = 16 here, 8 in the run." in caplog.text
 
 
 async def test_adapters_of_another_trainer_need_their_config(folder: Path, text: Path, tmp_path: Path) -> None:
@@ -701,11 +701,11 @@ async def test_adapters_of_another_trainer_need_their_config(folder: Path, text:
     tensors = {name: parameter.detach().numpy() for name, parameter in trainable(model)}
     spec = parse_spec({"rounds": {"fragments": 2}, "task": {"name": "own.module:Task"}})
     where = await save_model(tmp_path / "c", spec, tensors)
-    with pytest.raises(UsageError, match=r"how they are scaled \(lora_alpha\): name the adapter_config\.json"):
+    with pytest.raises(UsageError, match=r"their scale is unknown \(lora_alpha\): name the adapter_config\.json"):
         export_checkpoint(where, tmp_path / "out")
     model.save_pretrained(tmp_path / "peft")
     assert len(export_checkpoint(where, tmp_path / "out", ExportOptions(config=tmp_path / "peft"))) == 2
     more = {**tensors, "base_model.model.score.weight": np.ones((2, 2), np.float32)}
     where = await save_model(tmp_path / "d", spec, more)
-    with pytest.raises(CheckpointError, match=r"score\.weight.* is no weight of a LoRA adapter.*safetensors"):
+    with pytest.raises(CheckpointError, match=r"score\.weight.* is not a plain LoRA weight.*safetensors"):
         export_checkpoint(where, tmp_path / "other", ExportOptions(config=tmp_path / "peft"))

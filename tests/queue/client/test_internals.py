@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from anabranch.errors import ReplyTooLong
-from anabranch.queue.client.reply_limit import _Metered
+from anabranch.queue.client.internals import _Metered
 
 
 class Stream:

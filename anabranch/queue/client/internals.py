@@ -1,4 +1,4 @@
-"""Replies that are too long to hold are not read: whoever writes to a stream says how long its entries are."""
+"""All uses of redis-py's private attributes: socket access, and a size limit for untrusted stream replies."""
 
 from __future__ import annotations
 
@@ -9,8 +9,18 @@ from redis.asyncio.connection import DefaultParser
 from anabranch.errors import ReplyTooLong
 
 
+def socket_of(connection: Any) -> Any:
+    """Return a blocking connection's socket, or None if it is disconnected."""
+    return connection._sock
+
+
+def tls_of(connection: Any) -> Any:
+    """Return an asyncio connection's `ssl.SSLObject`."""
+    return connection._writer.get_extra_info("ssl_object")
+
+
 class _Metered:
-    """A connection's stream that gives no more than so many bytes of one reply."""
+    """A stream wrapper that limits the bytes read per reply."""
 
     def __init__(self, stream: Any, most_bytes: int) -> None:
         self._stream = stream
