@@ -14,6 +14,7 @@ import torch
 import anabranch
 from anabranch.commands.operate import status
 from anabranch.queue.client.url import RunUrl
+from anabranch.spec import WorkersSpec
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.support.harness import Bench, bench, make_spec
 from tests.support.network.slow_link import slow_line
@@ -22,7 +23,6 @@ from tests.support.wait import wait_until
 LONG_STEP = 4  # heartbeats: expiry comes after three
 # Three heartbeats are the longest any process of these tests may be kept waiting by a busy machine.
 HEARTBEAT_S = 1.5
-PATIENT_S = 10.0  # heartbeat of workers of whom there are too many for this machine
 
 
 def rounds_merged(run: Bench) -> int:
@@ -38,8 +38,8 @@ async def condition(run: Bench, name: str) -> str | None:
     return next((m["condition"] for m in members if m["name"] == name), None)
 
 
-async def test_a_joiner_takes_part_within_one_cycle(run_url: str, run_name: str) -> None:
-    """H inner steps of the pacing worker after it has adopted, every fragment was merged with it."""
+async def test_a_joiner_takes_part_within_two_cycles(run_url: str, run_name: str) -> None:
+    """2·H inner steps of the pacing worker after it has adopted, every fragment was merged with it."""
     spec = make_spec(run_name, rounds={"fragments": 4, "inner_steps": 40})
     async with bench(run_url, spec) as run:
         run.add("old", Pace(step_s=0.02))
@@ -190,7 +190,7 @@ async def test_fifty_who_join_in_the_same_second_do_not_hurt_those_at_work(run_u
     spec = make_spec(
         run_name,
         rounds={"fragments": 2, "inner_steps": 80},  # 0.8 s between rounds: so long the crowd may take
-        workers={"heartbeat_s": PATIENT_S},
+        workers={"heartbeat_s": WorkersSpec().heartbeat_s},
         task={"name": "synthetic", "options": {"tensors": 4, "size": 4 * 1024}},
     )
     async with bench(run_url, spec) as run:
@@ -207,5 +207,5 @@ async def test_fifty_who_join_in_the_same_second_do_not_hurt_those_at_work(run_u
         assert {m.incarnation for m in run.state.members.values() if m.live} >= old
         assert not run.tape("gone")
         await wait_until(lambda: rounds_merged(run) > merged, "rounds go on")
-        await wait_until(lambda: sum(takes_part(run, f"crowd{i}") for i in range(50)) >= 45, "the crowd takes part")
+        await wait_until(lambda: all(takes_part(run, f"crowd{i}") for i in range(50)), "the crowd takes part")
         assert run.state.counts.get("ledger mismatches", 0) == 0

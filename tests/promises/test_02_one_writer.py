@@ -55,14 +55,11 @@ async def test_a_stalled_leader_is_replaced_within_its_lease_and_stands_by(
             await stored.reach(1)
             second = mother.begin(url, spec, second_dir)
             await said(second_dir, f"standby: run {run_name} is led by")
-            loaded_s = 2.0 + 10 * await two_versions(stored)  # this machine's share in all of it
-            took_s = await stalled(first, stored, mother)
-            assert took_s <= LEASE_S + 1.0 + loaded_s, "within lease + 1 s"
+            await replace_leader(first, stored, mother)
             await mother.signal(first, signal.SIGCONT)
             await said(first_dir, "no longer leading: epoch 1 is over")
             await said(first_dir, f"standby: run {run_name} is led by")
-            took_s = await stalled(second, stored, mother)
-            assert took_s <= LEASE_S + 1.0 + loaded_s
+            await replace_leader(second, stored, mother)
             await mother.signal(second, signal.SIGCONT)
             await said(second_dir, "no longer leading")
             merged = [event for event in await stored.tape() if event["kind"] == "merged"]
@@ -73,21 +70,21 @@ async def test_a_stalled_leader_is_replaced_within_its_lease_and_stands_by(
                 await mother.kill(life)
 
 
-async def stalled(life: Life, stored: Stored, mother: Zygote) -> float:
-    """SIGSTOP a leader; seconds until the next version is committed by another: one more may be under way."""
+async def replace_leader(life: Life, stored: Stored, mother: Zygote) -> None:
+    """Freeze the leader. The standby must take the lease within a second of its expiry, and then merge."""
+    redis, keys = stored.redis, stored.keys
+    epoch = await redis.get(keys.epoch)
     await mother.signal(life, signal.SIGSTOP)
-    return await two_versions(stored)
+    deadline = time.monotonic() + LEASE_S + 1.0
 
+    async def taken_over() -> bool:
+        late = time.monotonic() > deadline  # read first, so that a delay of this process cannot fail the test
+        changed = await redis.get(keys.epoch) != epoch
+        assert changed or not late, "the standby did not take over within the lease + 1 s"
+        return changed
 
-async def two_versions(stored: Stored) -> float:
-    """Seconds until so many more are committed."""
-    before, began = sum(await stored.versions()), time.monotonic()
-
-    async def committed() -> bool:
-        return sum(await stored.versions()) >= before + 2
-
-    await wait_until(committed, "two more versions are committed")
-    return time.monotonic() - began
+    await wait_until(taken_over, "the standby holds the lease")
+    await stored.reach(max(await stored.versions()) + 1)
 
 
 async def said(directory: Path, words: str) -> None:

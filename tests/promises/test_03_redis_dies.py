@@ -26,7 +26,7 @@ from tests.conftest import ServerFactory
 from tests.support.faults import lives
 from tests.support.faults.lives import Script, Stored, Zygote, scripted_spec, scripted_workers, stored_run, zygote
 from tests.support.faults.recovery import Witness, check_books, several_more
-from tests.support.harness import Bench, bench, each_life, make_spec
+from tests.support.harness import Bench, bench, each_life, make_spec, shipped_spec
 from tests.support.wait import wait_until
 
 QUICK = Pace(step_s=0.004)
@@ -36,7 +36,7 @@ DEATHS = 3
 @asynccontextmanager
 async def term(mother: Zygote, url: RunUrl, directory: Path, run: str) -> AsyncIterator[None]:
     """A synchronizer process until the block ends."""
-    life = mother.begin(url, scripted_spec(run), directory)
+    life = mother.begin(url, scripted_spec(run, shipped=True), directory)
     try:
         yield
     except AssertionError as error:
@@ -69,7 +69,9 @@ async def test_with_always_nothing_acknowledged_is_lost(
                 await stored.reach(script.last)
                 await lives.adopted_by_all(workers, script.last)
                 merged = await check_nothing_lost(stored, workers)
-                assert await stored.bits() == lives.expected_bits(scripted_spec(run_name), script, merged)
+                assert await stored.bits() == lives.expected_bits(
+                    scripted_spec(run_name, shipped=True), script, merged
+                )
 
 
 async def check_nothing_lost(stored: Stored, workers: dict[str, SyntheticWorker]) -> lives.Merged:
@@ -98,15 +100,16 @@ def cut_short(server: EmbeddedServer, generator: random.Random) -> int:
     return cut
 
 
+@pytest.mark.parametrize("define", [shipped_spec, pytest.param(make_spec, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("leader", ["lives", "dies, too"])
 async def test_with_everysec_lost_writes_are_made_good(
-    server_factory: ServerFactory, run_name: str, tmp_path: Path, seed: int, leader: str
+    server_factory: ServerFactory, run_name: str, tmp_path: Path, seed: int, leader: str, define
 ) -> None:
     """Members saw versions that the server no longer has: nothing is applied twice, every book balances."""
     generator = random.Random(f"{seed}/{leader}")
     server, witness = server_factory(), Witness()
     url = RunUrl.parse(f"{server.url}?run={run_name}")
-    spec = make_spec(run_name, leader={"lease_s": 0.3}, workers={"heartbeat_s": 0.5})
+    spec = define(run_name, leader={"lease_s": 0.3}, workers={"heartbeat_s": 0.5})
     workers = {
         name: SyntheticWorker(url, name, Pace(step_s=step_s, tokens=tokens))
         for name, step_s, tokens in (("ada", 0.004, 64), ("bob", 0.006, 65), ("cyd", 0.011, 66))
@@ -142,7 +145,7 @@ async def test_an_outage_is_said_once_and_shown(
     """Workers train on, /healthz fails meanwhile, and nobody floods the log."""
     caplog.set_level(logging.INFO, logger="anabranch")
     server = server_factory(appendfsync="always")
-    async with bench(f"{server.url}?run={run_name}", make_spec(run_name)) as run:
+    async with bench(f"{server.url}?run={run_name}", shipped_spec(run_name)) as run:
         workers = [run.add(name, QUICK) for name in ("a", "b")]
         async with serve_page(run.synchronizer, PageOptions()) as address:
             await run.reach(2)
@@ -177,7 +180,7 @@ async def health(address: str) -> int:
 
 
 async def test_a_vanished_script_cache_is_reloaded(run_url: str, run_name: str) -> None:
-    async with bench(run_url, make_spec(run_name)) as run:
+    async with bench(run_url, shipped_spec(run_name)) as run:
         run.add("w", QUICK)
         for _ in range(3):
             await run.reach(max(run.versions(), default=0) + 1)
@@ -191,7 +194,7 @@ async def test_a_payload_that_ran_out_is_asked_for_again(run_url: str, run_name:
 
     A round that was opened when only one of the two had adopted its base is abandoned at its deadline: a short one.
     """
-    spec = make_spec(run_name, rounds={"fragments": 1, "in_flight": 1, "quorum": 2})
+    spec = shipped_spec(run_name, rounds={"fragments": 1, "in_flight": 1, "quorum": 2})
     async with bench(run_url, spec) as run:
         run.add("steady", QUICK)
         forgetful = SyntheticWorker(run.url, "forgetful", QUICK)
@@ -235,7 +238,7 @@ LIMIT = 24 << 20
 
 async def test_a_full_server_opens_no_round_until_there_is_room(server_factory: ServerFactory, run_name: str) -> None:
     server = server_factory(maxmemory_bytes=LIMIT)
-    spec = make_spec(run_name, workers={"heartbeat_s": 1.0})
+    spec = shipped_spec(run_name, workers={"heartbeat_s": 1.0})
     async with bench(f"{server.url}?run={run_name}", spec) as run:
         run.add("w", QUICK)
         await run.reach(1)
@@ -280,7 +283,7 @@ async def fill(run: Bench, share: float) -> None:
 @pytest.mark.slow
 async def test_a_standby_takes_over_while_the_server_is_full(server_factory: ServerFactory, run_name: str) -> None:
     server = server_factory(maxmemory_bytes=LIMIT)
-    spec = make_spec(run_name, workers={"heartbeat_s": 1.0})
+    spec = shipped_spec(run_name, workers={"heartbeat_s": 1.0})
     async with bench(f"{server.url}?run={run_name}", spec) as run:
         run.add("w", QUICK)
         await run.reach(1)

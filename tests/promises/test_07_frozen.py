@@ -10,10 +10,9 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from typing import Any
-from urllib.parse import urlsplit, urlunsplit
 
 import pytest
 
@@ -21,6 +20,7 @@ from anabranch.queue.client.streams import last_id, order
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.support.harness import Bench, bench, make_spec, process
+from tests.support.network.relay import Relay
 from tests.support.wait import wait_until
 
 CONTRIBUTION = b"\xaccontribution"  # its message type, as msgpack writes it
@@ -106,75 +106,36 @@ async def test_frozen_until_it_was_given_up_it_comes_back_as_a_new_life(run_url:
 
 
 @dataclass
-class Lid:
+class Lid(Relay):
     """A TCP proxy whose connections die without a word: closing the lid ends nothing, it only swallows.
 
     What was open or opened while the lid was closed stays dead for ever; later connections work. It closes by itself
     when a request contains `marker` for the n-th time, and that request is swallowed, too.
     """
 
-    upstream: tuple[str, int]
     marker: bytes
     passage: int
     closed: bool = False
     generation: int = 0  # connections of an earlier one are dead
-    _writers: dict[asyncio.Task[None], list[asyncio.StreamWriter]] = field(default_factory=dict)
 
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        generation = self.generation
-        server_reader, server_writer = await asyncio.open_connection(*self.upstream)
-        self._writers[task] = [writer, server_writer]
-        pumps = [
-            asyncio.create_task(self._pump(reader, server_writer, generation), name="lid: requests"),
-            asyncio.create_task(self._pump(server_reader, writer, generation), name="lid: replies"),
-        ]
-        await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
-        for end in self._writers.pop(task):
-            end.transport.abort()
-            with suppress(OSError):
-                await end.wait_closed()
-        await asyncio.gather(*pumps, return_exceptions=True)
+    def connect(self):
+        return self.generation
 
-    async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, generation: int) -> None:
-        while data := await reader.read(1 << 16):
-            if not self.closed and self.marker in data:
-                self.passage -= 1
-                if self.passage == 0:
-                    self.closed = True
-            if not self.closed and generation == self.generation:
-                writer.write(data)
-                await writer.drain()
+    async def carry(self, data, connection, *, request):
+        if not self.closed and self.marker in data:
+            self.passage -= 1
+            self.closed = self.passage == 0
+        return data if not self.closed and connection == self.generation else b""
 
     def open(self) -> None:
         self.generation += 1
         self.closed = False
 
-    async def hang_up(self) -> None:
-        """At the end of a test: end every connection."""
-        tasks = list(self._writers)
-        for ends in self._writers.values():
-            for end in ends:
-                end.transport.abort()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
 
 @asynccontextmanager
 async def behind_a_lid(run_url: str, marker: bytes, passage: int) -> AsyncIterator[tuple[RunUrl, Lid]]:
-    parts = urlsplit(run_url)
-    assert parts.hostname is not None
-    assert parts.port is not None
-    lid = Lid((parts.hostname, parts.port), marker, passage)
-    server = await asyncio.start_server(lid.serve, "127.0.0.1", 0)
-    port = server.sockets[0].getsockname()[1]
-    credentials, at, _ = parts.netloc.rpartition("@")
-    try:
-        yield RunUrl.parse(urlunsplit(parts._replace(netloc=f"{credentials}{at}127.0.0.1:{port}"))), lid
-    finally:
-        server.close()
-        await lid.hang_up()
-        await server.wait_closed()
+    async with Lid(marker, passage).before(run_url) as (url, lid):
+        yield RunUrl.parse(url), lid
 
 
 async def hours_pass(run: Bench, name: str) -> None:

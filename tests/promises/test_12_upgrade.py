@@ -1,14 +1,10 @@
-"""Two neighbouring releases work together, in both directions; others are told what to install; a run is upgraded
-while it goes on, as docs/upgrade.md says."""
+"""Messages of every schema stay readable, and unknown schemas are refused. See also released/test_upgrades.py."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import signal
 import subprocess
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -16,20 +12,16 @@ import msgpack
 import pytest
 
 from anabranch._version import VERSION
-from anabranch.commands.operate import status
 from anabranch.errors import MalformedMessage
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.keys import Keys
-from anabranch.queue.protocol.records import RunRecord, read_run
+from anabranch.queue.protocol.records import RunRecord
 from anabranch.spec import RunSpec
-from anabranch.workers.member.synthetic import Pace, SyntheticWorker
+from anabranch.workers.member.synthetic import Pace
 from tests.support import harness
-from tests.support.faults.lives import Stored, at_work, stored_run
-from tests.support.faults.previous import CURRENT, PREVIOUS, make_leaders_previous, make_previous, schema_of
 from tests.support.harness import Bench, bench, process
-from tests.support.wait import PATIENCE_S, wait_until
 
 #: What releases of each schema wrote, in hexadecimal, by type: they have to be read for ever after.
 WRITTEN: dict[int, dict[str, list[str]]] = {
@@ -37,6 +29,11 @@ WRITTEN: dict[int, dict[str, list[str]]] = {
 }
 SPECIMENS = WRITTEN[1]
 QUICK = Pace(step_s=0.005)
+PREVIOUS, CURRENT = 1, 2
+
+
+def schema_of(envelope: bytes) -> int:
+    return msgpack.unpackb(envelope)["s"]
 
 
 def make_spec(run: str, **sections: Any) -> RunSpec:
@@ -109,192 +106,8 @@ def test_a_new_merge_rule_moves_a_run_to_schema_3(merge: dict[str, str]) -> None
     assert messages.unpack(RunRecord(harness.make_spec("r", merge=merge), None, 2).pack())["schema"] == 3
 
 
-# --- both directions --------------------------------------------------------------------------------------
-
-
-def two_workers(url: RunUrl) -> dict[str, SyntheticWorker]:
-    return {
-        "previous": make_previous(SyntheticWorker(url, "previous", QUICK)),
-        "current": SyntheticWorker(url, "current", QUICK),
-    }
-
-
 def lives(run: Bench) -> dict[str, int]:
     return {m.name: m.incarnation for m in run.state.members.values() if m.live}
-
-
-async def both_take_part(run: Bench, rounds: int = 3) -> None:
-    """Every fragment is merged so often of contributions of both, and nothing is refused."""
-
-    def merged_of_both() -> list[int]:
-        everybody = set(lives(run).values())
-        return [
-            e["fragment"]
-            for e in run.tape("merged")
-            if everybody == {v["incarnation"] for v in e["verdicts"] if v["applied"]}
-        ]
-
-    await wait_until(lambda: len(lives(run)) == 2, "both are members")
-    before = [merged_of_both().count(p) for p in range(2)]
-    await wait_until(
-        lambda: all(merged_of_both().count(p) >= before[p] + rounds for p in range(2)), "both are merged"
-    )
-    assert not run.tape("refused")
-    assert run.state.counts.get("ledger mismatches", 0) == 0
-
-
-async def speaks(run: Bench | Stored, name: str) -> int:
-    """Schema of a member's newest heartbeat."""
-    newest: Any = await run.redis.xrevrange(run.keys.progress(name), count=1)
-    [(_, fields)] = newest
-    return schema_of(fields[b"m"])
-
-
-async def wait_until_spoken(run: Bench | Stored, name: str, schema: int) -> None:
-    """It does once it knows how long a fragment takes on its network."""
-    async with asyncio.timeout(PATIENCE_S):
-        while await speaks(run, name) != schema:
-            await run.redis.xread({run.keys.progress(name): "$"}, block=1000)  # its next heartbeat
-
-
-async def record_of(run: Bench | Stored) -> RunRecord:
-    record = await read_run(run.redis, run.keys)
-    assert record is not None
-    return record
-
-
-@pytest.mark.slow
-async def test_a_worker_of_the_previous_schema_under_a_current_synchronizer(
-    run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    spec = make_spec(run_name, workers={"heartbeat_s": 5.0}, rounds={"quorum": 2})
-    async with at_work(two_workers(RunUrl.parse(run_url))):
-        async with led_by_previous(run_url, spec, monkeypatch) as previous:
-            await both_take_part(previous)
-            before = lives(previous)
-        for _ in range(2):
-            async with bench(run_url, spec) as run:
-                await both_take_part(run)
-                assert lives(run) == before
-                shown = await status(run.url)
-                assert (shown["release"], shown["schema"]) == (VERSION, PREVIOUS)
-                assert [await speaks(run, name) for name in ("previous", "current")] == [PREVIOUS, PREVIOUS]
-
-
-async def test_a_current_worker_under_a_synchronizer_of_the_previous_schema(
-    run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    spec = make_spec(run_name, workers={"heartbeat_s": 5.0}, rounds={"quorum": 2})
-    make_leaders_previous(monkeypatch)
-    async with at_work(two_workers(RunUrl.parse(run_url))):
-        async with bench(run_url, spec) as run:
-            await both_take_part(run)
-            before = lives(run)
-        async with bench(run_url, spec) as again:
-            await both_take_part(again)
-            assert lives(again) == before
-            assert await speaks(again, "current") == PREVIOUS, "nothing that the synchronizer cannot read"
-
-
-async def test_under_a_previous_leader_a_member_that_spoke_newer_joins_again_and_is_understood(
-    run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Not the order that docs/upgrade.md asks for: a run that has moved on gets an older synchronizer."""
-    spec = make_spec(run_name)
-    async with at_work({"w": SyntheticWorker(RunUrl.parse(run_url), "w", QUICK)}):
-        async with bench(run_url, spec) as run:
-            await run.reach(2)
-            await wait_until_spoken(run, "w", CURRENT)
-            [before] = lives(run).values()
-        make_leaders_previous(monkeypatch)
-        async with bench(run_url, spec) as older:
-            await wait_until(lambda: any("schema 2" in e["reason"] for e in older.tape("refused")), "it says why")
-            await wait_until(lambda: lives(older).get("w", 0) > before, "it joins again")
-            await older.reach(max(older.versions()) + 2)
-            assert older.state.counts.get("ledger mismatches", 0) == 0
-
-
-@asynccontextmanager
-async def led_by_previous(run_url: str, spec: RunSpec, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bench]:
-    with monkeypatch.context() as patch:
-        make_leaders_previous(patch)
-        async with bench(run_url, spec) as run:
-            yield run
-
-
-# --- rolling ----------------------------------------------------------------------------------------------
-
-
-async def stands_by(child: subprocess.Popen[bytes]) -> None:
-    assert child.stdout is not None
-    line = b""
-    while b"standby: run" not in line:
-        line = await asyncio.to_thread(child.stdout.readline)
-        assert line, "it ended early"
-
-
-async def goes_on(stored: Stored, rounds: int = 3) -> None:
-    versions = await stored.versions()
-    await stored.reach(max(versions) + rounds)
-    assert await stored.count("ledger mismatches") == 0
-
-
-async def live_members(stored: Stored) -> dict[str, int]:
-    fields: dict[Any, Any] = await stored.redis.hgetall(stored.keys.state)
-    records = [messages.unpack(value) for key, value in fields.items() if key.startswith(b"member:")]
-    members = [record["member"] for record in records if record["member"]["live"]]
-    return {member["register"]["name"]: member["incarnation"] for member in members}
-
-
-@pytest.mark.slow
-async def test_a_rolling_upgrade_and_a_step_back(
-    run_url: str, run_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    url = RunUrl.parse(run_url)
-    spec = make_spec(run_name, workers={"heartbeat_s": 5.0}, leader={"lease_s": 5.0}, rounds={"quorum": 2})
-    settings = [line for line in spec.to_toml().splitlines() if not line.startswith("broadcast =")]
-    (tmp_path / "run.toml").write_text("\n".join(settings))  # "int4" is news
-    command = ("orchestrator", run_url, "--spec", str(tmp_path / "run.toml"), "--no-page")
-    current = process(
-        *command,
-    )
-    async with stored_run(url) as stored, at_work(two_workers(url)):
-        async with led_by_previous(run_url, spec, monkeypatch) as previous:
-            await both_take_part(previous)
-            before = lives(previous)
-            upgraded = current.__enter__()
-            await stands_by(upgraded)
-        try:
-            await goes_on(stored)
-            record = await record_of(stored)
-            assert (record.schema, record.release) == (PREVIOUS, VERSION), "as long as somebody may know no other"
-            assert await live_members(stored) == before, "nobody had to join again"
-            assert await speaks(stored, "current") == PREVIOUS
-            upgraded.send_signal(signal.SIGTERM)
-            await wait_until(lambda: upgraded.poll() == 0, "it gives the lease back")
-        finally:
-            current.__exit__(None, None, None)
-        async with led_by_previous(run_url, spec, monkeypatch) as back:
-            await both_take_part(back)
-            assert lives(back) == before, "nobody had to join again"
-
-
-async def test_once_everybody_has_left_a_new_term_moves_the_run_on(
-    run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    url, spec = RunUrl.parse(run_url), make_spec(run_name)
-    async with at_work({"w": SyntheticWorker(url, "w", QUICK)}):
-        async with led_by_previous(run_url, spec, monkeypatch) as previous:
-            await previous.reach(1)
-        async with bench(run_url, spec) as still:
-            assert (await record_of(still)).schema == PREVIOUS, "w might know no other"
-    async with bench(run_url, spec) as alone:
-        await wait_until(lambda: not alone.state.members, "w is given up")
-    async with bench(run_url, spec) as moved:
-        assert (await record_of(moved)).schema == messages.SCHEMA
-        moved.add("newcomer", QUICK)
-        await moved.reach(max(moved.versions()) + 1)
-        await wait_until_spoken(moved, "newcomer", CURRENT)
 
 
 # --- releases that do not fit -----------------------------------------------------------------------------

@@ -36,10 +36,11 @@ async def weather(plan: Plan, server_factory: ServerFactory, run: str, folder: P
 
 
 @pytest.mark.slow
-async def test_a_short_storm(server_factory: ServerFactory, run_name: str, tmp_path: Path, seed: int) -> None:
+@pytest.mark.parametrize("shipped", [True, False], ids=["defaults", "fp32 with momentum"])
+async def test_a_short_storm(server_factory, run_name, tmp_path, seed, shipped):
     """Always the same plan unless ANABRANCH_SEED names another: new ones are the long form's business."""
     chosen = seed if "ANABRANCH_SEED" in os.environ else USUAL_SEED
-    made = await weather(Plan.drawn(chosen, FAULTS), server_factory, run_name, tmp_path)
+    made = await weather(Plan.drawn(chosen, FAULTS, shipped=shipped), server_factory, run_name, tmp_path)
     if "ANABRANCH_STORM" in os.environ:
         progress(made.report())
 
@@ -51,7 +52,12 @@ async def test_long_storms(server_factory: ServerFactory, run_name: str, tmp_pat
     for number in range(SOAK_STORMS):
         folder = tmp_path / f"storm-{number}"
         folder.mkdir()
-        made = await weather(Plan.drawn(seed + number, SOAK_FAULTS), server_factory, f"{run_name}-{number}", folder)
+        made = await weather(
+            Plan.drawn(seed + number, SOAK_FAULTS, shipped=number % 2 == 0),
+            server_factory,
+            f"{run_name}-{number}",
+            folder,
+        )
         faults += made.struck
         versions, timelines = versions + len(made.watch.merged), timelines + len(made.watch.timelines)
         progress(f"storm {number}: {SOAK_FAULTS} faults, {len(made.watch.merged)} versions, no promise broken")

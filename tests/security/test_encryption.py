@@ -6,7 +6,6 @@ import asyncio
 import os
 import signal
 import ssl
-from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace
 from urllib.parse import urlsplit
@@ -23,52 +22,27 @@ from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.server import tls_front
+from tests.support.network.relay import Relay
 from tests.support.network.secured_runs import connected, invited, open_run, training
 from tests.support.wait import wait_until
 
 
-class Listener:
-    """Between a member and the run's server: passes everything on, and keeps it."""
+class Listener(Relay):
+    """Records the traffic between a worker and the server."""
 
-    def __init__(self, port):
-        self._target = port
-        self.heard = b""
+    heard = b""
 
-    async def __aenter__(self):
-        self._server = await asyncio.start_server(self._pass, LOOPBACK, 0)
-        self.port = self._server.sockets[0].getsockname()[1]
-        return self
-
-    async def _pass(self, reader, writer):
-        there, on = await asyncio.open_connection(LOOPBACK, self._target)
-        try:
-            await asyncio.gather(self._copy(reader, on), self._copy(there, writer))
-        finally:
-            on.close()
-            writer.close()
-
-    async def _copy(self, reader, writer):
-        with suppress(OSError):
-            while data := await reader.read(65536):
-                self.heard += data
-                writer.write(data)
-                await writer.drain()
-        writer.close()
-
-    async def __aexit__(self, *_):
-        self._server.close()
-        await self._server.wait_closed()
+    async def carry(self, data, connection, *, request):
+        self.heard += data
+        return data
 
 
 @pytest.mark.parametrize("tls", [True, False])
 async def test_a_listener_on_the_network_learns_nothing_if_it_is_encrypted(tmp_path, tls):
     async with open_run(tmp_path / "run", tls=tls) as running:
-        port = int((tmp_path / "run/port").read_text())
-        async with Listener(port) as listener:
-            guest = await invited(running.url, "guest")
-            async with connected(
-                replace(guest, server=guest.server.replace(f":{port}/", f":{listener.port}/"))
-            ) as redis:
+        guest = await invited(running.url, "guest")
+        async with Listener().before(guest.server) as (address, listener):
+            async with connected(replace(guest, server=address)) as redis:
                 assert await redis.get(Keys("run").spec)
             assert len(listener.heard) > 1000
             for secret in (b"run~guest", urlsplit(guest.server).password.encode(), b"anabranch:{run/0}:spec"):

@@ -41,18 +41,28 @@ from tests.support.wait import PATIENCE_S, wait_until
 from tests.support.zygote import Forked
 
 
-def make_spec(run: str, **sections: Any) -> RunSpec:
-    """A small, quick synthetic run; sections override parts of it."""
+def shipped_spec(run: str, **sections: Any) -> RunSpec:
+    """A small synthetic run of matrices with the default codecs, merge rule and outer step."""
     base: dict[str, Any] = {
-        "name": run,
         "rounds": {"fragments": 2, "inner_steps": 8, "deadline_min_s": 5.0},
-        "merge": {"outer_lr": 0.7, "outer_momentum": 0.5},  # with momentum: a lost buffer has to show
-        "workers": {"codec": "fp32", "heartbeat_s": 0.3},
-        "task": {"name": "synthetic", "options": {"tensors": 4, "size": 64}},
+        "workers": {"heartbeat_s": 0.3},
+        "task": {"name": "synthetic", "options": {"tensors": 4, "rows": 16, "size": 16}},
     }
-    for name, section in sections.items():
-        base[name] = {**base.get(name, {}), **section}
-    return parse_spec(base)
+    return parse_spec({"name": run, **_overlay(base, sections)})
+
+
+def make_spec(run: str, **sections: Any) -> RunSpec:
+    """A run whose arithmetic a test can follow: vectors, a lossless codec, and momentum, whose loss would show."""
+    exact = {
+        "merge": {"outer_lr": 0.7, "outer_momentum": 0.5},
+        "workers": {"codec": "fp32"},
+        "task": {"options": {"tensors": 4, "size": 64}},
+    }
+    return shipped_spec(run, **_overlay(exact, sections))
+
+
+def _overlay(base: dict[str, Any], sections: dict[str, Any]) -> dict[str, Any]:
+    return base | {name: {**base.get(name, {}), **section} for name, section in sections.items()}
 
 
 class Bench:

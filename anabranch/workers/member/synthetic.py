@@ -82,18 +82,20 @@ class SyntheticOptions:
 
     tensors: int = 8
     size: int = 1024
+    rows: int = 1  # above 1, each tensor is a matrix with `size` columns
 
     @classmethod
     def parse(cls, options: Mapping[str, Any]) -> SyntheticOptions:
         for key, value in options.items():
             if key not in cls.__dataclass_fields__:
-                raise SpecError(f"task.options.{key} = {value!r}: unknown key; allowed here: size, tensors")
+                raise SpecError(f"task.options.{key} = {value!r}: unknown key; allowed here: rows, size, tensors")
             if type(value) is not int or value < 1:
                 raise SpecError(f"task.options.{key} = {value!r}: must be a whole number of at least 1")
         return cls(**options)
 
     def layout(self, spec: RunSpec) -> Layout:
-        return layout_for(spec, [(f"tensor.{i}", (self.size,)) for i in range(self.tensors)])
+        shape = (self.rows, self.size) if self.rows > 1 else (self.size,)
+        return layout_for(spec, [(f"tensor.{i}", shape) for i in range(self.tensors)])
 
 
 Train = Callable[[NumpyStore, int], float | None]

@@ -19,15 +19,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from redis.asyncio import Redis
 
 from anabranch._util import faults
-from anabranch.merge.average import MergeRules, merge_fragment, token_weight
+from anabranch.merge.average import merge_fragment, token_weight
 from anabranch.merge.codecs import decode, encode
 from anabranch.merge.names import COARSE, Codec
 from anabranch.merge.outer import OuterOptimizer
-from anabranch.model import Float32
+from anabranch.model import Float32, merger_for
 from anabranch.orchestrator.core.ledger import COLUMNS
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import RunUrl
@@ -49,6 +48,7 @@ from tests.support.harness import (
     make_spec,
     process,
     scripted,
+    shipped_spec,
     stored_core,
     stored_tensors,
 )
@@ -62,13 +62,15 @@ LEASE_S = 0.3
 HEARTBEAT_S = 5.0  # nobody expires, however slow the machine is
 
 
-def scripted_spec(run: str, codec: Codec = "fp32", **sections: Any) -> RunSpec:
+def scripted_spec(run: str, codec: Codec = "fp32", *, shipped: bool = False, **sections: Any) -> RunSpec:
     """Two fragments, everybody's contribution in every version, a lease that soon runs out."""
     standard: dict[str, Any] = {
         "rounds": {"fragments": FRAGMENTS, "inner_steps": 2, "quorum": "all", "deadline_min_s": 60.0},
         "workers": {"heartbeat_s": HEARTBEAT_S, "adoption": "overwrite"},  # the script knows no carried work
         "leader": {"lease_s": LEASE_S},
     }
+    if shipped:
+        return shipped_spec(run, **{**standard, "workers": {"heartbeat_s": HEARTBEAT_S}, **sections})
     standard["workers"] |= {"codec": codec} | ({"adoption": "rebase"} if codec in COARSE else {})
     return make_spec(run, **{**standard, **sections})
 
@@ -164,8 +166,8 @@ async def at_work(workers: dict[str, SyntheticWorker]) -> AsyncIterator[None]:
 Bits = tuple[str, str]  # SHA-256 of Θ and of momentum
 
 
-def sha256(array: Float32) -> str:
-    return hashlib.sha256(array.astype("<f4").tobytes()).hexdigest()
+def sha256(array: Float32 | None) -> str:
+    return "" if array is None else hashlib.sha256(array.astype("<f4").tobytes()).hexdigest()
 
 
 Merged = Mapping[tuple[int, int], Sequence[str]]
@@ -210,11 +212,11 @@ def expected_bits(spec: RunSpec, script: Script, merged: Merged | None = None) -
             weights = [token_weight(script.tokens(name), 1) for name in names]
             made = [scripted(script.number(name))(fragment.index, version, fragment.size) for name in names]
             deltas = [decode(codec, encode(codec, delta), fragment.size) for delta in made]
-            gradient = merge_fragment(fragment, deltas, weights, MergeRules())
+            gradient = merge_fragment(fragment, deltas, weights, merger_for(spec).rules, theta=theta)
             assert gradient is not None
             theta, buf = outer.step(theta, buf, gradient)
             theta = members.follow(theta)
-        result.append((sha256(theta), sha256(buf if buf is not None else np.zeros(0, np.float32))))
+        result.append((sha256(theta), sha256(buf)))
     return result
 
 
@@ -248,7 +250,6 @@ class Stored:
         found = []
         for index in range(len(await self.versions())):
             theta, momentum = await stored_tensors(self.redis, self.keys, index)
-            assert momentum is not None
             found.append((sha256(theta), sha256(momentum)))
         return found
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from anabranch.spec import RunSpec
 from anabranch.workers.member.synthetic import Pace
-from tests.support.harness import make_spec
+from tests.support.harness import make_spec, shipped_spec
 
 LEASE_S = 0.4
 HEARTBEAT_S = 0.4
@@ -48,13 +48,15 @@ class Plan:
     workers: tuple[str, ...]
     impatience: float  # chance that the next fault strikes before the run has recovered
     weights: dict[str, float]
+    shipped: bool  # the default codecs and outer step, instead of fp32 with momentum
 
     @classmethod
-    def drawn(cls, seed: int, faults: int) -> Plan:
+    def drawn(cls, seed: int, faults: int, *, shipped: bool = True) -> Plan:
         generator = random.Random(f"storm {seed}")
         return cls(
             seed=seed,
             faults=faults,
+            shipped=shipped,
             leaders=generator.choice((1, 2, 2)),
             quorum=generator.choice((1, 1, 2)),
             checkpoint_s=generator.choice((0.3, 0.3, 1.5)),
@@ -64,12 +66,12 @@ class Plan:
         )
 
     def spec(self, run: str) -> RunSpec:
-        return make_spec(
+        return (shipped_spec if self.shipped else make_spec)(
             run,
             rounds={"fragments": 3, "inner_steps": 9, "quorum": self.quorum, "deadline_min_s": 2.0},
             workers={"heartbeat_s": HEARTBEAT_S},
             leader={"lease_s": LEASE_S},
             checkpoint={"every_s": self.checkpoint_s, "keep": 3},
             limits={"superseded_ttl_s": 5.0},
-            task={"name": "synthetic", "options": {"tensors": 3, "size": 16 * 1024}},
+            task={"name": "synthetic", "options": {"tensors": 3, "rows": 32, "size": 512}},
         )

@@ -17,7 +17,7 @@ def test_a_run_says_how_large_its_model_is():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"sizes": 3}, r"^task\.options\.sizes = 3: unknown key; allowed here: size, tensors$"),
+        ({"sizes": 3}, r"^task\.options\.sizes = 3: unknown key; allowed here: rows, size, tensors$"),
         ({"size": 0}, r"^task\.options\.size = 0: must be a whole number of at least 1$"),
         ({"tensors": 2.0}, r"^task\.options\.tensors = 2\.0: must be a whole number"),
         ({"tensors": True}, r"^task\.options\.tensors = True: must be a whole number"),

@@ -1,0 +1,143 @@
+"""A live run is upgraded from each earlier release, whose real code comes from the git history."""
+
+import asyncio
+import io
+import os
+import signal
+import subprocess
+import sys
+import tarfile
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from anabranch._version import VERSION
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.records import read_run
+from anabranch.workers.member.synthetic import Pace, SyntheticWorker
+from tests.support.faults.lives import at_work, check_versions, stored_run
+from tests.support.harness import bench, shipped_spec
+from tests.support.wait import wait_until
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[2]
+
+
+class Release(NamedTuple):
+    commit: str
+    version: str
+    schema: int
+
+
+RELEASES = [Release("a6aec53", "0.1.0", 1), Release("2068a87", "0.1.0", 2), Release("3badb5e", "0.3.0", 3)]
+
+
+@pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.commit)
+def release(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def old(release, tmp_path_factory):
+    """A folder with that release's package."""
+    archive = subprocess.run(["git", "archive", release.commit, "anabranch"], cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        pytest.skip(f"this copy has no git history with commit {release.commit}")
+    folder = tmp_path_factory.mktemp(release.commit)
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extractall(folder, filter="data")
+    return folder
+
+
+class Command(subprocess.Popen):
+    """`anabranch` from the package in `code`."""
+
+    def __init__(self, code, words, log):
+        self.log = log
+        environment = {**os.environ, "PYTHONPATH": str(code)}
+        with log.open("wb") as out:
+            command = [sys.executable, "-m", "anabranch", *words]
+            super().__init__(command, cwd=code, env=environment, stdout=out, stderr=out)
+
+    async def logs(self, text):
+        await wait_until(lambda: self.poll() is not None or text in self.log.read_text(), f"it logs {text!r}")
+        assert text in self.log.read_text()
+
+    async def exits(self, status):
+        await wait_until(lambda: self.poll() is not None, "it exits")
+        assert self.returncode == status, self.log.read_text()
+
+    async def leave(self):
+        self.send_signal(signal.SIGTERM)
+        await self.exits(0)
+
+
+@pytest.fixture
+def start(tmp_path):
+    with ExitStack() as stack:
+
+        def start(code, *words):
+            log = tmp_path / f"{len(list(tmp_path.glob('*.log')))}.log"
+            command = stack.enter_context(Command(code, words, log))
+            stack.callback(command.kill)
+            return command
+
+        yield start
+
+
+async def both_are_merged(stored):
+    """Wait for several more merges of the first two incarnations: neither worker had to rejoin."""
+
+    async def merges():
+        events = [event for event in await stored.tape() if event["kind"] == "merged"]
+        check_versions(events)
+        return sum({v["incarnation"] for v in event["verdicts"] if v["applied"]} == {1, 2} for event in events)
+
+    target = await merges() + 4
+
+    async def reached():
+        return await merges() >= target
+
+    await wait_until(reached, "both workers are merged", poll_s=0.2)
+    assert not {event["kind"] for event in await stored.tape()} & {"refused", "gone", "ledger mismatch", "timeline"}
+
+
+async def test_a_rolling_upgrade_and_a_rollback(release, old, start, run_url):
+    url, lead = RunUrl.parse(run_url), ("orchestrator", run_url, "--no-page")
+    settings = ("task.name=synthetic", "rounds.fragments=2", "rounds.inner_steps=24", "workers.heartbeat_s=5")
+    leader = start(old, *lead, *(word for setting in settings for word in ("--set", setting)))
+    old_worker = start(old, "worker", run_url, "--name", "old")
+    leaving = asyncio.Event()
+    async with stored_run(url) as stored, asyncio.TaskGroup() as tasks:
+        new_worker = tasks.create_task(SyntheticWorker(url, "new", Pace(step_s=0.01)).run(leaving.is_set))
+        await both_are_merged(stored)
+        for code, version in ((ROOT, VERSION), (old, release.version)):
+            standby = start(code, *lead)
+            await standby.logs("standby: run")
+            await leader.leave()
+            leader = standby
+            await both_are_merged(stored)
+            record = await read_run(stored.redis, stored.keys)
+            assert (record.schema, record.release) == (release.schema, version)
+        leaving.set()
+        await new_worker
+        await old_worker.leave()
+        await leader.leave()
+    async with bench(run_url, None) as run, at_work({"new": SyntheticWorker(url, "new")}):
+        await run.reach(max(run.versions()) + 2)
+        assert (await read_run(run.redis, run.keys)).schema == messages.SCHEMA
+
+
+async def test_an_old_worker_joins_a_new_run_or_learns_which_release_it_needs(release, old, start, run_url, run_name):
+    assert release.version != VERSION
+    async with bench(run_url, shipped_spec(run_name, task={"options": {}})) as run:
+        worker = start(old, "worker", run_url)
+        if release.schema == messages.SCHEMA:
+            await run.reach(2)
+        else:
+            await worker.exits(2)
+            await worker.logs(f"(anabranch {VERSION}), this is anabranch {release.version}")
