@@ -12,16 +12,16 @@ OLDEST := $(VENV)/oldest
 STAMP  := $(VENV)/.installed
 DEMO   := $(VENV)/.installed-demo # without linters, tests' tools and transformers
 
-# Every test starts processes: none of them should compile everything anew, whatever this shell says about it.
+# Every test starts processes: let them use cached bytecode.
 export PYTHONDONTWRITEBYTECODE :=
 
 # Programs for tests that are not the system's (tests/support/tools.py): a server for all of them among these.
 test test-slow test-oldest flaky: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup demo test test-slow test-all test-oldest audit flaky soak promises lint format bench bench-quality bench-peers simulate chaos serving-bench clean
+.PHONY: help setup demo test test-slow test-all test-oldest audit flaky soak promises lint docs format bench bench-quality bench-peers simulate chaos serving-bench clean
 .DEFAULT_GOAL := help
 
-help:  ## what each target does
+help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-11s %s\n", $$1, $$2}'
 
 $(BIN)/python:
@@ -36,22 +36,22 @@ $(DEMO): pyproject.toml constraints.txt | $(BIN)/python
 	test -e $(STAMP) || $(INSTALL) -e '.[worker]'
 	touch $(DEMO)
 
-setup: $(STAMP)  ## virtual environment with everything pinned in constraints.txt
+setup: $(STAMP)  ## create .venv with the pinned dependencies
 
-demo: $(DEMO)  ## three unequal workers train one model on this machine for two minutes
+demo: $(DEMO)  ## train with three unequal workers for two minutes
 	$(BIN)/anabranch demo
 
-test: $(STAMP)  ## whether it works, with a real server, real processes and a real browser
+test: $(STAMP)  ## quick tests, with a real server, processes and browser
 	$(BIN)/python -m tests.support.tools --install
 	$(BIN)/python -m pytest $(PYTEST) -m 'not slow and not soak'
 
-test-slow: $(STAMP)  ## what that leaves out: every command in the documents, long promises, the whole page
+test-slow: $(STAMP)  ## slow tests, including every command in the manual
 	$(BIN)/python -m tests.support.tools --install --slow
 	$(BIN)/python -m pytest $(PYTEST) -m 'slow and not soak'
 
-test-all: test test-slow  ## both
+test-all: test test-slow  ## quick and slow tests
 
-test-oldest: $(STAMP) $(TOOLS)/bin/uv  ## what runs without other libraries, with the oldest releases that pyproject.toml allows
+test-oldest: $(STAMP) $(TOOLS)/bin/uv  ## core tests with the oldest dependencies that pyproject.toml allows
 	$(BIN)/python -m tests.support.tools --install
 	$(TOOLS)/bin/uv pip compile --quiet --no-header --resolution lowest-direct -o $(OLDEST).txt pyproject.toml
 	$(PYTHON) -m venv --clear $(OLDEST)
@@ -59,21 +59,21 @@ test-oldest: $(STAMP) $(TOOLS)/bin/uv  ## what runs without other libraries, wit
 	PYTHONPATH=$(CURDIR) $(OLDEST)/bin/python -m pytest $(PYTEST) -m 'not slow and not soak' \
 	  tests/queue tests/merge tests/orchestrator tests/fundamentals tests/security tests/cli/test_cli.py tests/test_spec.py
 
-audit: $(TOOLS)/bin/uv  ## known vulnerabilities of what constraints.txt pins; asks pypi.org, which a mirror rarely does for it
+audit: $(TOOLS)/bin/uv  ## check the pinned dependencies for vulnerabilities (needs pypi.org)
 	$(TOOLS)/bin/pip-audit --strict --disable-pip --no-deps -r constraints.txt
 
 $(TOOLS)/bin/uv:
 	$(PYTHON) -m venv $(TOOLS)
 	$(TOOLS)/bin/pip install --quiet uv pip-audit
 
-flaky: $(STAMP)  ## the suite RUNS times (10): in order, shuffled, on one core, beside a busy loop; writes a JSON, too
+flaky: $(STAMP)  ## run the suite RUNS times (10): in order, shuffled, on one core and under load
 	$(BIN)/python -m tests.support.tools --install --slow
 	$(BIN)/python -m tests.support.flaky --runs $(RUNS) --kinds $(KINDS) -- $(PYTEST)
 
-soak: $(STAMP)  ## a month in the life of a run (10 to 15 minutes), and a table of what grew
+soak: $(STAMP)  ## play a month of events in 10 to 15 minutes and report resource growth
 	$(BIN)/python -m pytest -q -s -m soak -o faulthandler_timeout=0 tests/promises/test_month.py
 
-promises: $(STAMP)  ## the promises' long forms (15 minutes); like soak, writes docs/results/*.json, or into ANABRANCH_RESULTS
+promises: $(STAMP)  ## long fault tests (15 minutes); writes docs/results, or ANABRANCH_RESULTS
 	$(BIN)/python -m pytest -q -s -m soak -o faulthandler_timeout=0 --ignore tests/promises/test_month.py tests/promises tests/scripts
 
 lint: $(STAMP)  ## ruff and strict type checking
@@ -81,7 +81,7 @@ lint: $(STAMP)  ## ruff and strict type checking
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-bench: $(STAMP)  ## every promise of speed, as ratios; writes docs/results/bench.json and docs/speed.md
+bench: $(STAMP)  ## speed benchmarks; writes docs/speed.md
 	$(BIN)/python -m benchmarks
 
 bench-quality: $(STAMP)  ## model quality beside one machine, DDP and FedAvg (DATA=folder; hours, resumable); writes docs/quality.md
@@ -93,13 +93,16 @@ chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, beside barriers (15 
 simulate: $(STAMP)  ## goodput, bandwidth and uneven fleets beside the published figures; writes docs/goodput.md
 	$(BIN)/python -m benchmarks.resilience.goodput
 
-serving-bench: $(STAMP)  ## when to synchronize machines that also serve: all that is not measured yet, hours (SHORT=1: 20 minutes)
+serving-bench: $(STAMP)  ## compare serving policies (hours, resumable; SHORT=1: 20 minutes)
 	$(BIN)/python -m benchmarks.serving.policies $(if $(SHORT),--short)
 
 bench-peers: $(STAMP)  ## whole rounds beside torchft's and hivemind's, each installed into .peers/ first; writes docs/speed.md
 	$(BIN)/python -m benchmarks.peers
 
-format: $(STAMP)  ## let ruff rewrite what it can
+docs: $(STAMP)  ## regenerate the API, command and metric references
+	$(BIN)/python -m scripts.reference
+
+format: $(STAMP)  ## apply ruff's fixes and formatting
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 

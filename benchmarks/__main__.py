@@ -1,8 +1,6 @@
-"""Every promise of speed in one table, each a ratio of two things measured in the same run.
+"""Runs the speed benchmarks and writes docs/results/bench.json and docs/speed.md.
 
-python -m benchmarks                        # all, some fifteen minutes; docs/results/bench.json, docs/speed.md
-python -m benchmarks --only payload round   # some: their rows take the place of older ones there
-python -m benchmarks --quick                # everything with next to nothing to do: whether it runs, not how fast
+`--only PART` replaces the rows of some parts. `--quick` only checks that the benchmarks run.
 """
 
 from __future__ import annotations
@@ -60,7 +58,7 @@ def main(arguments: list[str] | None = None) -> None:
             store(options.out, part, rows, where)
         elif not options.quick:
             known = store(RESULTS, part, rows, where)
-            text = "\n".join([f"{where}; what falls short is bold.", "", HEAD, *map(line, known)])
+            text = "\n".join([f"{where}; missed targets are bold.", "", HEAD, *map(line, known)])
             rewrite(PAGE, text, "speed")
 
 

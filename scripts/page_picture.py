@@ -1,7 +1,4 @@
-"""Draw README's picture anew: the page of a demo after a minute.
-
-python -m scripts.page_picture    # writes docs/page.png; needs a Chromium (python -m tests.support.tools --install)
-"""
+"""Takes the README's screenshot of a demo run: `python -m scripts.page_picture`. Needs Chromium."""
 
 from __future__ import annotations
 

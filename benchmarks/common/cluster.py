@@ -1,4 +1,4 @@
-"""A real cluster on this machine's loopback address: nodes that can be killed and frozen, slots that can be moved."""
+"""A real loopback cluster whose nodes can be killed or frozen and whose slots can be moved."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
-"""A line that is slower than loopback: a relay with a rate and a delay, in a process of its own.
+"""A relay process that limits bandwidth and adds latency.
 
-Where the kernel has no traffic shaping (netem) for us this is what is left: bytes pass at the rate, each direction by
-itself and all connections together, and arrive after the delay. Nothing is lost, so nothing is said about what loss
-does to TCP.
+All connections share the bandwidth of each direction. Packet loss is not simulated.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A real run for benchmarks, and processes that take part in it; all of them end with whoever started them."""
+"""Starts real runs and workers for benchmarks. Every process ends with its parent."""
 
 from __future__ import annotations
 

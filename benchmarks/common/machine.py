@@ -1,4 +1,4 @@
-"""What measured figures are labelled with: the processor and its cores, never the host."""
+"""Describes the hardware of a measurement, without the host name."""
 
 from __future__ import annotations
 

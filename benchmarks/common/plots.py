@@ -1,4 +1,4 @@
-"""What the plots of docs/ have in common: names, colours, text that stays text, and repeatable files."""
+"""Shared styles and reproducible SVG output for the plots in docs/."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `make bench` says: one line per promise of speed, each a ratio of two things measured in the same run."""
+"""Result rows of `make bench`. A ratio compares two measurements from the same run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-HEAD = "| what | measured | of | is | is to be |\n| --- | --- | --- | --: | --: |"
+HEAD = "| measurement | details | relative to | result | target |\n| --- | --- | --- | --: | --: |"
 
 
 @dataclass(frozen=True)

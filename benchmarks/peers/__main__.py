@@ -1,8 +1,6 @@
-"""Whole rounds beside those of peers: torchft's DiLoCo on Gloo, and hivemind's averager.
+"""Compares whole rounds with torchft's DiLoCo and hivemind's averager: `make bench-peers`.
 
-Each has an environment of its own, made at the first run; all are timed in turns, on the same model.
-
-python -m benchmarks.peers    # some ten minutes; docs/results/peers.json, a table in docs/speed.md
+Each peer is installed into its own environment, and all are timed in turn on the same model.
 """
 
 from __future__ import annotations
@@ -112,7 +110,7 @@ def main() -> None:
         sys.stdout.flush()
     RESULTS.parent.mkdir(exist_ok=True)
     RESULTS.write_text(as_json(records(found, machine=where)))
-    rewrite(PAGE, "\n".join([f"{where}; what falls short is bold.", "", HEAD, *map(line, found)]), "peers")
+    rewrite(PAGE, "\n".join([f"{where}; missed targets are bold.", "", HEAD, *map(line, found)]), "peers")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What peers' processes share: the model, and how they meet by files. Standard library and torch only."""
+"""The model and the file-based rendezvous of the peer processes. Needs only torch."""
 
 from __future__ import annotations
 

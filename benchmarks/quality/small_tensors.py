@@ -1,8 +1,7 @@
-"""From how many elements on the radial rule makes sense: `python -m benchmarks.quality.small_tensors` prints a table.
+"""Measures the tensor size from which the radial rule beats the average.
 
-Workers move along a common direction plus noise of their own, their norms differ by a log-normal factor. Per size:
-the cosine of average and radial merge with the common direction, how much the average's norm scatters, and how often
-a radial merge points against the average.
+Updates are a common direction plus noise, with log-normal norms. The table shows each rule's cosine with that
+direction, the spread of the average's norm, and how often the radial result opposes the average.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
-"""Whose work counts: one fast worker and one N times slower, in virtual time (`python -m
-benchmarks.quality.starvation`).
+"""Simulates one fast worker and one that is N times slower, without gradients.
 
-Writes docs/results/starvation.json: for each N, H and P the share of the slow worker's tokens that was merged, and
-the share of rounds that it took part in. No gradients: only who is called, waited for and merged.
+Writes the slow worker's share of merged tokens and of rounds to docs/results/starvation.json.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""A real fleet under real faults, beside the same one without and beside barriers: `make chaos`, 17 minutes.
-
-Writes docs/results/chaos.json, docs/chaos.svg and a table in docs/goodput.md.
-"""
+"""Compares real processes under faults with a fault-free run and with barriers: `make chaos`."""
 
 from __future__ import annotations
 
@@ -38,7 +35,7 @@ DRAWN = 1  # of which every look at the run is kept
 def table(results: Sequence[dict[str, Any]]) -> str:
     lines = [
         "| faults | per hour | goodput | rigid barrier | elastic barrier | rounds | tokens merged "
-        "| live workers taking part | back after a kill, median | longest without a merge |",
+        "| participation | back after a kill, median | longest without a merge |",
         "| --- |" + " --: |" * 9,
     ]
     for found in results:
@@ -62,7 +59,8 @@ def table(results: Sequence[dict[str, Any]]) -> str:
     return "\n".join(
         [
             f"{machine.processor()}, {machine.cores()} cores; {first['workers']} workers of speed 1 : ½ : ¼, "
-            f"{first['minutes']:g} minutes each, seed {first['seed']}. Rounds and tokens: of those without faults.",
+            f"{first['minutes']:g} minutes each, seed {first['seed']}. "
+            "Rounds and tokens are relative to a fault-free run.",
             "",
             *lines,
         ]

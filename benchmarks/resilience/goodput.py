@@ -1,9 +1,4 @@
-"""Goodput, bandwidth and uneven fleets as the simulator has them, beside the published figures.
-
-python -m benchmarks.resilience.goodput
-
-Output: docs/results/simulated.json, docs/goodput.svg, the tables in docs/goodput.md.
-"""
+"""Compares simulated goodput and bandwidth with the published tables: `make simulate`."""
 
 from __future__ import annotations
 

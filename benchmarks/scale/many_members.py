@@ -1,11 +1,6 @@
-"""What two thousand members cost: the synchronizer, each merger and each node, for every contribution.
+"""Measures the CPU time per contribution with two thousand workers, for docs/scale.md (half an hour).
 
-    python -m benchmarks.scale.many_members
-
-Output: docs/results/many_members.json, the table in docs/scale.md; half an hour.
-
-Synthetic members send fragments of 80 KB, as many a second together as one machine can play. Everything runs on that
-machine, so what counts is processor time.
+Synthetic workers send 80 KB fragments as fast as one machine allows.
 """
 
 from __future__ import annotations
@@ -108,7 +103,7 @@ def table(record: dict[str, Any]) -> str:
     rows = record["rows"]
     lines = [
         f"{rows[0]['members']:,} members, {record['processor']}, {record['cores']} cores for everything.",
-        "Milliseconds of processor time for each contribution:",
+        "Milliseconds of CPU time for each contribution:",
         "",
         "| primaries | mergers | contributions/s | synchronizer | each merger | each node |",
         "| --: | --: | --: | --: | --- | --- |",

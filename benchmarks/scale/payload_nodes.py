@@ -1,11 +1,6 @@
-"""What each node of a cluster and each merger holds, and how much is merged, as a run spreads over more of them.
+"""Measures memory per cluster node and per merger, for docs/scale.md (five minutes).
 
-    python -m benchmarks.scale.payload_nodes
-
-Output: docs/results/payload_nodes.json, the table in docs/scale.md; five minutes.
-
-Same model, same synthetic workers, clusters without replicas. Everything runs on one machine, so more nodes bring no
-more network, memory or cores: what shows is the share of each, and what spreading costs.
+All processes share one machine, so the results show how load is divided and not how throughput scales.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
-"""Tier 2 of `benchmarks/serving/policies.py`: a real worker and a real inference server on one core, and requests of
-a trace.
+"""Runs a real worker and a real inference server on one core (tier 2 of `policies.py`).
 
-One core is a machine that has `benchmarks/serving/sidecar.py`, a worker (58 million parameters) that trains for part
-of the time, the run's server and its synchronizer; who sends the requests has the other core. Requests come when the
-trace says, whether or not others are answered, and are timed from then on. Policies change while the run goes on.
+The server and synchronizer share that core. An open-loop client on the other core replays a trace.
 """
 
 from __future__ import annotations

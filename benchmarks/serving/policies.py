@@ -1,9 +1,7 @@
-"""Which policy hurts requests least, at the same rate of synchronizations? `make serving-bench`
+"""Compares serving policies at equal synchronization rates: `make serving-bench`.
 
-Tier 1 is the simulator: the live decision core, a model of an inference server, one hour of each trace. Tier 2 is
-real: `benchmarks/serving/colocated.py`. Both answer requests of the Azure traces in `benchmarks/serving/traces/`, in
-blocks, and policies are compared on the same blocks. What is late was fixed by a run without training. Rows that are
-there are not measured again, so the hours of tier 2 may be spent in pieces.
+Tier 1 simulates an hour of each Azure trace, and tier 2 uses real processes. Policies are compared on the same
+blocks. Recorded rows are kept, so the benchmark can be resumed.
 """
 
 from __future__ import annotations
@@ -138,7 +136,7 @@ def forecasts(found: Sequence[dict[str, Any]]) -> str:
     lines = [
         f"Mean error of the pressure expected for the next {found[0]['seconds']} s (0 to 1), simulated:",
         "",
-        "| trace | what policies expect: an average | persistence | the overall mean |",
+        "| trace | moving average | last value | overall mean |",
         "| --- | --: | --: | --: |",
     ]
     lines += [

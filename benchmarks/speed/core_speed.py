@@ -1,10 +1,6 @@
-"""Events per second through the decision core: heartbeats, contributions, merges, timers of a large fleet.
+"""Measures the throughput of the decision core by replaying the events of a large simulated fleet.
 
-    python -m benchmarks.speed.core_speed [--members 512] [--seconds 48] [--out docs/results/core_speed.json]
-
-A fleet is simulated once in virtual time and what its core was given is kept; then that is given to fresh cores, as
-often as asked. `read` is the way from the bytes in a stream to an event, `core` from there to the batches that are to
-be stored, `record` what describing the state costs. Absolute figures belong to the machine: compare those of one run.
+`read` times message decoding, `core` the decisions, and `record` the serialization of the state.
 """
 
 from __future__ import annotations

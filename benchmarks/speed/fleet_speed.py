@@ -1,9 +1,6 @@
-"""What a contribution costs a live synchronizer as the fleet grows, how long its event loop is late, and what the
-journal takes of it.
+"""Measures the synchronizer's CPU time per contribution, event loop lag and journal cost as the fleet grows.
 
-Synthetic workers in a process of their own send fragments of 16 KB, in every fleet as many a second, since one
-process can play no more (2,048 members are too many for it even so). CPU time is that of the synchronizer: it says
-the same when the machine is short of cores.
+Synthetic workers in one process send 16 KB fragments, at the same total rate for every fleet size.
 """
 
 from __future__ import annotations
@@ -47,7 +44,7 @@ def rows(quick: bool) -> Iterator[Row]:
             f"CPU per contribution, {members} members", cost / first, f"{counts[0]} members", measured, most=1.3
         )
         late = round(here["late_p99_ms"], 1)
-        yield Row(f"event loop late, {members} members, p99", late, "ms", 20.0, "most")
+        yield Row(f"event loop lag, {members} members, p99", late, "ms", 20.0, "most")
     share, written = here["journal_share"], here["journal_bytes_per_s"]
     yield ratio(
         f"journal, {members} members", share, "the synchronizer's CPU", f"{written / 1e3:.0f} KB/s", most=0.05

@@ -1,8 +1,4 @@
-"""From the closing of a round to the merged fragment in its workers' hands, and the memory that it takes.
-
-The time is set beside what it cannot do without: merging, and moving the bytes that a worker gets once through a
-plain socket. Memory is what the synchronizer's process grows by from an empty run to its peak.
-"""
+"""Measures the latency from closing a round to applying its version, and the synchronizer's peak memory."""
 
 from __future__ import annotations
 
@@ -41,7 +37,7 @@ def rows(quick: bool) -> Iterator[Row]:
     took, grown = measure(width, layers, rounds)
     least = needed["merge"] + 2 * needed["move"]
     yield ratio(
-        f"closing a round → {size * 4 >> 20} MB in a worker's hands", took / least,
+        f"closing a round → {size * 4 >> 20} MB applied by a worker", took / least,
         "merge + 2 × moving the bytes once",
         f"{1000 * took:.0f} ms; merge {1000 * needed['merge']:.0f}, moving {1000 * needed['move']:.0f}", most=1.0,
     )  # fmt: skip

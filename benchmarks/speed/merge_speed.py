@@ -1,8 +1,4 @@
-"""Merging and outer step against the memory's bandwidth, and what codecs and the orthogonal rule add to it.
-
-The reference is a triad, a = b + s·c, in the same blocks on the same threads. Of a merge every contribution and Θ are
-counted as read once, and the new Θ as written.
-"""
+"""Compares merge throughput with memory bandwidth, for each rule and codec."""
 
 from __future__ import annotations
 

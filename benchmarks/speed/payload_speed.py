@@ -1,8 +1,4 @@
-"""Payloads through Redis, to another process and back, beside a relay of plain sockets.
-
-The relay is the least that can be done: a third process passes every byte on, and nothing is hashed, kept, or written
-to a disk. Ours goes through the embedded server and its append-only file, and is verified at both ends.
-"""
+"""Compares a verified payload round trip through a persistent server with a plain socket relay."""
 
 from __future__ import annotations
 
@@ -65,7 +61,7 @@ def rows(quick: bool) -> Iterator[Row]:
             runner.run(redis.aclose())
     speeds = {way: 2 * size / 1e9 / taken for way, taken in seconds.items()}
     yield ratio(
-        f"payload of {size >> 20} MB there and back", speeds["redis"] / speeds["relay"], "relay of plain sockets",
+        f"payload of {size >> 20} MB round trip", speeds["redis"] / speeds["relay"], "relay of plain sockets",
         f"{speeds['redis']:.2f} of {speeds['relay']:.2f} GB/s", least=0.5,
     )  # fmt: skip
 

@@ -1,9 +1,4 @@
-"""Seconds for one whole round, every worker in it, beside an all-reduce of the same parameters.
-
-Workers do nothing but synchronize: what is timed is a cycle in which every parameter of everybody is merged and
-adopted once. The reference is the synchronization step of DiLoCo as it is usually built, on torch.distributed with
-Gloo: difference to the base, all-reduce in float32, outer step, copy. Both average.
-"""
+"""Compares the duration of a whole round with a float32 all-reduce on Gloo."""
 
 from __future__ import annotations
 

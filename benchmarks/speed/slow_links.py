@@ -1,9 +1,6 @@
-"""How much speed training keeps on a slow network: two workers, each behind one, beside per-step data-parallel.
+"""Compares the throughput of two workers on slow links with DDP on Gloo, for docs/speed.md.
 
-    python -m benchmarks.speed.slow_links    # docs/results/slow_links.json, docs/slow_links.svg, a table in speed.md
-
-The reference is torch's DistributedDataParallel on Gloo, over networks of the same rate. A step sleeps instead of
-computing, so that on few cores neither side pays for the other processes.
+Steps sleep instead of computing, so the processes do not compete for cores.
 """
 
 from __future__ import annotations
@@ -191,7 +188,7 @@ def needed(found: Sequence[Point], share: float) -> float | None:
 def table(found: Sequence[Point]) -> str:
     """What was measured, and what the published figures say of a model and steps of this size."""
     lines = [
-        "| Mbit/s | decoupled keeps | of its work merged | data-parallel keeps |",
+        "| Mbit/s | relative throughput | work merged | DDP relative throughput |",
         "| --: | --: | --: | --: |",
         *(
             f"| {point.bits_per_s / 1e6:g} | {point.decoupled:.2f} | {point.merged:.0%} | {point.data_parallel:.3f} |"

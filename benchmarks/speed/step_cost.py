@@ -1,7 +1,4 @@
-"""Which share of its time a training thread spends inside `session.step`.
-
-One worker with steps of real arithmetic, whose fragments are merged one after the other; adoption is part of it.
-"""
+"""Measures the share of time that a training thread spends inside `session.step`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What all checks share: their sizes, how they fail, and how time is taken on a device that works ahead."""
+"""Sizes, errors and device-aware timing that all checks share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What taking part costs the training thread: step boundaries and codecs, without a server."""
+"""Measures the training thread's cost of step boundaries and codecs, without a server."""
 
 from __future__ import annotations
 

@@ -7,10 +7,8 @@ import re
 import shlex
 import tomllib
 from pathlib import Path
-from typing import Any
 
 import pytest
-import typer
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
@@ -90,15 +88,6 @@ def test_every_command_in_the_documents_exists(document: str, line: str) -> None
     assert result.exit_code == 0, f"{document}: {line}"
     for option in (word for word in words[2:] if word.startswith("--")):
         assert option in result.output, f"{document}: {option} in {line}"
-
-
-def test_every_command_is_listed_as_it_explains_itself() -> None:
-    told = dict(re.findall(r"^\| `([\w -]+)` \| (.+) \|$", (ROOT / "docs/operating.md").read_text(), re.MULTILINE))
-    root: Any = typer.main.get_command(app)
-    commands = {name: command for name, command in root.commands.items() if not hasattr(command, "commands")}
-    for group, command in root.commands.items():
-        commands |= {f"{group} {name}": one for name, one in getattr(command, "commands", {}).items()}
-    assert told == {name: " ".join(command.help.split()) for name, command in commands.items()}
 
 
 def test_the_five_lines_in_the_readme_are_python_and_name_what_exists() -> None:

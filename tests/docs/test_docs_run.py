@@ -85,11 +85,11 @@ SAYS = {  # the word after `anabranch`: what a command that ends has to print
     "revoke": r"^gpu-7 is invited no more",
     "acl": r"^ACL SETUSER mine~_synchronizer ",
     "drain": r"^box-1 is asked to leave",
-    "tape": r"events written to tape\.csv",
+    "events": r"events\.csv",
     "report": r"^written to report\.html",
 }
 PROGRAMS = {"anabranch": ["-m", "anabranch"], "python": [], "torchrun": ["-m", "torch.distributed.run"]}
-LEADERS = ("up", "orchestrator")
+LEADERS = ("up", "orchestrator", "synchronizer")
 TRAINERS = ("worker", "python", "torchrun")
 NEEDS_LEADER = ("workers", "drain", "status", "stop", "checkpoint", "set", "worker", "evaluator")
 
@@ -185,7 +185,7 @@ class Story:
             *self.elsewhere.items(),
         ):
             line = line.replace(old, new)
-        if "anabranch orchestrator" in line and "--no-page" not in line:
+        if "anabranch synchronizer" in line and "--no-page" not in line:
             line += " --page-port 0"
         return line
 
@@ -284,9 +284,6 @@ class Story:
         verb = words[1] if words[0] == "anabranch" else words[0]
         if verb in NEEDS_LEADER and self.leader and not self.alive(*LEADERS):  # what was stopped is continued
             self.lead(self.leader, shlex.split(self.leader)[1])
-        if verb == "orchestrator" and self.alive("up"):  # "instead of `up`"
-            self.end_all()
-            shutil.rmtree(self.folder / "runs" / "mine")
         line = self.substituted(line)
         if verb in LEADERS:
             self.lead(line, verb)
@@ -399,6 +396,10 @@ class TestReadme(_Told):
 
 class TestJoin(_Told):
     document = "join.md"
+
+
+class TestDeployment(_Told):
+    document = "deployment.md"
 
 
 class TestSecurity(_Told):

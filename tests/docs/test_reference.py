@@ -1,0 +1,21 @@
+"""The generated reference is complete and current."""
+
+import pytest
+
+import anabranch
+from scripts import reference
+
+
+@pytest.mark.slow
+def test_the_reference_matches_the_code(monkeypatch):
+    monkeypatch.setenv("KMP_DUPLICATE_LIB_OK", "True")  # importing accelerate sets it
+    stale = [block for page, block, text in reference.sections() if text not in (reference.DOCS / page).read_text()]
+    assert not stale, "run `make docs`"
+
+
+def test_every_export_and_session_member_is_documented():
+    page = (reference.DOCS / "api.md").read_text()
+    for name in set(anabranch.__all__) - {"__version__"}:
+        assert f"### anabranch.{name}\n" in page
+    for name in (name for name in vars(anabranch.Participation) if not name.startswith("_")):
+        assert f"#### Participation.{name}\n" in page or f"- `{name}`:" in page, name
