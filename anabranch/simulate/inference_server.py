@@ -7,14 +7,11 @@ and one for each further token. This is a model, not a measurement.
 
 from __future__ import annotations
 
-import csv
 import heapq
 import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime
-from pathlib import Path
 from typing import NamedTuple
 
 from anabranch.serving.readings import Reading
@@ -24,16 +21,6 @@ class Request(NamedTuple):
     at: float  # seconds
     prompt: int  # tokens
     output: int  # tokens
-
-
-def read_trace(path: Path) -> list[Request]:
-    """Requests in the format of the Azure LLM inference traces; the first comes at 0."""
-    with path.open(encoding="utf-8", newline="") as file:
-        rows = [
-            (datetime.fromisoformat(row["TIMESTAMP"][:26]), int(row["ContextTokens"]), int(row["GeneratedTokens"]))
-            for row in csv.DictReader(file)
-        ]
-    return [Request((at - rows[0][0]).total_seconds(), prompt, output) for at, prompt, output in rows]
 
 
 @dataclass(frozen=True)

@@ -60,7 +60,7 @@ def run(slower: int, inner_steps: int, fragments: int, workers: Mapping[str, Any
     world.run()
     world.finish()
     if world.notes:
-        raise AssertionError(f"the books do not add up: {world.notes[:3]}")
+        raise AssertionError(f"the token ledger does not balance: {world.notes[:3]}")
     fast, slow = (round(world.share_of(worker), 4) for worker in world.workers)
     return {
         "slower": slower, "H": inner_steps, "P": fragments, **workers, "merged_share": slow,

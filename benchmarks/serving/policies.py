@@ -7,11 +7,13 @@ blocks. Recorded rows are kept, so the benchmark can be resumed.
 from __future__ import annotations
 
 import argparse
+import csv
 import json
 import random
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import datetime
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -24,7 +26,7 @@ from anabranch.orchestrator.core.state import Serving
 from anabranch.serving.pressure import Pressure
 from anabranch.simulate.calibrate import best_times
 from anabranch.simulate.fleet import Machine, Serves, play
-from anabranch.simulate.inference_server import Request, Server, Speed, read_trace
+from anabranch.simulate.inference_server import Request, Server, Speed
 from anabranch.spec import ServingSpec, parse_spec
 from benchmarks.common import machine
 from benchmarks.common.plots import drawing, svg
@@ -55,6 +57,16 @@ ALONE = 3  # blocks without training, at every start: machines differ, and one b
 FIRST_2_S = 300.0  # where the first block begins: the trace has begun by then
 
 Row = dict[str, Any]
+
+
+def read_trace(path: Path) -> list[Request]:
+    """Requests in the format of the Azure LLM inference traces; the first comes at 0."""
+    with path.open(encoding="utf-8", newline="") as file:
+        rows = [
+            (datetime.fromisoformat(row["TIMESTAMP"][:26]), int(row["ContextTokens"]), int(row["GeneratedTokens"]))
+            for row in csv.DictReader(file)
+        ]
+    return [Request((at - rows[0][0]).total_seconds(), prompt, output) for at, prompt, output in rows]
 
 
 def load(trace: str) -> list[Request]:

@@ -339,10 +339,12 @@ def test_status_is_watched_through_an_outage(as_json, monkeypatch):
         assert ["members" in shown for shown in told] == [True, True, False, True], "old figures are none"
         return
     measures = "12:00:00  ! nobody measures; start one: anabranch evaluator URL"
-    silent = "12:00:00  ! Redis does not answer; figures are the last known ones; it goes on by itself once the "
+    silent = (
+        "12:00:00  ! Redis does not answer; the last known status is shown; the run resumes automatically when the "
+    )
     assert lines == [
         "12:00:00  training", measures, "12:00:00  training", "12:00:00  Redis does not answer",
-        f"{silent}server is well", "12:00:00  training", measures,
+        f"{silent}server recovers", "12:00:00  training", measures,
     ]  # fmt: skip
     assert slept == [1.0] * 4
 

@@ -193,7 +193,7 @@ async def test_a_member_is_drained_dropped_and_admitted(run_url: str, run_name: 
         await wait_until(lambda: len(run.tape("joined")) == 3, "it may come back")
         with pytest.raises(MemberRefused, match=r"an operator dropped it \(by command line\)"):
             await asyncio.gather(obeyed(url, "drop", said.append, key="b"), dropped)
-        with pytest.raises(UsageError, match="admit: no such member as 'a'; choose one of b"):
+        with pytest.raises(UsageError, match="admit: no member named 'a'; choose one of b"):
             await obeyed(url, "admit", said.append, key="a")
         await obeyed(url, "admit", said.append, key="b")
     by = "(by command line)"

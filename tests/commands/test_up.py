@@ -420,7 +420,7 @@ async def test_a_run_that_rests_goes_back_to_an_older_checkpoint(tmp_path: Path)
     older, newer = [json.loads((one / "manifest.json").read_text()) for one in complete_checkpoints(directory)]
     assert older["tokens"] < newer["tokens"]
     first = str(complete_checkpoints(directory)[0])
-    assert "--force puts" in (await asyncio.to_thread(anabranch, "restore", first, str(directory))).stderr
+    assert "--force replaces it with" in (await asyncio.to_thread(anabranch, "restore", first, str(directory))).stderr
     done = await asyncio.to_thread(anabranch, "restore", first, str(directory), "--force")
     assert done.returncode == 0, done.stderr
     async with bring_up(directory, None, "mine", options) as running:

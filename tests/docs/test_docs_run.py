@@ -73,7 +73,7 @@ SAYS = {  # the word after `anabranch`: what a command that ends has to print
     "restore": r"; timeline \d",
     "remove": r"^run NAME: stopped, (.|\n)*^run NAME is removed ",
     "export": r"weights",
-    "replay": r"^the same again: |rounds/min",
+    "replay": r"^identical: |rounds/min",
     "simulate": r"^box .*(.|\n)*^laptop |^most: rounds",
     "hours": r"^1 rows written to hours\.csv",
     "chaos": r"the ledger is balanced",
@@ -82,7 +82,7 @@ SAYS = {  # the word after `anabranch`: what a command that ends has to print
     "runs": r"^mine +training",
     "invite": r"^ANABRANCH_URL='rediss://mine~",
     "invitations": r"^gpu-7  until 20.*\nlab-2  until it is revoked",
-    "revoke": r"^gpu-7 is invited no more",
+    "revoke": r"^revoked the invitation of gpu-7",
     "acl": r"^ACL SETUSER mine~_synchronizer ",
     "drain": r"^box-1 is asked to leave",
     "events": r"events\.csv",
@@ -449,7 +449,7 @@ class TestServing(_Told):
             story.elsewhere["anabranch up"] = "anabranch up --set serving.every_s=10"  # minutes otherwise
             try:
                 yield
-                [says] = re.findall(r"`box (deferred: pressure [\d.]+, more than in) …`", self.text())
+                [says] = re.findall(r"`box (deferred: pressure [\d.]+, higher than in) …`", self.text())
                 wait_until_sync(lambda: says in str(story.ask()["members"]), says, LONG_S)
                 story.take_part(story.substituted("anabranch worker URL --name other"), "worker")
                 wait_until_sync(

@@ -154,7 +154,7 @@ async def test_the_server_is_looked_at_all_the_time(
         replicas=SimpleNamespace(look=lambda *said: looked.append(said)), clock=SimpleNamespace(now=7.0),
     )  # fmt: skip
     await stage.inbox._watch_server()
-    crowded = "the server takes no more clients (maxclients 10)"
+    crowded = "the server accepts no more clients (maxclients 10)"
     assert stage.told == [("clients", None), MemorySeen(0.25), ("clients", crowded), MemorySeen(0.5)]
     assert looked == [(well, 7.0), (full, 7.0)]
     assert entries == {"broadcast": 3, "tape": 5, "control": 7}

@@ -262,10 +262,10 @@ async def test_no_room_for_another_client(
         await run.reach(1)
         info: Any = await run.redis.info("clients")
         await run.redis.config_set("maxclients", info["connected_clients"])
-        await said_in_time(run, "the server takes no more clients (maxclients", to_operators=False)
+        await said_in_time(run, "the server accepts no more clients (maxclients", to_operators=False)
         await run.redis.config_set("maxclients", 10000)
         await well_again(run)
-        assert "clients: well again" in caplog.text
+        assert "clients: recovered" in caplog.text
 
 
 def test_room_for_clients_is_told_by_info() -> None:

@@ -345,7 +345,7 @@ async def test_set_changes_what_may_change(run_url: str, run_name: str) -> None:
         await command(run, "set", key="rounds.quorum", value=0)
         await wait_until(lambda: len(run.tape("refused")) == 2, "the others are refused")
         fixed, impossible = [event["reason"] for event in run.tape("refused")]
-        assert "rounds.fragments = 4: cannot change while the run goes on" in fixed
+        assert "rounds.fragments = 4: cannot change at run time" in fixed
         assert "rounds.quorum" in impossible
         assert run.state.spec.rounds.quorum == 2
         reason = "rounds.quorum = 2 (by test); only 0 live workers: no round opens until there are 2"

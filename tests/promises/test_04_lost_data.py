@@ -121,7 +121,7 @@ async def test_a_new_synchronizer_goes_on_from_the_newest_checkpoint(
         for p in range(2):
             np.testing.assert_array_equal(again.theta(p), thetas[p])
         reason = await rolled_back(again)
-        assert "the server holds nothing of this run any more: restored from" in reason
+        assert "the server has lost all data of this run: restored from" in reason
         again.add("w", QUICK)
         await again.command("resume")
         await again.reach(max(kept) + 2)
@@ -205,7 +205,7 @@ async def test_without_any_copy_it_stands_still_and_says_why(server_factory: Ser
     redis = await opened(url)
     await redis.delete(*blobs)
     before = await redis.hgetall(keys.state)
-    with pytest.raises(CheckpointError, match=r"stored model is damaged .* no checkpoint to go on from"):
+    with pytest.raises(CheckpointError, match=r"stored model is damaged .* no checkpoint to resume from"):
         async with bench(url, spec):
             pass
     after = await redis.hgetall(keys.state)
@@ -253,7 +253,7 @@ async def test_restore_puts_a_checkpoint_into_a_server(
         kept, thetas = run.versions(), [run.theta(p).copy() for p in range(2)]
     url = RunUrl.parse(on(server_factory(), "other"))
     said = await restore(url, str(directory))
-    assert "restored by hand from" in said
+    assert "restored manually from" in said
     async with bench(str(url), make_spec("other")) as again:
         assert again.versions() == kept
         for p in range(2):
@@ -261,9 +261,9 @@ async def test_restore_puts_a_checkpoint_into_a_server(
         again.add("new", QUICK)
         await again.command("resume")
         await again.reach(max(kept) + 1)
-        with pytest.raises(UsageError, match=r"is led by .*: end its synchronizer first"):
+        with pytest.raises(UsageError, match=r"is led by .*: stop its synchronizer first"):
             await restore(url, str(directory))
-    with pytest.raises(UsageError, match=r"--force puts .* in its place"):
+    with pytest.raises(UsageError, match=r"--force replaces it with"):
         await restore(url, str(directory))
     await restore(url, str(directory), force=True)
     async with bench(str(url), make_spec("other")) as third:

@@ -154,7 +154,7 @@ async def test_a_contribution_on_an_unknown_base_is_refused(run_url: str, run_na
         await fresh.offer(ahead=1, timeline="0-00000000")  # of another run, perhaps of one that began anew
         await refused(run, f"unknown base: timeline 0-00000000, the run is on {run.state.timeline}")
         await fresh.offer(digest=b"\x01" * 32)  # the right number, but its own weights
-        await refused(run, "its base has other bits than the run's (digest)")
+        await refused(run, "its base weights differ from the run's (digest)")
 
         assert run.state.counts["contributions refused"] == 3
         assert not run.state.fragments[0].in_hand, "nothing of it waits for a quorum"

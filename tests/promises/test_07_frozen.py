@@ -93,7 +93,7 @@ async def test_frozen_until_it_was_given_up_it_comes_back_as_a_new_life(run_url:
             assert "w: no heartbeat for" in (await run.taped("gone"))[0]["reason"]
             await some_rounds(run)
             frozen.send_signal(signal.SIGCONT)
-            over = f"w speaks for incarnation {life}, which is over"
+            over = f"w sent a message as incarnation {life}, which has ended"
             await wait_until(lambda: any(e["reason"] == over for e in run.tape("told closed")), "it is told")
             await wait_until(lambda: life_of(run, "w") > life, "it joins again under its name")
             await wait_until(lambda: merged_of(run, life_of(run, "w")), "it takes part again")

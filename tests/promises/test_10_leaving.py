@@ -27,7 +27,7 @@ from tests.support.harness import Bench, bench, make_spec, process, stored_core
 from tests.support.wait import PATIENCE_S, wait_until
 from tests.support.zygote import Forked
 
-FAREWELL = "no worker advances: what is in hand is merged"
+FAREWELL = "no worker is training: the buffered work is merged"
 
 
 async def ends_with(child: subprocess.Popen[bytes], status: int, timeout_s: float = PATIENCE_S) -> None:

@@ -130,7 +130,7 @@ async def test_whoever_does_not_know_the_runs_schema_is_told_what_to_install(
         await redis.set(Keys(url.run).lease, "somebody", px=60_000)
     finally:
         await redis.aclose()
-    told = f"the run speaks schema 4 (anabranch 9.8.7), this is anabranch {VERSION}, which speaks 1 to 3: "
+    told = f"the run uses schema 4 (anabranch 9.8.7), but this is anabranch {VERSION}, which supports 1 to 3: "
     with (
         process("worker", run_url) as worker,
         process("orchestrator", run_url, "--spec", str(tmp_path / "run.toml"), "--no-page") as standby_,

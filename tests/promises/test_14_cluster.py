@@ -392,6 +392,6 @@ async def test_several_hosts_that_are_no_cluster_are_refused(valkey_server: Embe
     """Some members would use one of them, and some another."""
     port = valkey_server.port
     redis = connect(RunUrl.parse(f"redis://127.0.0.1:{port},{nobody.removeprefix('redis://')}"), name="test")
-    with pytest.raises(UnsuitableServer, match=f"127.0.0.1:{port} is no node of a cluster"):
+    with pytest.raises(UnsuitableServer, match=f"127.0.0.1:{port} is not a cluster node"):
         await redis.ping()
     await redis.aclose()

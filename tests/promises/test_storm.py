@@ -87,7 +87,7 @@ async def test_a_standby_without_a_copy_begins_no_new_model(
             await stored.redis.flushall()
             async with at_work({"fresh": SyntheticWorker(url, "fresh", Pace(step_s=0.005))}):
                 assert await mother.end(second, "the standby ends") == 1
-                assert "no new model is begun" in last_words(second_dir)
+                assert "without initializing a new model" in last_words(second_dir)
                 await mother.signal(first, signal.SIGCONT)
                 await stored.reach(max(before) + 2)
             born = [event for event in await stored.tape() if event["kind"] == "born"]
@@ -117,7 +117,7 @@ async def test_entries_that_an_older_copy_brings_back_are_not_booked_again(run_u
 
 
 def _told_again(settled: list[dict[str, Any]]) -> int:
-    return sum(event["reason"] == "told again" for event in settled)
+    return sum(event["reason"] == "outcome repeated" for event in settled)
 
 
 async def test_what_a_copy_takes_the_place_of_is_gone(run_url: str, run_name: str) -> None:

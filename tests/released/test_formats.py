@@ -76,7 +76,7 @@ async def test_a_checkpoint_of_it_is_restored_into_another_server(folder, releas
     ("words", "said"),
     [
         (["tape"], "books are closed"),
-        (["replay", "decisions"], "the same again"),
+        (["replay", "decisions"], "identical: "),
         (["sample", "--prompt", "def "], "def "),
         (["export", "OUT", "--format", "safetensors"], "model.safetensors"),
         (["report", "--out", "OUT"], "OUT"),

@@ -95,7 +95,7 @@ async def test_no_password_is_sent_to_another_server(tmp_path):
         url = RunUrl.parse(f"rediss://:secret@{LOOPBACK}:{other.port}/0?run=run&cert={'0' * 64}")
         async with connected(url) as redis:
             with pytest.raises(
-                WrongCertificate, match=f"somebody else answers there, with certificate {other.certificate}"
+                WrongCertificate, match=f"the server presented an unexpected certificate {other.certificate}"
             ):
                 await redis.ping()
         await wait_until(lambda: other.ended, "it heard the end")
@@ -117,7 +117,7 @@ async def test_another_server_after_the_right_one_is_an_outage(tmp_path):
             tls_front.certificate(tmp_path / "other")
             server._context.load_cert_chain(tmp_path / "other" / tls_front.CERTIFICATE)
             server.heard = b""
-            with pytest.raises(OUTAGE, match="somebody else answers there"):
+            with pytest.raises(OUTAGE, match="unexpected certificate"):
                 await redis.ping()
             assert server.heard == b""
 
@@ -226,7 +226,7 @@ def test_a_new_run_that_others_can_join_is_encrypted_and_an_old_one_stays_as_it_
     assert directory.encrypts(host, asked) is encrypted
     directory.write("url", "redis://there/0")
     assert directory.encrypts(host, None) is encrypted, "the next time, too"
-    said = caplog.text.count("what members send is not encrypted: --tls does that")
+    said = caplog.text.count("connections are not encrypted: --tls enables")
     assert said == (2 if host in ("0.0.0.0", "10.0.0.5") and not encrypted else 0)
 
 

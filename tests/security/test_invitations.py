@@ -126,7 +126,7 @@ async def test_an_invitation_that_has_expired_is_ended_by_whoever_leads(tmp_path
         guest = await invited(running.url, "guest", lasts_s=1.0)
         await invited(running.url, "other", lasts_s=1000.0)
         async with training(guest, "guest") as (_, task):
-            with pytest.raises(InvitationOver, match=r"guest to run run is over \(it held until 20"):
+            with pytest.raises(InvitationOver, match=r"guest to run run has expired or was revoked \(valid until 20"):
                 await task
         assert [one["name"] for one in await invitations(running.url)] == ["other"]
         async with connected(running.url.beside(running.synchronizer.payloads)) as second:

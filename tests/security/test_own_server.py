@@ -103,7 +103,7 @@ async def test_without_a_certificate_of_its_own_nobody_is_let_in(place):
 async def test_each_role_can_do_its_work_and_no_more(place):
     url = place.url()
     made, notes = await install_roles(url)
-    assert ["forgets them" in note for note in notes] == [True], "this server has no file for users"
+    assert ["lost when it restarts" in note for note in notes] == [True], "this server has no file for users"
     async with bench(str(made["synchronizer"]), make_spec("run")) as run:
         async with training(await _guest(url), "guest"):
             await run.reach(2)
@@ -157,4 +157,4 @@ async def test_doctor_says_what_a_url_lets_people_do(place):
 
     url = place.url()
     assert "can do everything on this server" in await says(url)
-    assert "take part as guest until it is revoked, and do nothing else" in await says(await _guest(url))
+    assert "only allows joining as guest, until it is revoked" in await says(await _guest(url))

@@ -109,13 +109,13 @@ async def test_a_loop_that_gives_way(run_url: str, run_name: str, caplog: pytest
             assert life is not None
             line = MemberLog(vitals).line(life.ledger, [1] * len(life.ledger), run_tokens=0, paused=False)
             assert line is not None
-            assert "gave way to requests for" in line
+            assert "yielded to requests for" in line
 
 
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        (["--yield"], "--serving, or --pressure-file"),
+        (["--yield"], "--serving or --pressure-file"),
         (["--serving", "http://localhost/metrics", "--pressure-file", "x"], "choose one"),
     ],
 )

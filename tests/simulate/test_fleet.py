@@ -191,7 +191,7 @@ def test_settings_are_tried_against_each_other(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("sweeps", "says"),
     [
-        (["rounds.quorum=1,2"] * 3, "a table has two sides, and 3 settings were given"),
+        (["rounds.quorum=1,2"] * 3, "at most two settings are supported, but 3 were given"),
         (["rounds.quorum"], "expected section.key=value,value"),
         (["rounds.quorum=1,,2"], "expected section.key=value,value"),
     ],

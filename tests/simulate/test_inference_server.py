@@ -12,8 +12,8 @@ import pytest
 from anabranch.serving.readings import Reading
 from anabranch.simulate.calibrate import best_times
 from anabranch.simulate.fleet import Serves, _serve
-from anabranch.simulate.inference_server import Request, Server, Speed, read_trace
-from benchmarks.serving.policies import SPEEDS, TRACES
+from anabranch.simulate.inference_server import Request, Server, Speed
+from benchmarks.serving.policies import SPEEDS, TRACES, read_trace
 
 SPEED = Speed(base_s=0.01, each_s=0.01, chunk=100, slots=2)
 

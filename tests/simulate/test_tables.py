@@ -35,7 +35,7 @@ def test_figures_stand_above_the_published_ones() -> None:
     line = {"way": "decoupled", "sites": 2, "step_s": 1.0, "gbit_s": 1.2345, "gbit_s_published": 1.3}
     shown = simulate.bandwidth({"cells": [line], "max_abs_error": 0.0512})
     assert shown.rows == [["decoupled, 2 sites, 1.0 s", "1.23"], ["  published", "1.3"]]
-    assert shown.notes == ["off by 5.1% at most, without the last column of data-parallel, which is odd"]
+    assert shown.notes == ["off by 5.1% at most, without the last column of data-parallel, an outlier"]
     uneven = {"way": "the first", "pace": 99.6, "pace_published": 100, "goodput": 87.4, "merged_share": 95.5}
     shown = simulate.heterogeneous({"learners": 8, "cells": [uneven]})
     assert shown.rows == [["the first", "100 (100)", "87", "96"]]
@@ -93,7 +93,7 @@ def test_a_day(monkeypatch: pytest.MonkeyPatch) -> None:
 
     shown = day()
     assert shown.rows == [["box", "2", "98 %", "3G", "48.00"]]
-    together = "together 3G tokens a day at a goodput of 85 %; data-parallel, step by step: 400M"
+    together = "in total 3G tokens a day at a goodput of 85 %; synchronous data-parallel: 400M"
     assert shown.notes == [together, "16.00 for a billion tokens"]
     assert day(cost_per_day=0.0).notes == [together]
     slow = (
@@ -102,7 +102,7 @@ def test_a_day(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     assert day(worth=10.4, cost_per_day=0.0).notes == [together, slow]
     fixed = {"inner_steps": 8}
-    auto = "try --set rounds.inner_steps=auto: as many as the fleet learns most with"
+    auto = "try --set rounds.inner_steps=auto, which adapts the sync interval to network speed"
     assert day(worth=10.4, rounds=fixed, cost_per_day=0.0).notes == [together, slow, auto]
     assert day(rounds=fixed, cost_per_day=0.0).notes == [together], "nobody is too slow"
 

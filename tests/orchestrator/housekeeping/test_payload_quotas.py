@@ -11,7 +11,7 @@ from anabranch.errors import ServerError
 from anabranch.orchestrator.core.events import Troubled
 from anabranch.orchestrator.housekeeping import expiry, payload_quotas
 from anabranch.orchestrator.housekeeping.payload_quotas import LEAST_BYTES, PATIENCE, PayloadQuotas
-from anabranch.queue.client.runs import Held
+from anabranch.queue.client.runs import MemberUsage
 from anabranch.queue.client.url import Invitation
 from anabranch.queue.protocol.keys import Keys
 
@@ -60,7 +60,7 @@ def stage(monkeypatch):
     ids=["half of it is free", "half of its machine is free", "it does not say", "there is no model yet"],
 )
 async def test_where_there_is_room_nobody_is_counted(stage, info, parameters):
-    stage.held, stage.info, stage.parameters = {"greedy": Held(10 * SHARE, [b"a"])}, info, parameters
+    stage.held, stage.info, stage.parameters = {"greedy": MemberUsage(10 * SHARE, [b"a"])}, info, parameters
     await stage.shares._look(stage.redis)
     assert (stage.deleted, stage.events.qsize()) == ([], 0)
 
@@ -70,7 +70,7 @@ async def test_where_there_is_room_nobody_is_counted(stage, info, parameters):
 )
 async def test_who_has_more_than_a_share_loses_it_and_in_the_end_the_invitation(stage, info):
     stage.info = info
-    stage.held = {"greedy": Held(2 * SHARE, [b"a", b"b"]), "honest": Held(SHARE, [b"c"])}
+    stage.held = {"greedy": MemberUsage(2 * SHARE, [b"a", b"b"]), "honest": MemberUsage(SHARE, [b"c"])}
     stage.invited = [Invitation("run", name) for name in ("greedy", "honest")]
     for _ in range(PATIENCE):
         assert not stage.ended
@@ -98,11 +98,11 @@ async def test_what_was_too_much_now_and_then_is_forgiven(stage, monkeypatch):
         ended.extend([second] * len(stage.ended))
         stage.ended.clear()
         second += seconds
-        stage.held = {"greedy": Held(2 * SHARE, [b"a"])} if second in (60, 61, 120, 121, 122) else {}
+        stage.held = {"greedy": MemberUsage(2 * SHARE, [b"a"])} if second in (60, 61, 120, 121, 122) else {}
         if second > 130:
             raise Over
 
-    stage.held, stage.invited = {"greedy": Held(2 * SHARE, [b"a"])}, [Invitation("run", "greedy")]
+    stage.held, stage.invited = {"greedy": MemberUsage(2 * SHARE, [b"a"])}, [Invitation("run", "greedy")]
     monkeypatch.setattr(payload_quotas, "asyncio", SimpleNamespace(**{**vars(asyncio), "sleep": sleep}))
     with pytest.raises(Over):
         await stage.shares.watch()

@@ -80,7 +80,7 @@ def test_the_same_events_give_the_same_decisions(tmp_path: Path) -> None:
         "reworded": 0,
     }  # fmt: skip
     assert decisions > 30
-    assert again.summary == f"the same again: {decisions} decisions in {batches} batches over {events} events, 1 term"
+    assert again.summary == f"identical: {decisions} decisions in {batches} batches over {events} events, 1 term"
     assert progress == [(path, decisions)]
     assert watched == {"event": events, "Batch": batches}
 

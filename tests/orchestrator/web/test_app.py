@@ -630,9 +630,7 @@ async def test_settings_and_members_can_be_changed(run_url: str, run_name: str) 
             code, said = await post(action, wrong)
             assert (code, f"{action}: a body like" in said) == (400, True)
         assert await post("set", {"key": "rounds.quorum", "value": 0}) == (400, ANY)
-        assert (
-            "cannot change while the run goes on" in (await post("set", {"key": "rounds.fragments", "value": 3}))[1]
-        )
+        assert "cannot change at run time" in (await post("set", {"key": "rounds.fragments", "value": 3}))[1]
         assert (await post("set", {"key": "rounds.quorum", "value": 2}))[0] == 202
         await wait_until(lambda: shown.run.state.spec.rounds.quorum == 2, "it is set")
         for adaptive in (True, False):

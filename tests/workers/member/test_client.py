@@ -167,7 +167,7 @@ async def test_a_name_in_use_is_refused(run_url: str, run_name: str) -> None:
         async with direct(run, "taken") as (_, task):
             with pytest.raises(
                 MemberRefused,
-                match=r"'taken' is in use by a member heard a moment ago",
+                match=r"'taken' is in use by a member with a recent heartbeat",
             ):
                 await task
         await run.reach(run.versions()[0] + 1)

@@ -133,7 +133,7 @@ async def test_a_version_that_cannot_be_read_is_said_and_the_next_one_comes(capl
     assert await versions_of(
         server, lambda fetcher: fetcher.want(0, wrong), lambda fetcher: fetcher.want(0, server.records[1])
     ) == [2]
-    assert "fragment 0, version 1: codec 'int3' is unknown here" in caplog.text
+    assert "fragment 0, version 1: codec 'int3' is unknown to this release" in caplog.text
 
 
 async def test_who_was_deferred_fetches_only_the_newest_afterwards():

@@ -182,7 +182,7 @@ async def test_a_name_in_use_is_said_while_it_is_waited_for(
         run.kill("w")
         run.add("w", Pace(step_s=0.01))  # the former one is not taken for gone yet
         await wait_until(
-            lambda: any("'w' is in use by a member heard a moment ago" in r.message for r in caplog.records),
+            lambda: any("'w' is in use by a member with a recent heartbeat" in r.message for r in caplog.records),
             "it is said",
         )
         await wait_until(lambda: run.workers["w"].client.joined.is_set(), "it is let in")
