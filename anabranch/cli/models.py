@@ -34,7 +34,7 @@ def sample(
 ) -> None:
     """Generate text from a checkpoint."""
     from anabranch.commands.output.terminal import busy
-    from anabranch.export.sample import sample_checkpoint
+    from anabranch.workers.export.sample import sample_checkpoint
 
     options = task_options(model, None, lora)
     with busy(f"reading {where}, generating text"):
@@ -62,7 +62,7 @@ def export(
 ) -> None:
     """Export a checkpoint in a format that other tools load."""
     from anabranch.commands.output.terminal import busy
-    from anabranch.export.model_folder import ExportOptions, export_checkpoint
+    from anabranch.workers.export.model_folder import ExportOptions, export_checkpoint
 
     with busy(f"reading {where}, checking it, writing {out}"):
         written = export_checkpoint(where, out, ExportOptions(format_, config, max_shard_mb))

@@ -20,7 +20,6 @@ from typing import Literal, Self, SupportsInt, TypeVar, cast
 import torch
 
 from anabranch.errors import AnabranchError, LayoutMismatch, MemberRefused, UsageError
-from anabranch.export.adapters import check_adapters
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
@@ -31,6 +30,7 @@ from anabranch.workers.arguments import STEP_TOKENS, one_value, real, whole
 from anabranch.workers.background import EXTRA_S, Background
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data_order import derive_seed
+from anabranch.workers.export.adapters import check_adapters
 from anabranch.workers.member.adoption import ParameterStore
 from anabranch.workers.member.client import LEAVE_S, Client, farewell_s
 from anabranch.workers.member.data_ranges import DataFeed

@@ -24,7 +24,6 @@ from anabranch.commands.demo.run import DemoOptions
 from anabranch.commands.doctor import Check
 from anabranch.commands.simulate import TABLES, Shown
 from anabranch.errors import AnabranchError, ServerUnreachable
-from anabranch.export.model_folder import ExportOptions
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
 from anabranch.orchestrator.replay.archive import Remerged
 from anabranch.orchestrator.replay.decisions import Replayed
@@ -33,6 +32,7 @@ from anabranch.queue.protocol.actions import ACTIONS
 from anabranch.serving.readings import Source
 from anabranch.simulate.estimate import Fleet
 from anabranch.spec import parse_spec
+from anabranch.workers.export.model_folder import ExportOptions
 from anabranch.workers.process.member_options import MemberOptions
 from anabranch.workers.replay.retrain import Retrained
 
@@ -505,11 +505,11 @@ def test_acl(stand_in):
 
 
 def test_sample_and_export(stand_in):
-    text = stand_in("anabranch.export.sample.sample_checkpoint", "def f():")
+    text = stand_in("anabranch.workers.export.sample.sample_checkpoint", "def f():")
     words = ["--prompt=def", "--bytes=7", "--temperature=0.5", "--seed=3", "--task=hf", "--model=m", "--lora"]
     assert everything("sample", "run", *words).out == "def f():\n"
     assert text == [("run", "def", 7, 0.5, 3, {"task": "hf", "options": {"model": "m", "lora": True}})]
-    written = stand_in("anabranch.export.model_folder.export_checkpoint", ["a", "b"])
+    written = stand_in("anabranch.workers.export.model_folder.export_checkpoint", ["a", "b"])
     said = everything("export", "run", "out", "--format=gguf", "--config=c.json", "--max-shard-mb=7").out
     assert said == "out: a, b\n"
     assert written == [("run", Path("out"), ExportOptions("gguf", Path("c.json"), 7))]

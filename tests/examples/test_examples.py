@@ -14,8 +14,8 @@ import pytest
 import torch
 
 import anabranch
-from anabranch.export.sample import sample_checkpoint
 from anabranch.model import unflatten
+from anabranch.workers.export.sample import sample_checkpoint
 from anabranch.workers.model.tensors import trainable
 from anabranch.workers.process.member_options import MemberOptions
 from anabranch.workers.process.run import run_worker

@@ -45,7 +45,7 @@ TRAINS = {
     "worker",
 }
 LIGHT = "anabranch.commands.operate anabranch.commands.up"  # for synchronizers and operators' commands: without torch
-HEAVY = "torch._dynamo anabranch.workers.evaluator anabranch.workers.process.run anabranch.export.sample"
+HEAVY = "torch._dynamo anabranch.workers.evaluator anabranch.workers.process.run anabranch.workers.export.sample"
 
 
 # --- in the test's process ------------------------------------------------------------------------------------

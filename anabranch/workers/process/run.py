@@ -189,7 +189,7 @@ def run_evaluator(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
 
 
 def _show_sample(task: Task, model: torch.nn.Module, options: MemberOptions, tokens: int) -> None:
-    from anabranch.export.sample import continue_text
+    from anabranch.workers.export.sample import continue_text
 
     prompt = options.prompt or ""
     try:

@@ -10,7 +10,7 @@ import torch
 import transformers
 
 import anabranch
-from anabranch.export.model_folder import export_checkpoint
+from anabranch.workers.export.model_folder import export_checkpoint
 from tests.support.harness import bench, make_spec
 from tests.support.training.snippets import snippet
 from tests.support.wait import wait_until

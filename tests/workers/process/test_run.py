@@ -205,7 +205,7 @@ def test_what_an_evaluator_was_told_reaches_its_session(told: Any, monkeypatch: 
 def test_what_the_model_writes_meanwhile_is_kept(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("anabranch.export.sample.continue_text", lambda *given: f"{given[2:]}")
+    monkeypatch.setattr("anabranch.workers.export.sample.continue_text", lambda *given: f"{given[2:]}")
     options = MemberOptions(prompt="Ä", samples=tmp_path / "samples.jsonl", temperature=0.5)
     with caplog.at_level(logging.INFO, logger="anabranch"):
         for tokens in (100, 200):
@@ -232,7 +232,7 @@ def test_a_model_that_writes_no_text_does_not_end_an_evaluator(
 def test_a_full_disk_does_not_end_an_evaluator(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("anabranch.export.sample.continue_text", lambda *given: "text")
+    monkeypatch.setattr("anabranch.workers.export.sample.continue_text", lambda *given: "text")
     _show_sample(None, None, MemberOptions(prompt="", samples=Path("/dev/full")), 100)
     assert "/dev/full: could not save the sample: No space left on device" in caplog.text
 

@@ -13,10 +13,10 @@ import pytest
 import torch
 
 from anabranch.errors import CheckpointError, SpecError
-from anabranch.export.sample import load_checkpoint_model, sample_checkpoint
 from anabranch.settings import TEXT_OPTIONS
 from anabranch.spec import parse_spec
 from anabranch.workers.data.corpus import ByteCorpus
+from anabranch.workers.export.sample import load_checkpoint_model, sample_checkpoint
 from anabranch.workers.muon import Muon
 from anabranch.workers.tasks import gpt
 from anabranch.workers.tasks.base import CosineSchedule, Task

@@ -21,14 +21,14 @@ import transformers
 from safetensors.torch import load_file
 
 from anabranch.errors import CheckpointError, LayoutMismatch, SpecError, UsageError
-from anabranch.export.adapters import check_adapters
-from anabranch.export.model_folder import ExportOptions, export_checkpoint
-from anabranch.export.sample import load_checkpoint_model, sample_checkpoint
 from anabranch.model import unflatten
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.spec import parse_spec
 from anabranch.workers.data.conversations import Conversations
 from anabranch.workers.evaluator import heldout_loss
+from anabranch.workers.export.adapters import check_adapters
+from anabranch.workers.export.model_folder import ExportOptions, export_checkpoint
+from anabranch.workers.export.sample import load_checkpoint_model, sample_checkpoint
 from anabranch.workers.model.description import described
 from anabranch.workers.model.tensors import layout_of, trainable
 from anabranch.workers.muon import Muon

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 
 from anabranch.errors import UsageError
-from anabranch.export.adapters import scale_of
 from anabranch.model import Float32
+from anabranch.workers.export.adapters import scale_of
 
 FILE = "adapter.gguf"
 LLAMAS = ("llama", "mistral")  # kinds of models that GGUF calls llama

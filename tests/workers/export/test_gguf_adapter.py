@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from anabranch.errors import UsageError
-from anabranch.export.gguf_adapter import write_gguf
+from anabranch.workers.export.gguf_adapter import write_gguf
 
 CONFIG = {"model_type": "llama", "num_attention_heads": 2, "num_key_value_heads": 1, "num_hidden_layers": 1}
 

@@ -24,10 +24,10 @@ from anabranch._util import values
 from anabranch.checkpoints.reading import Restored, read_checkpoint
 from anabranch.checkpoints.tensors import write_tensors
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.export.adapters import ADAPTER_CONFIG, ADAPTER_WEIGHTS, adapter_of, is_adapter
-from anabranch.export.gguf_adapter import FILE, write_gguf
-from anabranch.export.merged_adapter import write_merged
 from anabranch.model import unflatten
+from anabranch.workers.export.adapters import ADAPTER_CONFIG, ADAPTER_WEIGHTS, adapter_of, is_adapter
+from anabranch.workers.export.gguf_adapter import FILE, write_gguf
+from anabranch.workers.export.merged_adapter import write_merged
 
 log = logging.getLogger("anabranch.export")
 

@@ -15,8 +15,8 @@ import pytest
 import torch
 import transformers
 
-from anabranch.export.model_folder import ExportOptions, export_checkpoint
 from anabranch.queue.server.embedded import watchdog_command
+from anabranch.workers.export.model_folder import ExportOptions, export_checkpoint
 from tests.support.checkpoints import save_model
 from tests.support.harness import make_spec
 from tests.support.tools import llama_server_path, require

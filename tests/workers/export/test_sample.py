@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.export.sample import _adapters_of, continue_text
+from anabranch.workers.export.sample import _adapters_of, continue_text
 from anabranch.workers.tasks.base import continued
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.export.adapters import adapter_of, is_adapter, scale_of
+from anabranch.workers.export.adapters import adapter_of, is_adapter, scale_of
 
 HF = {"name": "hf", "options": {"model": "owner/base", "lora_alpha": 32}}
 QUERY, TABLE, HEAD = "base_model.model.layers.0.q_proj", "base_model.model.table", "base_model.model.head"

@@ -20,8 +20,8 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.export.model_folder import CONFIG, INDEX, WEIGHTS, ExportOptions, _as_saved, export_checkpoint
 from anabranch.spec import RunSpec, parse_spec
+from anabranch.workers.export.model_folder import CONFIG, INDEX, WEIGHTS, ExportOptions, _as_saved, export_checkpoint
 from anabranch.workers.model.description import described
 from anabranch.workers.model.tensors import buffers_of, trainable
 from tests.support.checkpoints import entries, flip, memory_url, save_model
@@ -462,7 +462,7 @@ async def test_a_failure_leaves_nothing(tmp_path: Path, monkeypatch: pytest.Monk
     def full(*arguments: object) -> None:
         raise OSError("disk full")
 
-    monkeypatch.setattr("anabranch.export.model_folder.write_tensors", full)
+    monkeypatch.setattr("anabranch.workers.export.model_folder.write_tensors", full)
     (tmp_path / "empty").mkdir()
     for name in ("out", "empty"):
         with pytest.raises(OSError, match="disk full"):
