@@ -43,6 +43,7 @@ def merger_for(spec: RunSpec, description: Mapping[str, Any] | None = None) -> M
     rules = MergeRules(
         matrix=automatic if merge.matrix == "auto" else merge.matrix,
         embedding=merge.embedding,
+        truncated=merge.matrix == "auto",
         embeddings=frozenset(name for name in names if isinstance(name, str))
         if isinstance(names, list)
         else frozenset(),

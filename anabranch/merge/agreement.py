@@ -14,11 +14,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from anabranch.merge._blocks import Float32
+from anabranch.merge.codecs import SHARING
 from anabranch.merge.fragments import Fragment
+from anabranch.merge.packed import PackedUpdate, Update
 
 SAMPLED = 1 << 14  # elements: chance alone then gives cosines of 0.008
 LEAST = 1 << 10  # minimum fragment size for meaningful cosines
-RUN = 64  # contiguous elements per draw, because scattered reads are slow
+RUN = SHARING  # contiguous elements per draw, because scattered reads are slow
 SENDERS = 64  # senders whose last sample is kept
 NOTHING = 1e-6  # norm below which a sum of samples has cancelled
 SAME = 0.99  # cosine of a contribution that repeats the one before
@@ -44,12 +46,14 @@ class Course:
         self._recent: Float32 | None = None  # running mean of merged steps
         self._last: dict[str, Float32] = {}  # by sender
 
-    def sample(self, delta: Float32) -> Float32 | None:
+    def sample(self, delta: Update) -> Float32 | None:
         """Return a unit-norm sample in which tensors count by size, not by norm, or None if it is uninformative."""
         if not self._large_enough:
             return None
         if self._runs is None:
             taken = delta[: self._spans[-1][1]].copy()
+        elif isinstance(delta, PackedUpdate):
+            taken = delta.groups(self._runs)
         else:
             taken = delta[: delta.size // RUN * RUN].reshape(-1, RUN)[self._runs].ravel()
         with np.errstate(all="ignore"):

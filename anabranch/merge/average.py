@@ -46,7 +46,9 @@ from anabranch.merge._blocks import (
 from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.matrices import transform
 from anabranch.merge.names import Rule as Rule
+from anabranch.merge.packed import Update
 from anabranch.merge.spectrum import SPECTRAL
+from anabranch.merge.truncated import TRUNCATED
 
 
 def token_weight(tokens: int, steps: int) -> float:
@@ -91,6 +93,7 @@ class MergeRules:
     means: bool = False  # mean norms without clipping, to replay archives of early releases
     whole_tensors: bool = False  # every tensor is one matrix, as in archives from before release 0.3.0
     embeddings: frozenset[str] = frozenset()  # names of embeddings that match no pattern of the settings
+    truncated: bool = False  # spectral rules decompose only the strongest directions of large matrices
 
     def __post_init__(self) -> None:
         for key, rule in (("matrix", self.matrix), ("embedding", self.embedding)):
@@ -110,7 +113,7 @@ Finish = Callable[[int, Float32], object]
 
 def merge_fragment(
     fragment: Fragment,
-    deltas: Sequence[Float32],
+    deltas: Sequence[Update],
     weights: Sequence[float],
     rules: MergeRules,
     *,
@@ -168,7 +171,7 @@ def merge_fragment(
     return _Merge(fragment, taken, shares, free, rules, known, theta, finish, map_blocks, out).run()
 
 
-def _check(fragment: Fragment, deltas: Sequence[Float32], weights: Sequence[float]) -> None:
+def _check(fragment: Fragment, deltas: Sequence[Update], weights: Sequence[float]) -> None:
     if len(deltas) != len(weights):
         raise ValueError(f"{len(deltas)} deltas but {len(weights)} weights: one weight per delta")
     for weight in weights:
@@ -182,10 +185,10 @@ def _check(fragment: Fragment, deltas: Sequence[Float32], weights: Sequence[floa
             )
 
 
-def _check_out(fragment: Fragment, deltas: Sequence[Float32], out: Float32) -> None:
+def _check_out(fragment: Fragment, deltas: Sequence[Update], out: Float32) -> None:
     if out.dtype != np.float32 or out.shape != (fragment.size,) or not out.flags.writeable:
         raise ValueError(f"out: fragment {fragment.index} needs writable float32 of shape ({fragment.size},)")
-    if any(np.may_share_memory(out, delta) for delta in deltas):
+    if any(np.may_share_memory(out, delta) for delta in deltas if isinstance(delta, np.ndarray)):
         raise ValueError("out overlaps a delta: pass a separate array")
 
 
@@ -233,7 +236,7 @@ class _Merge:
     def __init__(
         self,
         fragment: Fragment,
-        deltas: tuple[Float32, ...],
+        deltas: tuple[Update, ...],
         shares: tuple[float, ...],
         free: tuple[bool, ...],
         rules: MergeRules,
@@ -250,6 +253,7 @@ class _Merge:
         self.theta = theta
         self.plans: list[_Plan] = []  # by tensor; a single delta needs none
         self.whole_tensors = rules.whole_tensors
+        self.spectral = TRUNCATED if rules.truncated else SPECTRAL
         self.finish = finish
         self.map_blocks = map_blocks
         self.out = out
@@ -391,11 +395,11 @@ class _Merge:
 
     def _spectral(self, position: int) -> None:
         tensor, start, stop = self.fragment.segments[position]
-        update, rule = self.out[start:stop], SPECTRAL[self.rules[position]]
+        update, rule = self.out[start:stop], self.spectral[self.rules[position]]
         if not self.whole_tensors:
             pairs = zip(self.plans[position].coefficients, self.deltas, strict=True) if self.plans else ()
-            terms = [(coefficient, delta[start:stop]) for coefficient, delta in pairs]
-            transform(tensor, update, None if self.theta is None else self.theta[start:stop], terms, rule)
+            theta = None if self.theta is None else self.theta[start:stop]
+            transform(tensor, update, theta, list(pairs), start, rule)
         elif len(tensor.shape) > 1:
             rule(update.reshape(tensor.shape[0], -1), ())
         for _, low, high in self.blocks[position]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from operator import mul
+from types import ModuleType
 from typing import Any, NamedTuple, get_args
 
 import ml_dtypes
@@ -17,16 +18,12 @@ from numpy.typing import NDArray
 
 from anabranch.errors import SpecError, UnusablePayload
 from anabranch.merge._blocks import Float32, scratch, spans
+from anabranch.merge.kernels import kernels_for, plain
+from anabranch.merge.kernels.plain import widened as widened
 from anabranch.merge.names import Codec as Codec
 
 SHARING = 64
 """Elements with one scale: it costs a quarter of a bit each."""
-
-_SMALLEST = np.float32(2.0**-126)  # scale: its inverse is finite
-_PAIRS = (
-    np.stack([(np.arange(256) & 15) - 8, (np.arange(256) >> 4) - 8], axis=1).astype(np.float32).view(np.complex64)
-)
-"""The two numbers in a byte. As one complex number they are looked up at once."""
 
 
 def linear_bytes(size: int, bits: int) -> int:
@@ -43,35 +40,20 @@ def encode_linear(flat: Float32, bits: int) -> memoryview:
     """
     made = np.empty(linear_bytes(flat.size, bits), np.uint8)
     scales, codes = linear_parts(made, flat.size, bits)
+    kernels = kernels_for(flat.size) if bits == 4 else plain
     for low, high in spans(0, flat.size):
         at = slice(low // SHARING, -(-high // SHARING))
-        encode_block(flat[low:high], bits, scales[at], codes[at])
+        encode_block(kernels, flat[low:high], scales[at], codes[at])
     return made.data
 
 
-def encode_block(part: Float32, bits: int, scales: NDArray[np.uint16], codes: NDArray[np.uint8]) -> Float32:
-    """Write the scales and codes of one block, which begins with a group. Returns the codes as numbers, [groups,
-    SHARING]; the next caller overwrites them."""
-    top, part = (1 << (bits - 1)) - 1, _filled_up(part)
-    work, starts = scratch(np.float32, part.size, "codes"), np.arange(0, part.size, SHARING)
-    with np.errstate(all="ignore"):
-        largest = np.maximum.reduceat(np.abs(part, out=work), starts)  # half the time of max(axis=1)
-        scale = np.maximum(largest / np.float32(top), _SMALLEST)
-        rounded = (scale.view(np.uint32) + np.uint32(0xFFFF)) >> np.uint32(16)  # up: nothing is out of range
-        scales[:] = rounded
-        step = (rounded << np.uint32(16)).view(np.float32)
-        grouped = work.reshape(-1, SHARING)
-        np.multiply(part.reshape(-1, SHARING), (np.float32(1) / step)[:, None], out=grouped)
-        values = scratch(np.int8, part.size)
-        values[:] = np.rint(grouped, out=grouped).reshape(-1)
-    if bits == 8:
-        codes[:] = values.view(np.uint8).reshape(codes.shape)
-    else:
-        values += np.int8(8)
-        pairs = values.view("<u2").reshape(codes.shape)  # the first of two is the lower byte
-        pairs |= pairs >> np.uint16(4)
-        codes[:] = pairs
-    return grouped
+def encode_block(kernels: ModuleType, part: Float32, scales: plain.Halves, codes: plain.Codes) -> Float32:
+    """Encode one block. Return its codes as floats [groups, SHARING], which the next call overwrites."""
+    missing = -part.size % SHARING
+    values = (np.pad(part, (0, missing)) if missing else np.ascontiguousarray(part)).reshape(-1, SHARING)
+    levels = scratch(np.float32, values.size, "codes").reshape(values.shape)
+    kernels.encode(values, scales, codes, levels)
+    return levels
 
 
 def linear_parts(raw: NDArray[np.uint8], size: int, bits: int) -> tuple[NDArray[np.uint16], NDArray[np.uint8]]:
@@ -83,35 +65,15 @@ def linear_parts(raw: NDArray[np.uint8], size: int, bits: int) -> tuple[NDArray[
 def decode_linear(raw: memoryview, size: int, bits: int) -> Float32:
     """Decode `size` elements written by `encode_linear`."""
     scales, codes = linear_parts(np.frombuffer(raw, np.uint8), size, bits)
-    flat = np.empty((len(scales), SHARING), np.float32)
-    for low, high in spans(0, flat.size):
+    return decode_groups(kernels_for(size) if bits == 4 else plain, scales, codes)[:size]
+
+
+def decode_groups(kernels: ModuleType, scales: plain.Halves, codes: plain.Codes) -> Float32:
+    values = np.empty((len(scales), SHARING), np.float32)
+    for low, high in spans(0, values.size):
         at = slice(low // SHARING, high // SHARING)
-        decode_block(scales[at], codes[at], bits, flat[at])
-    return flat.reshape(-1)[:size]
-
-
-def decode_block(scales: NDArray[np.uint16], codes: NDArray[np.uint8], bits: int, flat: Float32) -> None:
-    """Write the elements of one block, [groups, SHARING]."""
-    if bits == 8:
-        flat[:] = codes.view(np.int8)
-    else:
-        np.take(_PAIRS[:, 0], codes, out=flat.view(np.complex64), mode="clip")
-    with np.errstate(all="ignore"):
-        flat *= widened(scales)[:, None]
-
-
-def widened(halves: NDArray[np.uint16], out: Float32 | None = None) -> Float32:
-    """bfloat16 as float32."""
-    made = np.empty(halves.shape, np.float32) if out is None else out
-    bits = made.view(np.uint32)
-    bits[...] = halves
-    np.left_shift(bits, np.uint32(16), out=bits)
-    return made
-
-
-def _filled_up(part: Float32) -> Float32:
-    missing = -part.size % SHARING
-    return np.concatenate([part, np.zeros(missing, np.float32)]) if missing else part
+        kernels.decode(scales[at], codes[at], values[at])
+    return values.reshape(-1)
 
 
 class _Implementation(NamedTuple):

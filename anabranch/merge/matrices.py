@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 
 from anabranch.merge._blocks import Float32
 from anabranch.merge.fragments import TensorSpec
+from anabranch.merge.packed import Update
 from anabranch.merge.spectrum import Spectral
 
 STACKED_FROM = 16  # smallest side of the matrices in a 3-D tensor; kernels of 1-D convolutions are usually shorter
@@ -43,16 +44,25 @@ def matrix_shape(tensor: TensorSpec) -> tuple[int, int, int] | None:
 
 
 def transform(
-    tensor: TensorSpec, update: Float32, theta: Float32 | None, terms: Sequence[tuple[float, Float32]], rule: Spectral
+    tensor: TensorSpec,
+    update: Float32,
+    theta: Float32 | None,
+    terms: Sequence[tuple[float, Update]],
+    start: int,
+    rule: Spectral,
 ) -> None:
-    """Apply `rule` in place to the trained rows of each matrix. All arrays are flat; `theta` holds the weights."""
+    """Apply `rule` in place to the trained rows of each matrix.
+
+    All arrays are flat, and `theta` holds the weights. The tensor begins at `start` in the updates of `terms`.
+    """
     if (shape := matrix_shape(tensor)) is None:
         return
     for index, matrix in enumerate(update.reshape(shape)):
         trained = _trained_rows(matrix, None if theta is None else theta.reshape(shape)[index])
         rows = slice(None) if trained.all() else trained  # a slice makes no copies
         chosen = matrix[rows]
-        rule(chosen, ((coefficient, term.reshape(shape)[index, rows]) for coefficient, term in terms))
+        span = slice(start + index * matrix.size, start + (index + 1) * matrix.size)
+        rule(chosen, ((coefficient, term[span].reshape(matrix.shape)[rows]) for coefficient, term in terms))
         matrix[rows] = chosen
 
 

@@ -13,18 +13,20 @@ from anabranch.merge._blocks import Float32, MapBlocks, spans, sum_squares
 from anabranch.merge.average import MergeRules, merge_fragment
 from anabranch.merge.fragments import Fragment
 from anabranch.merge.outer import OuterOptimizer
+from anabranch.merge.packed import Update
 
 
-def norm(flat: Float32) -> float:
-    """Euclidean norm of a flat float32 vector, in its own unit; the same bits every time.
+def norm(flat: Update, start: int = 0, stop: int | None = None) -> float:
+    """Euclidean norm of a range of a vector; the same bits every time.
 
     Relative error below 2e-6, typically 1e-8 (see `_blocks.sum_squares`), no overflow; inf or NaN exactly
     if a value is.
     """
-    return math.sqrt(sum(sum_squares(flat[low:high]) for low, high in spans(0, flat.size)))
+    blocks = spans(start, flat.size if stop is None else stop)
+    return math.sqrt(sum(sum_squares(flat[low:high]) for low, high in blocks))
 
 
-def inspect(fragment: Fragment, flat: Float32, *, max_norm: float | None) -> tuple[float, ...]:
+def inspect(fragment: Fragment, flat: Update, *, max_norm: float | None) -> tuple[float, ...]:
     """Validate an update (float32 [fragment.size]) in one pass, and return the norm of each tensor.
 
     Raise UnusablePayload for a wrong shape or dtype, non-finite values, or a total norm above `max_norm`. The total
@@ -34,7 +36,7 @@ def inspect(fragment: Fragment, flat: Float32, *, max_norm: float | None) -> tup
         raise UnusablePayload(
             f"payload has dtype {flat.dtype} and shape {flat.shape}, expected float32 and ({fragment.size},)"
         )
-    norms = tuple(norm(flat[start:stop]) for _, start, stop in fragment.segments)
+    norms = tuple(norm(flat, start, stop) for _, start, stop in fragment.segments)
     for (tensor, _, _), own in zip(fragment.segments, norms, strict=True):
         if not math.isfinite(own):
             raise UnusablePayload(f"tensor {tensor.name!r} has non-finite values")
@@ -59,7 +61,7 @@ class Merger:
         fragment: Fragment,
         theta: Float32,
         momentum: Float32 | None,
-        deltas: Sequence[Float32],
+        deltas: Sequence[Update],
         weights: Sequence[float],
         *,
         norms: Sequence[Sequence[float]] | None = None,

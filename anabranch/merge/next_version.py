@@ -11,6 +11,7 @@ from typing import NamedTuple
 from anabranch.merge._blocks import Float32, MapBlocks
 from anabranch.merge.fragments import Fragment
 from anabranch.merge.merger import Merger
+from anabranch.merge.packed import Update
 from anabranch.merge.version_parts import differ, members_hold
 
 
@@ -27,7 +28,7 @@ def next_version(
     merger: Merger,
     fragment: Fragment,
     old: VersionData,
-    deltas: Sequence[Float32],
+    deltas: Sequence[Update],
     weights: Sequence[float],
     *,
     broadcast: str,
@@ -47,6 +48,7 @@ def next_version(
     theta, momentum = advanced
     if broadcast == "int4":
         before = members_hold(old.theta, old.given, fragment.exact, map_blocks=map_blocks)
-        if (step := differ(before, theta, fragment.exact, map_blocks=map_blocks)) is not None:
+        step = differ(before, theta, fragment.exact, in_place=bool(deltas), map_blocks=map_blocks)
+        if step is not None:
             return VersionData(step.theta, momentum, step.given, step.difference)
     return VersionData(theta, momentum)

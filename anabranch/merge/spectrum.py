@@ -33,7 +33,7 @@ Terms = Iterable[tuple[float, Float32]]
 
 Spectral = Callable[[Float32, Terms], None]
 
-_LEAST, _MOST = 2.0**-60, 2.0**60  # norms whose squares float32 can hold
+LEAST_NORM, MOST_NORM = 2.0**-60, 2.0**60  # norms whose squares float32 can hold
 
 
 def flatten(matrix: Float32) -> None:
@@ -64,14 +64,20 @@ def lift(matrix: Float32, terms: Terms = ()) -> None:
     squares, vectors = np.linalg.eigh(near_one @ near_one.T)  # in ascending order
     to_rms = np.maximum(squares / squares.mean(), MOST_GAIN**-2) ** -0.5
     gains = np.maximum(to_rms, 1)
-    kept = _consensus(vectors[:, -CHECKED:].T.copy(), near_one, terms) ** 4
-    gains[-CHECKED:] = kept * gains[-CHECKED:] + (1 - kept) * CONTESTED * to_rms[-CHECKED:]
+    left = vectors[:, -CHECKED:].T.copy()
+    damp(gains, to_rms, left, left @ near_one, terms)
     matrix[:] = ((vectors * gains) @ vectors.T) @ matrix
 
 
-def _consensus(left: Float32, merged: Float32, terms: Terms) -> Float64:
+def damp(gains: Float32, to_rms: Float32, left: Float32, right: Float32, terms: Terms) -> None:
+    """Lower the gains of the strongest directions as far as the workers disagree about them."""
+    kept = _consensus(left, right, terms) ** 4
+    gains[-CHECKED:] = kept * gains[-CHECKED:] + (1 - kept) * CONTESTED * to_rms[-CHECKED:]
+
+
+def _consensus(left: Float32, right: Float32, terms: Terms) -> Float64:
     """Return Σ p / Σ |p| for each singular vector in `left`, where p is a worker's component in that direction."""
-    right, net, gross = left @ merged, np.zeros(len(left)), np.zeros(len(left))
+    net, gross = np.zeros(len(left)), np.zeros(len(left))
     with np.errstate(all="ignore"):
         for coefficient, update in terms:
             component = coefficient * np.einsum("ij,ij->i", left @ update, right).astype(np.float64)
@@ -84,10 +90,10 @@ SPECTRAL: dict[str, Spectral] = {"lift": lift, "orthogonal": lambda matrix, term
 
 def _near_one(matrix: Float32) -> tuple[Float32, np.float32] | None:
     """Return a copy scaled to a norm near one, whose fourth powers fit float32, and the original norm."""
-    _one_thread()
+    one_thread()
     with np.errstate(over="ignore", under="ignore"):
         norm = np.float32(np.linalg.norm(matrix))
-    return (matrix * np.float32(2.0 ** -math.frexp(norm)[1]), norm) if _LEAST < norm < _MOST else None
+    return (matrix * np.float32(2.0 ** -math.frexp(norm)[1]), norm) if LEAST_NORM < norm < MOST_NORM else None
 
 
 def _orthogonal(x: Float32) -> Float32:
@@ -111,6 +117,6 @@ def _orthogonal(x: Float32) -> Float32:
 
 
 @cache
-def _one_thread() -> None:
+def one_thread() -> None:
     """Limit numpy's BLAS to one thread in this process, because results depend on the thread count."""
     threadpool_limits(1, user_api="blas")

@@ -14,13 +14,11 @@ from __future__ import annotations
 from typing import Literal, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from anabranch.errors import UnusablePayload
 from anabranch.merge._blocks import Float32, MapBlocks, run_blocks, scratch, spans
 from anabranch.merge.codecs import (
     SHARING,
-    decode_block,
     encode,
     encode_block,
     encoded_bytes,
@@ -28,12 +26,14 @@ from anabranch.merge.codecs import (
     linear_parts,
     widened,
 )
+from anabranch.merge.kernels import kernels_for
 
 Part = Literal["theta", "rest", "momentum", "difference"]
 """The workers' copy of Θ, its remainder, the momentum, and the difference from the previous version."""
 
 _BITS = 4  # per element of a difference
 LACK = "bf16"  # codec of a second half that differences led to
+_NO_OVERFLOW = 0x7000  # 2⁹⁷ as bfloat16: sums of smaller values need no check
 _HALF = np.uint32(1 << 15)
 
 
@@ -122,31 +122,37 @@ def members_hold(
 
 
 def differ(
-    before: memoryview, theta: Float32, exact: int = 0, *, map_blocks: MapBlocks = map
+    before: memoryview, theta: Float32, exact: int = 0, *, in_place: bool = False, map_blocks: MapBlocks = map
 ) -> QuantizedStep | None:
-    """Quantize the step from `before` to `theta`, except for the last `exact` elements. Return None on overflow."""
-    size = theta.size - exact
-    old, stored = np.frombuffer(before, "<u2", size), np.empty(theta.size, np.float32)
+    """Quantize the step from `before` to `theta`, except for the last `exact` elements.
+
+    `in_place` reuses the memory of `theta` for the result. On overflow, return None and leave `theta` unchanged.
+    """
+    size, kernels = theta.size - exact, kernels_for(theta.size)
+    old, stored = np.frombuffer(before, "<u2", size), theta if in_place else np.empty(theta.size, np.float32)
     made = np.empty(2 * size + 4 * exact, np.uint8), np.empty(encoded_bytes("int4", theta.size, exact), np.uint8)
     given = made[0][: 2 * size].view("<u2")
     scales, codes = linear_parts(made[1][: linear_bytes(size, _BITS)], size, _BITS)
 
-    def step(span: tuple[int, int]) -> bool:
-        low, high = span
-        at, part = slice(low // SHARING, -(-high // SHARING)), stored[low:high]
-        held = widened(old[low:high], scratch(np.float32, high - low, "held"))
-        rounded = encode_block(np.subtract(theta[low:high], held, out=part), _BITS, scales[at], codes[at])
-        rounded *= widened(scales[at])[:, None]
-        held += rounded.reshape(-1)[: held.size]
-        given[low:high] = _round(held)
-        np.subtract(theta[low:high], held, out=part)
-        _round(part)
-        part += held  # as `complete` does
-        return bool(np.isfinite(part).all())
+    def round_theta(part: slice, out: Float32) -> None:
+        kernels.residual(theta[part], given[part], rest := scratch(np.uint16, out.size))
+        kernels.combine(given[part], rest, out)
 
-    with np.errstate(all="ignore"):
-        if not all(run_blocks(map_blocks, step, list(spans(0, size)))):
-            return None
+    @np.errstate(all="ignore")
+    def step(part: slice) -> bool:
+        at, gap = _groups(part), scratch(np.float32, part.stop - part.start)
+        kernels.subtract(theta[part], old[part], gap)
+        rounded = encode_block(kernels, gap, scales[at], codes[at])
+        rounded *= widened(scales[at])[:, None]
+        kernels.advance(old[part], rounded.reshape(-1)[: gap.size], given[part])
+        if scales[at].max() < _NO_OVERFLOW and (given[part] & 0x7FFF).max() < _NO_OVERFLOW:
+            return True
+        round_theta(part, gap)
+        return bool(np.isfinite(gap).all())
+
+    if not all(run_blocks(map_blocks, step, _blocks(size))):
+        return None
+    run_blocks(map_blocks, lambda part: round_theta(part, stored[part]), _blocks(size))
     stored[size:] = theta[size:]
     for buffer in made:
         buffer[buffer.size - 4 * exact :] = theta[size:].astype("<f4").view(np.uint8)
@@ -164,10 +170,12 @@ def follow(before: memoryview, difference: memoryview, size: int, exact: int = 0
     scales, codes = linear_parts(np.frombuffer(difference, np.uint8, cut), weights, _BITS)
     old, given = np.frombuffer(before, "<u2", weights), np.empty(2 * weights + 4 * exact, np.uint8)
     halves = given[: 2 * weights].view("<u2")
-    with np.errstate(all="ignore"):
-        for low, high in spans(0, weights):
-            at = slice(low // SHARING, -(-high // SHARING))
-            halves[low:high] = _follow(old[low:high], scales[at], codes[at])
+    kernels = kernels_for(size)
+    for part in _blocks(weights):
+        at = _groups(part)
+        step = scratch(np.float32, len(scales[at]) * SHARING)
+        kernels.decode(scales[at], codes[at], step.reshape(-1, SHARING))
+        kernels.advance(old[part], step[: part.stop - part.start], halves[part])
     given[2 * weights :] = np.frombuffer(difference[cut:], np.uint8)
     return given.data
 
@@ -176,13 +184,8 @@ def lack(theta: Float32, given: memoryview, exact: int = 0, *, map_blocks: MapBl
     """Return the residual Θ − `given`, for a Θ from `differ` or `complete`."""
     size = theta.size - exact
     halves, made = np.frombuffer(given, "<u2", size), np.empty(size, "<u2")
-
-    def cut(span: tuple[int, int]) -> None:
-        low, high = span
-        held = widened(halves[low:high], scratch(np.float32, high - low, "held"))
-        made[low:high] = _round(np.subtract(theta[low:high], held, out=held))
-
-    run_blocks(map_blocks, cut, list(spans(0, size)))
+    residual = kernels_for(theta.size).residual
+    run_blocks(map_blocks, lambda part: residual(theta[part], halves[part], made[part]), _blocks(size))
     return made.view(np.uint8).data
 
 
@@ -192,26 +195,15 @@ def complete(given: memoryview, lacking: memoryview, size: int, exact: int = 0) 
     _check_halves(given, lacking, size, exact)
     halves, rest = np.frombuffer(given, "<u2", weights), np.frombuffer(lacking, "<u2")
     theta = np.empty(size, np.float32)
-    for low, high in spans(0, weights):
-        held = widened(halves[low:high], scratch(np.float32, high - low, "held"))
-        np.add(held, widened(rest[low:high], theta[low:high]), out=theta[low:high])
+    for part in _blocks(weights):
+        kernels_for(size).combine(halves[part], rest[part], theta[part])
     theta[weights:] = np.frombuffer(given, "<f4", exact, offset=2 * weights)
     return theta
 
 
-def _round(flat: Float32) -> NDArray[np.uint32]:
-    """Round finite float32 in place to bfloat16 precision, ties away from zero, and return the upper 16 bits."""
-    bits = flat.view(np.uint32)
-    bits += _HALF
-    halves = np.right_shift(bits, np.uint32(16), out=scratch(np.uint32, flat.size, "halves"))
-    np.left_shift(halves, np.uint32(16), out=bits)
-    return halves
+def _blocks(size: int) -> list[slice]:
+    return [slice(*span) for span in spans(0, size)]
 
 
-def _follow(old: NDArray[np.uint16], scales: NDArray[np.uint16], codes: NDArray[np.uint8]) -> NDArray[np.uint32]:
-    """Add a difference to one block. Only IEEE 754 operations are used, so all machines get identical results."""
-    step = scratch(np.float32, codes.shape[0] * SHARING, "codes").reshape(-1, SHARING)
-    decode_block(scales, codes, _BITS, step)
-    held = widened(old, scratch(np.float32, old.size, "held"))
-    held += step.reshape(-1)[: old.size]
-    return _round(held)
+def _groups(block: slice) -> slice:
+    return slice(block.start // SHARING, -(-block.stop // SHARING))

@@ -10,6 +10,7 @@ from anabranch.merge.average import MergeRules
 from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.matrices import matrix_shape
 from anabranch.merge.spectrum import SPECTRAL
+from anabranch.merge.truncated import EXACT_UP_TO, RANK
 
 #: Seconds for each unit of `work`.
 COSTS = (5.5e-4, 6.9e-9, 1e-9, 5.4e-11, 2.6e-10)
@@ -19,6 +20,8 @@ def work(fragment: Fragment, rules: MergeRules, workers: int) -> tuple[int, ...]
     """Count tensors, elements, elements of all updates, and m²·n and m³ over the m × n matrices (m ≤ n)."""
     spectral = [matrix_shape(tensor) for tensor in fragment.tensors if rules.rule(tensor) in SPECTRAL]
     matrices = [(shape[0], min(shape[1:]), max(shape[1:])) for shape in spectral if shape is not None]
+    if rules.truncated:  # A large matrix costs as much as a decomposition of 4 · RANK rows.
+        matrices = [(c, m, n) if m <= EXACT_UP_TO else (c, 4 * RANK, m * n // (4 * RANK)) for c, m, n in matrices]
     return (
         len(fragment.tensors),
         fragment.size,

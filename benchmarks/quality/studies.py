@@ -102,6 +102,22 @@ def rules() -> Comparison:
     return Comparison(rows, TUNING)
 
 
+def truncation() -> Comparison:
+    rows = {}
+    for label, trial, exact in (
+        ("classifier", Trial("banking", speeds=(1, 1), steps=64), "lift"),
+        ("Pythia-70M", Trial("full-70m", speeds=(1, 1)), "lift"),
+        ("wide GPT", Trial("gpt-wide", speeds=(1, 1)), "orthogonal"),
+    ):
+        rows |= varied(trial, {"merge.matrix": exact}, label=label)
+    paced, fragment = "wide GPT at GPU pace", typical_fragment(125e6, RunSpec().rounds.fragments)
+    for rule in ("auto", "orthogonal"):
+        steps = round(merge_seconds(fragment, MergeRules(truncated=rule == "auto"), 2) / 0.25, 2)
+        trial = Trial("gpt-wide", speeds=(1, 1), merge_steps=steps, settings={"merge.matrix": rule})
+        rows |= {paced: Row(trial)} if rule == "auto" else {f"{paced}, `merge.matrix={rule}`": Row(trial, paced)}
+    return Comparison(rows, TUNING)
+
+
 def momentum() -> Comparison:
     pairs = (0.7, 0.5), (1.0, 0.5), (0.5, 0.8)
     tried = [{"merge.outer_lr": rate, "merge.outer_momentum": beta} for rate, beta in pairs]
@@ -144,7 +160,7 @@ def timed_as(trial: Trial, parameters: int, step_s: float, mbit: float, rank: in
     spec, workers = RunSpec(), len(trial.speeds)
     fragment = typical_fragment(parameters, spec.rounds.fragments, rank)
     transfer_s = 8 * encoded_bytes(spec.workers.codec, fragment.size) / (1e6 * mbit)
-    merge_steps = round(merge_seconds(fragment, MergeRules(), workers) / step_s, 2)
+    merge_steps = round(merge_seconds(fragment, MergeRules(truncated=True), workers) / step_s, 2)
     return replace(trial, transfer_steps=(round(transfer_s / step_s, 2),) * workers, merge_steps=merge_steps)
 
 
@@ -162,5 +178,5 @@ def networks() -> Comparison:
 
 STUDIES: dict[str, Comparison | Gains] = {"workloads": Gains(WORKLOADS)} | {
     study.__name__: study()
-    for study in (skew, scratch, poisoning, slow_merges, rules, momentum, settings, fleets, networks)
+    for study in (skew, scratch, poisoning, slow_merges, rules, truncation, momentum, settings, fleets, networks)
 }

@@ -99,12 +99,12 @@ class ByteGPT(Workload):
     """The built-in `gpt` task, from scratch, on the sources of Python's standard library."""
 
     steps, batch, step_s, shared = 1000, 2, 0.009, True
-    layers, context, windows = 3, 64, 2048
+    layers, width, context, windows = 3, 64, 64, 2048
 
     def __init__(self, folders: Folders, optimizer: str = "adamw", learning_rate: float = 3e-3) -> None:
         super().__init__(folders)
         self.learning_rate = learning_rate
-        shape = {"layers": self.layers, "width": 64, "heads": 4, "lookback": 4, "context": self.context}
+        shape = {"layers": self.layers, "width": self.width, "heads": 4, "lookback": 4, "context": self.context}
         self._task = GPTTask({**shape, "batch": 1, "optimizer": optimizer})
 
     def model(self) -> nn.Module:
@@ -134,6 +134,12 @@ class SmallGPT(ByteGPT):
 
     steps, step_s = 600, 0.0035
     layers, context = 1, 32
+
+
+class WideGPT(SmallGPT):
+    """Wide enough for the truncated spectral rules."""
+
+    steps, batch, width, step_s = 400, 4, 384, 0.035
 
 
 class Experts(ByteGPT):
@@ -192,6 +198,11 @@ class FullFineTuning(Workload):
         hidden = model.base_model(input_ids=ids).last_hidden_state
         answers = torch.cat([hidden[row, len(q) - 1 : len(q + a) - 1] for row, (q, a) in enumerate(examples)])
         return model.get_output_embeddings()(answers), torch.tensor([token for _, a in examples for token in a])
+
+
+class WideFineTuning(FullFineTuning):
+    name = "EleutherAI/pythia-70m"
+    steps, batch, step_s, scored = 48, 1, 0.7, 64
 
 
 class LoRA(FullFineTuning):
@@ -298,8 +309,10 @@ WORKLOADS: dict[str, Callable[[Folders], Workload]] = {
     "gpt-muon": partial(ByteGPT, optimizer="muon"),
     "gpt-muon-large-batch": partial(ByteGPT, optimizer="muon", learning_rate=4.5e-3),
     "gpt-small": SmallGPT,
+    "gpt-wide": partial(WideGPT, learning_rate=1e-3),
     "experts": Experts,
     "full": FullFineTuning,
+    "full-70m": WideFineTuning,
     "lora": LoRA,
     "banking": Banking,
     "cnn": Fashion,

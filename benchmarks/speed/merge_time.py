@@ -20,11 +20,13 @@ from anabranch.merge.merger import Merger
 from anabranch.merge.next_version import VersionData, next_version
 from anabranch.merge.outer import OuterOptimizer
 from anabranch.merge.version_parts import stored_parts
+from anabranch.model import merger_for
 from anabranch.queue.payloads.blobs import make_claim
 from anabranch.simulate.merge_time import merge_seconds, work
+from anabranch.spec import parse_spec
 
 SHAPES = {(64, 128): 3, (16, 4096): 32, (384, 384): 4, (384, 1536): 2, (768, 3072): 1, (1536, 1536): 1}
-CASES = (("radial", 2), ("radial", 8), ("lift", 2), ("orthogonal", 2))
+CASES = (("radial", 2), ("radial", 8), ("auto", 2), ("lift", 2), ("orthogonal", 2))
 
 
 def measured(fragment: Fragment, rules: MergeRules, workers: int) -> float:
@@ -43,7 +45,8 @@ def measured(fragment: Fragment, rules: MergeRules, workers: int) -> float:
 def main() -> None:
     rows = []
     for (shape, count), (rule, workers) in itertools.product(SHAPES.items(), CASES):
-        case = Fragment(0, tuple(TensorSpec(f"w{index}", shape) for index in range(count))), MergeRules(rule), workers
+        rules = merger_for(parse_spec({"merge": {"matrix": rule}})).rules
+        case = Fragment(0, tuple(TensorSpec(f"w{index}", shape) for index in range(count))), rules, workers
         seconds = measured(*case)
         rows.append(np.array(work(*case)) / seconds)  # so that the fit minimizes relative errors
         estimate = merge_seconds(*case) / seconds

@@ -109,8 +109,7 @@ def test_a_table_replaces_only_its_own_block(tmp_path):
 
 
 @pytest.mark.parametrize("name", STUDIES)
-def test_the_manual_shows_the_recorded_results_or_admits_that_there_are_none(name):
+def test_the_manual_shows_the_recorded_results(name):
     study, records = STUDIES[name], results.read(RESULTS)
     block = PAGE.read_text().partition(f"<!-- {name}: begin -->\n")[2]
-    complete = all(trial.key in records for trial in study.trials())
-    assert block.startswith(study.table(records) if complete else "Not measured with this release")
+    assert block.startswith(study.table(records))

@@ -107,3 +107,44 @@ def test_rows_changed_only_by_weight_decay_keep_their_update(rule):
 def test_the_description_of_the_model_selects_the_rules(setting, description, matrix, table):
     rules = merger_for(parse_spec({"merge": {"matrix": setting}}), description).rules
     assert [rules.rule(TensorSpec(name, (32, 32))) for name in ("w", "table")] == [matrix, table]
+
+
+DEFAULT = merger_for(RunSpec()).rules
+large_shapes = pytest.mark.parametrize("shape", [(260, 600), (600, 260)])
+
+
+@large_shapes
+@pytest.mark.parametrize("decay", [0, 0.5, 1, 1.5])
+def test_the_default_approximates_lift_on_large_matrices(shape, decay):
+    update = with_spectrum(np.arange(1, 261.0) ** -decay, shape)
+    found, exact = merged(DEFAULT, update), merged("lift", update)
+    assert not np.array_equal(found, exact)
+    assert np.vdot(found, exact) > 0.8 * np.linalg.norm(found) * np.linalg.norm(exact)
+    assert np.linalg.norm(found) <= np.sqrt(2) * np.linalg.norm(update)
+    before, after = (np.linalg.svd(matrix, compute_uv=False) for matrix in (update, found))
+    assert after[0] == pytest.approx(before[0], rel=0.03)
+    assert (after > 0.999 * before).all()
+    assert after[80] > 0.99 * (1 + decay**2 / 2) * before[80]
+
+
+@large_shapes
+def test_the_default_damps_a_contested_direction_of_a_large_matrix(shape):
+    updates = [with_spectrum([first, 40, *[1] * 258], shape) for first in (90, 90, -90)]
+    radial, lifted = merged("radial", *updates), merged(DEFAULT, *updates)
+    contested, shared = (with_spectrum(np.eye(260)[index], shape) for index in (0, 1))
+    assert 0 < np.vdot(lifted, contested) < 0.2 * np.vdot(radial, contested)
+    assert np.vdot(lifted, shared) == pytest.approx(np.vdot(radial, shared), rel=0.02)
+
+
+@pytest.mark.parametrize("scale", [0, 1e-40, 1e-17, 1, 1e15, 1e37])
+@both_rules
+def test_a_large_update_of_rank_one_is_unchanged_at_any_scale(rule, scale):
+    update = np.ones((260, 1), np.float32) * noise(1, 300) * np.float32(scale)
+    np.testing.assert_allclose(merged(MergeRules(rule, truncated=True), update), update, rtol=0.01, atol=1e-3 * scale)
+
+
+@large_shapes
+def test_from_scratch_the_strong_directions_of_a_large_matrix_are_flattened(shape):
+    update = with_spectrum([90, 50, 30, *[1] * 257], shape)
+    values = np.linalg.svd(merged(merger_for(RunSpec(), {"from_scratch": True}).rules, update), compute_uv=False)
+    np.testing.assert_allclose(values, np.linalg.norm(update) / np.sqrt(260), rtol=0.1)

@@ -58,7 +58,9 @@ def test_spectral_rules_cost_more_per_parameter_on_wider_matrices():
 def test_a_simulated_day_pays_for_the_merges_of_its_model(monkeypatch):
     monkeypatch.setattr(plan, "STEPS", 1)
     fleet = {"parameters": 124e6, "workers": [{"name": "gpu", "count": 2, "tokens_per_s": 32_768}]}
-    measured, free = (plan.play_day(plan.Plan(**fleet, **more), RunSpec()) for more in ({}, {"merge_s": 0}))
+    assert plan.play_day(plan.Plan(**fleet), RunSpec())["final_inner_steps"] <= 16
+    exact = RunSpec(merge={"matrix": "lift"})
+    measured, free = (plan.play_day(plan.Plan(**fleet, **more), exact) for more in ({}, {"merge_s": 0}))
     assert (free["merge_s"], free["final_inner_steps"]) == (0, 8)
     assert 1 < measured["merge_s"] < 4
     assert measured["final_inner_steps"] >= 32

@@ -15,10 +15,11 @@ from anabranch._util.faults import fail_at
 from anabranch._util.loops import off_loop
 from anabranch.errors import BlobMissing, PayloadError, UnusablePayload
 from anabranch.merge.agreement import Course
-from anabranch.merge.codecs import decode, encoded_bytes
+from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.fragments import Fragment
 from anabranch.merge.merger import inspect, total_norm
 from anabranch.merge.next_version import VersionData, next_version
+from anabranch.merge.packed import Update, open_update
 from anabranch.merge.version_parts import Part
 from anabranch.model import Float32, merger_for
 from anabranch.orchestrator.core.events import Fetched, Offer, Unread
@@ -67,7 +68,7 @@ class MergeBackend(Protocol):
 
 class Verified(NamedTuple):
     offer: Offer
-    delta: Float32  # [size]
+    delta: Update  # [size]
     norms: tuple[float, ...] = ()  # per tensor
     data: bytes | memoryview = b""  # the encoded payload, kept only for the archive
     sample: Float32 | None = None  # from `Course.sample`
@@ -82,11 +83,12 @@ class LocalBackend(MergeBackend):
         self._duplicates: defaultdict[int, Duplicates] = defaultdict(Duplicates)  # by fragment
         self._seed = secrets.randbits(64)  # Workers must not know which elements are sampled.
         self._threads = ThreadPoolExecutor(2, thread_name_prefix="merge")
+        self._checks = ThreadPoolExecutor(os.cpu_count(), thread_name_prefix="verify")
         self._parts = ThreadPoolExecutor(os.cpu_count(), thread_name_prefix="part of a merge")
         self.store = VersionStore(spec, blobs, self._parts.map)
 
     def close(self) -> None:
-        for pool in (self._threads, self._parts):
+        for pool in (self._threads, self._checks, self._parts):
             pool.shutdown(wait=False, cancel_futures=True)
         self.buffered.clear()
 
@@ -104,12 +106,12 @@ class LocalBackend(MergeBackend):
         fail_at("after fetch")
 
         def verify() -> Verified:
-            flat = decode(codec, data, fragment.size, exact)
+            flat = open_update(codec, data, fragment.size, exact)
             norms = inspect(fragment, flat, max_norm=self.spec.limits.max_delta_norm or ABSURD_NORM)
             sample = self._course(fragment).sample(flat)
             return Verified(offer, flat, norms, data if self.archive is not None else b"", sample)
 
-        verified = await asyncio.get_running_loop().run_in_executor(self._threads, verify)
+        verified = await asyncio.get_running_loop().run_in_executor(self._checks, verify)
         self.buffered[offer.sender, offer.entry] = verified
         agreement = self._course(fragment).agreement(offer.sender, verified.sample)
         whole = total_norm(fragment, verified.norms)

@@ -2,8 +2,8 @@
 
 `anabranch replay merges RUN` recomputes it and reports the first version whose bits differ. Frames of a segment:
 
-    [RUN, spec, layout, "medians", matrix rule, embeddings]    the first frame. Releases that treated every tensor as
-        one matrix wrote the first four items, and those that merged mean norms wrote the first three
+    [RUN, spec, layout, "medians", matrix rule, embeddings, truncated]    the first frame. Release 0.3.0 wrote six
+        items, releases that treated every tensor as one matrix four, and those that merged mean norms three
     [BASE, fragment, Θ, momentum, claims, given]   where the last merge did not lead to it; momentum None: zeros;
         given: the workers' copy, if differences led there
     [MERGED, fragment, round, base, codec, parts, claims]
@@ -72,7 +72,7 @@ class Archive(Segments):
             if not self.open and time.monotonic() < self._again_at:
                 return
             if begins := not self.open or self.full:
-                merging = LENGTHS, rules.matrix, sorted(rules.embeddings)
+                merging = LENGTHS, rules.matrix, sorted(rules.embeddings), rules.truncated
                 self.start(msgpack.packb([RUN, spec.model_dump(mode="json"), layout.to_wire(), *merging]))
                 self._reached = {}
                 for fragment, version in enumerate(versions):  # members may hold one that is never merged again
@@ -218,7 +218,8 @@ def _merger(spec: RunSpec, recorded: list[Any]) -> Merger:
     merger = merger_for(spec)
     if len(recorded) <= 1:
         return replace(merger, rules=replace(merger.rules, means=not recorded, whole_tensors=True))
-    return replace(merger, rules=replace(merger.rules, matrix=recorded[1], embeddings=frozenset(recorded[2])))
+    rules = replace(merger.rules, matrix=recorded[1], embeddings=frozenset(recorded[2]), truncated=any(recorded[3:]))
+    return replace(merger, rules=rules)
 
 
 def _differing(there: dict[Part, tuple[str, memoryview]], claims: list[list[Any]]) -> str | None:

@@ -233,21 +233,25 @@ def test_where_nothing_was_archived_it_is_said_how_to(tmp_path: Path) -> None:
         replay_merges(tmp_path)
 
 
-@pytest.mark.parametrize("older", [False, True])
-async def test_an_archive_is_replayed_with_the_tensor_rules_that_wrote_it(older, tmp_path, monkeypatch):
+@pytest.mark.parametrize("header_items", [4, 6, 7])
+async def test_an_archive_is_replayed_with_the_tensor_rules_that_wrote_it(header_items, tmp_path, monkeypatch):
+    older = header_items == 4
     spec = make_spec(
         "kept",
         rounds={"fragments": 1},
         merge={"matrix": "orthogonal" if older else "auto"},
         workers={"codec": "fp32"},
     )
-    if older:
-        merger = replace(merger_for(spec), rules=MergeRules("orthogonal", whole_tensors=True))
+    if header_items < 7:
+        rules = MergeRules(whole_tensors=True) if older else MergeRules(embeddings=frozenset({"table"}))
+        merger = replace(merger_for(spec), rules=rules)
         monkeypatch.setattr("anabranch.orchestrator.model.backend.merger_for", lambda *_: merger)
         monkeypatch.setattr(
-            archive, "read_frames", lambda path: (f[:4] if f[0] == archive.RUN else f for f in read_frames(path))
+            archive,
+            "read_frames",
+            lambda path: (f[:header_items] if f[0] == archive.RUN else f for f in read_frames(path)),
         )
-    layout, kept = layout_for(spec, [("experts", (2, 16, 16)), ("table", (16, 16))]), Archive(tmp_path, 2**20)
+    layout, kept = layout_for(spec, [("experts", (2, 260, 260)), ("table", (16, 16))]), Archive(tmp_path, 2**26)
     made = GlobalModel(
         spec, Blobs(), layout, archive=kept, description={"from_scratch": True, "embeddings": ["table"]}
     )

@@ -1,0 +1,24 @@
+"""The inner loops of the int4 codec and of version differences, in two implementations with identical results."""
+
+from __future__ import annotations
+
+import logging
+from functools import cache
+from importlib import import_module
+from types import ModuleType
+
+COMPILED_FROM = 1 << 21  # elements; below this, numba's start-up time and memory outweigh its speed
+
+
+def kernels_for(size: int) -> ModuleType:
+    """Return the faster of `compiled` and `plain` for a vector of this size."""
+    return _load("compiled" if size >= COMPILED_FROM else "plain")
+
+
+@cache
+def _load(name: str) -> ModuleType:
+    try:
+        return import_module(f"{__name__}.{name}")
+    except (ImportError, OSError) as error:
+        logging.getLogger("anabranch").warning("cannot load numba (%s): quantization will be slower", error)
+        return import_module(f"{__name__}.plain")

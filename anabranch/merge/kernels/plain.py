@@ -1,0 +1,85 @@
+"""The kernels in numpy. Each works on one block, and writes its results to its last arguments.
+
+Quantized values have the shape [groups, 64], with one bfloat16 scale per group. bfloat16 is held as uint16.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from anabranch.merge._blocks import Float32, scratch
+
+Halves = NDArray[np.uint16]
+Codes = NDArray[np.uint8]
+
+_SMALLEST = np.float32(2.0**-126)  # the smallest scale, whose inverse is still finite
+#: The two values in a byte. As one complex number they are looked up at once.
+_PAIRS = (((np.arange(256) & 15) - 8) + 1j * ((np.arange(256) >> 4) - 8)).astype(np.complex64)
+
+
+def widened(halves: Halves, out: Float32 | None = None) -> Float32:
+    """Convert bfloat16 to float32."""
+    made = np.empty(halves.shape, np.float32) if out is None else out
+    bits = made.view(np.uint32)
+    bits[...] = halves
+    np.left_shift(bits, np.uint32(16), out=bits)
+    return made
+
+
+def _narrow(values: Float32, out: Halves) -> None:
+    """Round to bfloat16, with ties away from zero. This overwrites `values`."""
+    bits = values.view(np.uint32)
+    bits += np.uint32(0x8000)
+    np.right_shift(bits, np.uint32(16), out=out, casting="unsafe")
+
+
+@np.errstate(all="ignore")
+def decode(scales: Halves, codes: Codes, out: Float32) -> None:
+    """Decode int4, or int8 if there is one byte per value."""
+    if codes.shape == out.shape:
+        out[:] = codes.view(np.int8)
+    else:
+        np.take(_PAIRS, codes, out=out.view(np.complex64), mode="clip")
+    out *= widened(scales)[:, None]
+
+
+@np.errstate(all="ignore")
+def encode(values: Float32, scales: Halves, codes: Codes, levels: Float32) -> None:
+    """Encode int4, or int8 if there is one byte per value. `levels` receives the codes as floats."""
+    wide, starts = codes.shape == values.shape, np.arange(0, values.size, values.shape[1])
+    largest = np.maximum.reduceat(np.abs(values, out=levels).ravel(), starts)  # twice as fast as max(axis=1)
+    scale = np.maximum(largest / np.float32(127 if wide else 7), _SMALLEST)
+    bits = np.minimum(scale.view(np.uint32), np.uint32(0x7FC00000))  # Other NaNs could round up to zero.
+    scales[:] = (bits + np.uint32(0xFFFF)) >> np.uint32(16)  # Rounding up keeps codes in range.
+    np.multiply(values, (np.float32(1) / widened(scales))[:, None], out=levels)
+    integers = scratch(np.int8, values.size).reshape(values.shape)
+    integers[:] = np.rint(levels, out=levels)
+    if wide:
+        codes[:] = integers.view(np.uint8)
+    else:
+        integers += np.int8(8)
+        pairs = integers.view("<u2")
+        pairs |= pairs >> np.uint16(4)
+        codes[:] = pairs
+
+
+@np.errstate(all="ignore")
+def subtract(theta: Float32, halves: Halves, out: Float32) -> None:
+    np.subtract(theta, widened(halves, out), out=out)
+
+
+@np.errstate(all="ignore")
+def advance(old: Halves, step: Float32, new: Halves) -> None:
+    held = widened(old, scratch(np.float32, old.size, "held"))
+    _narrow(np.add(held, step, out=held), new)
+
+
+def residual(theta: Float32, halves: Halves, rest: Halves) -> None:
+    subtract(theta, halves, gap := scratch(np.float32, theta.size, "held"))
+    _narrow(gap, rest)
+
+
+@np.errstate(all="ignore")
+def combine(halves: Halves, rest: Halves, out: Float32) -> None:
+    np.add(widened(halves, scratch(np.float32, out.size, "held")), widened(rest, out), out=out)

@@ -1,0 +1,46 @@
+"""Updates that stay in their int4 wire format and are decoded one cache-sized block at a time.
+
+A worker's update then costs the synchronizer half a byte per parameter instead of four.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from anabranch.merge._blocks import BLOCK, Float32
+from anabranch.merge.codecs import SHARING, Codec, decode, decode_groups, encoded_bytes, linear_bytes, linear_parts
+from anabranch.merge.kernels import kernels_for
+
+
+class PackedUpdate:
+    """An int4 payload that can be sliced like the float32 vector it encodes."""
+
+    dtype = np.dtype(np.float32)
+
+    def __init__(self, payload: bytes | memoryview, size: int, exact: int) -> None:
+        self.size, self.shape, self._weights = size, (size,), size - exact
+        cut = linear_bytes(self._weights, 4)
+        self._scales, self._codes = linear_parts(np.frombuffer(payload, np.uint8, cut), self._weights, 4)
+        self._buffers = np.frombuffer(payload, "<f4", exact, cut).copy()  # The copy is aligned.
+
+    def __getitem__(self, span: slice) -> Float32:
+        """Decode a range that lies within the weights or within the buffers."""
+        start, stop, _ = span.indices(self.size)
+        if start >= self._weights:
+            return self._buffers[start - self._weights : stop - self._weights]
+        return self.groups(slice(start // SHARING, -(-stop // SHARING)))[start % SHARING :][: stop - start]
+
+    def groups(self, which: slice | NDArray[np.intp]) -> Float32:
+        """Decode some groups of 64 elements into one flat vector."""
+        return decode_groups(kernels_for(self.size), self._scales[which], self._codes[which])
+
+
+Update = Float32 | PackedUpdate
+
+
+def open_update(codec: Codec, payload: bytes | memoryview, size: int, exact: int = 0) -> Update:
+    """Like `decode`, but leave a large int4 payload packed."""
+    if codec == "int4" and size > BLOCK and len(payload) == encoded_bytes(codec, size, exact):
+        return PackedUpdate(payload, size, exact)
+    return decode(codec, payload, size, exact)

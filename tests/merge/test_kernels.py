@@ -1,0 +1,108 @@
+"""Compiled kernels and packed updates change the speed and memory of a merge, and none of its bits."""
+
+import sys
+import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+from anabranch.errors import UnusablePayload
+from anabranch.merge import kernels
+from anabranch.merge.agreement import Course
+from anabranch.merge.codecs import decode, encode
+from anabranch.merge.fragments import Fragment, TensorSpec
+from anabranch.merge.merger import inspect
+from anabranch.merge.next_version import VersionData, next_version
+from anabranch.merge.packed import PackedUpdate, open_update
+from anabranch.merge.version_parts import complete, differ, follow, lack, split
+from anabranch.model import merger_for
+from anabranch.spec import parse_spec
+
+SHAPES = {"bias": (7,), "wide": (260, 551), "experts": (3, 17, 33), "tall": (1501, 261)}
+BUFFERS = TensorSpec("mean", (5,), "statistic"), TensorSpec("count", (1,), "counter")
+FRAGMENT = Fragment(0, (*(TensorSpec(*named) for named in SHAPES.items()), *BUFFERS))
+SIZE, EXACT = FRAGMENT.size, FRAGMENT.exact
+
+
+def noise(seed, scale=1.0):
+    return np.random.default_rng(seed).standard_normal(SIZE, np.float32) * np.float32(scale)
+
+
+@pytest.fixture
+def use_compiled(monkeypatch):
+    def switch():
+        monkeypatch.setattr(kernels, "COMPILED_FROM", 0)
+        assert kernels.kernels_for(1).__name__.endswith(".compiled")
+
+    return switch
+
+
+def all_results(rule, scale, read, map_blocks=map):
+    old, merger = VersionData(noise(0, scale)), merger_for(parse_spec({"merge": {"matrix": rule}}))
+    payloads = [encode("int4", noise(seed, scale / 50), EXACT) for seed in (1, 2, 3)]
+    updates = [read("int4", payload, SIZE, EXACT) for payload in payloads]
+    new = next_version(merger, FRAGMENT, old, updates, [1, 2, 3], broadcast="int4", map_blocks=map_blocks)
+    rest = lack(new.theta, new.given, EXACT)
+    followed = follow(split(old.theta, EXACT)[0], new.difference, SIZE, EXACT)
+    np.testing.assert_array_equal(*(decode("bf16", copy, SIZE, EXACT) for copy in (followed, new.given)))
+    np.testing.assert_array_equal(complete(new.given, rest, SIZE, EXACT), new.theta)
+    arrays = [*payloads, followed, new.theta, new.given, new.difference, rest, Course(FRAGMENT, 0).sample(updates[0])]
+    return [hash(array.tobytes()) for array in arrays if array is not None], inspect(
+        FRAGMENT, updates[0], max_norm=None
+    )
+
+
+@pytest.mark.parametrize(
+    ("rule", "scale"),
+    [("auto", 1), ("lift", 1), ("average", 1), ("auto", 0), ("auto", 1e-36), ("radial", 1e-41), ("auto", 1e36)],
+)
+def test_the_fast_path_has_the_bits_of_the_plain_one(rule, scale, use_compiled):
+    expected = all_results(rule, scale, decode)
+    use_compiled()
+    with ThreadPoolExecutor(3) as threads:
+        assert all_results(rule, scale, open_update, threads.map) == expected
+
+
+@pytest.mark.parametrize("compiled", [False, True])
+@pytest.mark.parametrize("bits", [0x7F800000, 0xFF800000, 0x7FC00000, 0x7FFFFFFF, 0xFFFFFFFF], ids=hex)
+def test_non_finite_values_are_refused_after_quantization(bits, compiled, use_compiled):
+    """CUDA's NaN has all mantissa bits set, so rounding its scale up must not carry into the sign."""
+    if compiled:
+        use_compiled()
+    update = noise(0)
+    update.view(np.uint32)[1000] = bits
+    with pytest.raises(UnusablePayload, match="'wide' has non-finite"):
+        inspect(FRAGMENT, open_update("int4", encode("int4", update, EXACT), SIZE, EXACT), max_norm=None)
+
+
+def test_a_payload_of_the_wrong_size_is_refused():
+    with pytest.raises(UnusablePayload, match="expected"):
+        open_update("int4", encode("int4", noise(0), EXACT)[:-1], SIZE, EXACT)
+
+
+def test_an_overflow_leaves_the_weights_unrounded(use_compiled):
+    use_compiled()
+    theta = noise(0)
+    theta[-1] = 3e38
+    before = theta.copy()
+    assert differ(split(-theta)[0], theta, in_place=True) is None
+    np.testing.assert_array_equal(theta, before)
+
+
+def test_memory_does_not_grow_with_the_number_of_workers():
+    payload, old, peaks = encode("int4", noise(1), EXACT), VersionData(noise(0)), []
+    for workers in (2, 16):
+        tracemalloc.start()
+        updates = [PackedUpdate(payload, SIZE, EXACT) for _ in range(workers)]
+        next_version(merger_for(parse_spec({})), FRAGMENT, old, updates, [1] * workers, broadcast="int4")
+        peaks.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+    assert peaks[1] < peaks[0] + SIZE
+
+
+def test_without_numba_the_plain_kernels_are_used_with_a_warning(monkeypatch, caplog):
+    monkeypatch.setitem(sys.modules, "numba", None)
+    monkeypatch.delitem(sys.modules, "anabranch.merge.kernels.compiled", raising=False)
+    assert kernels._load.__wrapped__("compiled").__name__.endswith(".plain")
+    assert "cannot load numba" in caplog.text
