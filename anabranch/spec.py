@@ -130,7 +130,7 @@ class RoundsSpec(Section):
     @model_validator(mode="after")
     def _one_schedule(self) -> Self:
         if self.adaptive and self.later_inner_steps is not None:
-            raise ValueError("later_inner_steps has no say with adaptive = true: leave one of them out")
+            raise ValueError("later_inner_steps conflicts with adaptive = true: leave one of them out")
         return self
 
     @model_validator(mode="after")
@@ -447,7 +447,7 @@ def check_mutable(key: str, value: object, schema: int = _NEWEST) -> None:
     near = get_close_matches(key, mutable, 1)
     if node == key and near:
         raise SpecError(f"{key} = {value!r}: unknown key; did you mean {near[0]}?")
-    why = "unknown key" if node == key else "cannot change while the run goes on"
+    why = "unknown key" if node == key else "cannot change at run time"
     raise SpecError(f"{key} = {value!r}: {why}; allowed: {', '.join(sorted(mutable))}")
 
 

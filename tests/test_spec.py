@@ -397,7 +397,7 @@ def test_members_of_an_older_schema_are_told_what_they_know():
 def test_nothing_else_changes(key: str) -> None:
     with pytest.raises(
         SpecError,
-        match=r"cannot change while the run goes on; allowed: data\.epochs, limits\.quarantine, limits\.sp",
+        match=r"cannot change at run time; allowed: data\.epochs, limits\.quarantine, limits\.sp",
     ):
         RunSpec().changed(key, 1)
 

@@ -415,7 +415,7 @@ def test_a_setting_that_cannot_be_is_one_line(failing: Fail, words: list[str], e
 
 
 def test_a_setting_that_cannot_change_is_one_line(failing: Fail, nobody: str) -> None:
-    assert "cannot change while the run goes on" in failing("set", nobody, "rounds.fragments=3")
+    assert "cannot change at run time" in failing("set", nobody, "rounds.fragments=3")
     assert "expected section.key=value" in failing("set", nobody, "quorum")
     assert "expected section.key=value" in failing("set", nobody)
     assert "expected a URL and one section.key=value" in failing("set", nobody, "rounds.quorum=2", "rounds.quorum=3")
