@@ -14,17 +14,14 @@ from pathlib import Path
 from benchmarks.common import machine
 from benchmarks.common.rows import HEAD, Row, as_json, line, records
 from benchmarks.common.tables import rewrite
-from benchmarks.speed import fleet_speed, hand_over, merge_speed, payload_speed, round_speed, slow_links, step_cost
+from benchmarks.speed import fleet_speed, gpu_pace, merge_speed, payload_speed
 
 RESULTS = Path(__file__).parents[1] / "docs" / "results" / "bench.json"
 PAGE = Path(__file__).parents[1] / "docs" / "speed.md"
 PARTS: dict[str, Callable[[bool], Iterator[Row]]] = {
+    "pace": gpu_pace.rows,
     "merge": merge_speed.rows,
     "payload": payload_speed.rows,
-    "hands": hand_over.rows,
-    "round": round_speed.rows,
-    "step": step_cost.rows,
-    "links": slow_links.rows,
     "fleet": fleet_speed.rows,
 }
 
@@ -32,7 +29,7 @@ PARTS: dict[str, Callable[[bool], Iterator[Row]]] = {
 def store(path: Path, part: str, rows: Sequence[Row], where: str) -> list[Row]:
     """Put a part's rows in the place of its older ones; what another machine measured goes. All rows, in order."""
     old = json.loads(path.read_text()) if path.exists() else []
-    kept = [row for row in old if row["part"] != part and row["machine"] == where]
+    kept = [row for row in old if row["part"] in PARTS.keys() - {part} and row["machine"] == where]
     all_rows = sorted(kept + records(rows, part=part, machine=where), key=lambda row: list(PARTS).index(row["part"]))
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(as_json(all_rows))

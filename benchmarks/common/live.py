@@ -21,12 +21,12 @@ PATIENCE_S = 120.0
 
 
 def start(
-    arguments: Sequence[str], log: Path | None = None, python: str | Path = sys.executable
+    arguments: Sequence[str], log: Path | None = None, python: str | Path = sys.executable, prefix: Sequence[str] = ()
 ) -> subprocess.Popen[bytes]:
     """`python -m` these; it ends with this process."""
     with (log or Path("/dev/null")).open("wb") as file:
         return subprocess.Popen(
-            watchdog_command([str(python), "-m", *arguments]),
+            watchdog_command([*prefix, str(python), "-m", *arguments]),
             stdin=subprocess.PIPE,
             stdout=file,
             stderr=subprocess.STDOUT,
@@ -77,13 +77,13 @@ class Live:
 
 
 @contextmanager
-def run_with(settings: Mapping[str, object]) -> Iterator[Live]:
+def run_with(settings: Mapping[str, object], *flags: str, prefix: Sequence[str] = ()) -> Iterator[Live]:
     """`anabranch up` with these settings, in a folder of its own."""
     with tempfile.TemporaryDirectory() as folder:
         directory = Path(folder)
         chosen = [part for key, value in settings.items() for part in ("--set", f"{key}={value}")]
         log = directory / "log"
-        process = start(["anabranch", "up", "--dir", str(directory / "run"), *chosen], log)
+        process = start(["anabranch", "up", "--dir", str(directory / "run"), *chosen, *flags], log, prefix=prefix)
         try:
             until(lambda: process.poll() is not None or "join with" in log.read_text(), "the run can be joined")
             if process.poll() is not None:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import platform
+import timeit
 from pathlib import Path
+
+import numpy as np
 
 
 def processor() -> str:
@@ -27,3 +30,9 @@ def resident_bytes(pid: int | str = "self") -> int:
         return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     except OSError:  # not Linux
         return 0
+
+
+def copy_ns() -> float:
+    """Return the nanoseconds to copy one float32 in main memory, the yardstick for CPU times."""
+    source, target = np.ones((2, 1 << 25), np.float32)
+    return 1e9 * min(timeit.repeat(lambda: np.copyto(target, source), number=1, repeat=7)) / source.size

@@ -6,37 +6,35 @@ Each peer is installed into its own environment, and all are timed in turn on th
 from __future__ import annotations
 
 import argparse
-import statistics
+import os
 import subprocess
 import sys
 import tempfile
+import time
 import venv
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from anabranch.merge.codecs import Codec, encoded_bytes
-from benchmarks.common import live, machine
+from anabranch.spec import RunSpec
+from benchmarks.common import live, machine, paced_worker
+from benchmarks.common.hosts import Host, linked_hosts
 from benchmarks.common.rows import HEAD, Row, as_json, line, ratio, records
 from benchmarks.common.tables import rewrite
-from benchmarks.speed.round_speed import DOWN, LAYERS, MOST, WIDTH, round_of
 
 HERE = Path(__file__).parent
 ENVIRONMENTS = Path(__file__).parents[2] / ".peers"
 RESULTS = HERE.parents[1] / "docs" / "results" / "peers.json"
 PAGE = HERE.parents[1] / "docs" / "speed.md"
-TURNS = 3
-SIZE = WIDTH * WIDTH * LAYERS  # parameters
+WIDTH, LAYERS = 1024, 24  # the model "square"
+STEP_S = 0.02
 
 
 @dataclass(frozen=True)
 class Peer:
-    """`most`: times its own that a round of ours may take, by the number of workers."""
-
     module: str
     name: str
     requirements: str
-    most: dict[int, float]
 
     @property
     def python(self) -> Path:
@@ -51,15 +49,21 @@ class Peer:
             done.touch()
         return python
 
-    def seconds(self, workers: int, rounds: int) -> float:
-        """Median of a whole round."""
+    def seconds(self, hosts: list[Host], rounds: int) -> float:
+        """Return the median time of a round, with one worker on each host."""
+        workers = len(hosts)
         with tempfile.TemporaryDirectory() as folder:
             out, logs = Path(folder) / "seconds", [Path(folder) / f"log-{rank}" for rank in range(workers)]
             arguments = [f"benchmarks.peers.{self.module}", folder]
             numbers = [[rank, workers, WIDTH, LAYERS, rounds] for rank in range(workers)]
             processes = [
-                live.start([*arguments, *map(str, row)], log, self.python)
-                for row, log in zip(numbers, logs, strict=True)
+                live.start(
+                    [*arguments, *map(str, row)],
+                    log,
+                    self.python,
+                    [*host.prefix, "env", f"HOST_ADDRESS={host.address}"],
+                )
+                for row, log, host in zip(numbers, logs, hosts, strict=True)
             ]
             try:
                 return float(live.until(lambda: out.exists() and out.read_text(), f"{self.name} is timed", 300.0))
@@ -70,29 +74,47 @@ class Peer:
 
 
 PEERS = (
-    Peer("torchft_diloco", "torchft's DiLoCo (Gloo, float32)", "torchft.txt", {2: 3.5, 4: 2.0}),
-    Peer("hivemind_averager", "hivemind's averager (float32)", "hivemind.txt", {2: 0.3, 4: 0.3}),
+    Peer("torchft_diloco", "torchft's DiLoCo (Gloo, float32)", "torchft.txt"),
+    Peer("hivemind_averager", "hivemind's averager (float32)", "hivemind.txt"),
 )
 
 
+def cycle_seconds(hosts: list[Host], rounds: int, settings: dict[str, str]) -> float:
+    """Return the mean time in which every fragment of both workers is merged once. Both are on the second host."""
+    per_cycle = 2 * RunSpec().rounds.fragments
+    with (
+        live.run_with(settings, "--host", hosts[0].address, prefix=hosts[0].prefix) as run,
+        paced_worker.workers(run, "square", 2, STEP_S, hosts[1].prefix),
+    ):
+
+        def merged_at() -> list[float]:
+            time.sleep(2)  # Reading the event log takes CPU time from the run.
+            times = [event["time"] for event in run.tape("merged") for _ in event["weights"]]
+            return times if len(times) > 2 * rounds * per_cycle else []
+
+        times = live.until(merged_at, "the warm-up and the measured cycles are over")
+    return (times[-1] - times[-1 - rounds * per_cycle]) / rounds
+
+
+def compare(network: str, hosts: list[Host], rounds: int, peers: dict[Peer, float | None]) -> Iterator[Row]:
+    """`peers` maps each peer to the target for our time relative to its."""
+    ours, radial = (cycle_seconds(hosts, rounds, settings) for settings in ({}, {"merge.matrix": "radial"}))
+    for peer, most in peers.items():
+        theirs = peer.seconds(hosts, rounds)
+        yield ratio(network, round(ours / theirs, 2), peer.name, f"{ours:.2f} s against {theirs:.2f} s", most=most)
+    yield ratio(
+        network, round(ours / radial, 2), "no spectral step (`radial`)", f"{ours:.2f} s against {radial:.2f} s"
+    )
+
+
 def rows(rounds: int) -> Iterator[Row]:
-    for workers in (2, 4):
-        ours: dict[Codec, list[float]] = {codec: [] for codec in MOST}
-        theirs: dict[str, list[float]] = {peer.name: [] for peer in PEERS}
-        for _ in range(TURNS):
-            for peer in PEERS:
-                theirs[peer.name].append(peer.seconds(workers, rounds))
-            for codec, seconds in ours.items():
-                seconds.append(round_of(workers, codec, WIDTH, LAYERS, rounds))
-        reduced_mb = 2 * (workers - 1) / workers * 4 * SIZE / 1e6
-        for codec, seconds in ours.items():
-            sent_mb = (encoded_bytes(codec, SIZE) + encoded_bytes(DOWN[codec], SIZE)) / 1e6
-            own = statistics.median(seconds)
-            for peer in PEERS:
-                other = statistics.median(theirs[peer.name])
-                measured = f"{own:.2f} s and {sent_mb:.0f} MB a worker, theirs {other:.2f} s and {reduced_mb:.0f} MB"
-                what, most = f"whole round of {workers} workers, {codec}", peer.most[workers]
-                yield ratio(what, own / other, peer.name, measured, most=most)
+    torchft, hivemind = PEERS
+    yield from compare("loopback", [Host(), Host()], rounds, {torchft: 2.0, hivemind: None})
+    if os.geteuid() != 0:
+        sys.stderr.write("The 1 Gbit/s rows are skipped, because network namespaces need root.\n")
+        return
+    with linked_hosts("1gbit") as hosts:
+        yield from compare("1 Gbit/s, ours with TLS", hosts, rounds, {torchft: 0.5})
 
 
 def main() -> None:

@@ -12,7 +12,7 @@ PATIENCE_S = 60.0
 
 
 def model(width: int, layers: int) -> torch.nn.Module:
-    """The same as in `benchmarks/speed/round_speed.py`."""
+    """A stack of square matrices."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     return torch.nn.Sequential(*[torch.nn.Linear(width, width, bias=False) for _ in range(layers)])

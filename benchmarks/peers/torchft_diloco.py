@@ -26,10 +26,11 @@ TIMEOUT = timedelta(seconds=60)
 
 
 def main(folder: Path, rank: int, workers: int, width: int, layers: int, rounds: int) -> None:
+    address = os.environ["HOST_ADDRESS"]
     if rank == 0:
-        lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=workers, join_timeout_ms=10_000)
-        say(folder / "lighthouse", f"http://127.0.0.1:{lighthouse.address().rpartition(':')[2]}")
-    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        lighthouse = LighthouseServer(bind=f"{address}:0", min_replicas=workers, join_timeout_ms=10_000)
+        say(folder / "lighthouse", f"http://{address}:{lighthouse.address().rpartition(':')[2]}")
+    store = TCPStore(address, 0, is_master=True, wait_for_workers=False)
     net = model(width, layers)
     manager = Manager(
         pg=ProcessGroupGloo(timeout=TIMEOUT),
@@ -40,11 +41,11 @@ def main(folder: Path, rank: int, workers: int, width: int, layers: int, rounds:
         init_sync=False,
         rank=0,
         world_size=1,
-        store_addr="127.0.0.1",
+        store_addr=address,
         store_port=store.port,
         lighthouse_addr=read(folder / "lighthouse"),
         replica_id=f"w{rank}",
-        hostname="127.0.0.1",
+        hostname=address,
         timeout=TIMEOUT,
     )
     inner = torch.optim.SGD(net.parameters(), lr=1e-3)

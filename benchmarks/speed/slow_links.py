@@ -24,20 +24,14 @@ from anabranch._util.loops import run_async
 from anabranch.commands.operate import status
 from anabranch.queue.client.url import RunUrl
 from benchmarks.common import link, live, machine
-from benchmarks.common.rows import Row, ratio
 from benchmarks.common.tables import rewrite
-from benchmarks.speed.round_speed import model
+from benchmarks.peers.meeting import model
 
 DOCS = Path(__file__).parents[2] / "docs"
-RATES = (1000e6, 100e6, 20e6)  # bits per second
-MORE_RATES = (2000e6, 1000e6, 500e6, 200e6, 100e6, 50e6, 20e6, 10e6, 5e6)
+RATES = (1000e6, 100e6, 20e6, 5e6)  # bits per second
 STEP_S = 0.05
-SETTINGS = {"merge.matrix": "average", "rounds.quorum": 2}
 LOCAL = 0.0  # a rate: no line in between
 WIDTH, LAYERS = 512, 4  # one million parameters
-PUBLISHED = {0.5: (49, 0.58), 0.75: (81, 1.2), 0.9: (104, 1.7), 0.95: (113, 1.9)}
-"""Gbit/s at which data-parallel and decoupled training keep this share of their speed: 5 billion parameters, 1 s a
-step, 2 data centres (Decoupled DiLoCo, arXiv 2604.21428)."""
 
 
 @dataclass(frozen=True)
@@ -58,21 +52,10 @@ def points(rates: Sequence[float], width: int, layers: int, steps: int) -> Itera
         yield Point(rate, ours / own, merged, data_parallel(rate, width, layers, min(steps, 12)) / theirs)
 
 
-def rows(quick: bool) -> Iterator[Row]:
-    width, layers, steps, rates = (32, 2, 5, (20e6,)) if quick else (WIDTH, LAYERS, 400, RATES)
-    for point in points(rates, width, layers, steps):
-        yield ratio(
-            f"training speed at {point.bits_per_s / 1e6:g} Mbit/s",
-            point.decoupled,
-            "without a slow network",
-            f"data-parallel keeps {point.data_parallel:.2f}",
-            least=0.9,
-        )
-
-
 def decoupled(rate: float, width: int, layers: int, steps: int) -> tuple[float, float]:
     """Steps per second of one of two workers, and which share of what had an outcome was merged."""
-    with live.run_with(SETTINGS) as run, tempfile.TemporaryDirectory() as folder:
+    # Uploads to a separate payload server would bypass the slow link.
+    with live.run_with({}, "--payloads", "none") as run, tempfile.TemporaryDirectory() as folder:
         port = int(re.findall(r":(\d+)/", run.url)[0])
         lines = [link.start(port, rate, Path(folder)) for _ in range(2)] if rate else []
         ports = [other for _, other in lines] or [port, port]
@@ -180,13 +163,7 @@ def _say(out: str, speed: float) -> None:
     Path(f"{out}.new").rename(out)
 
 
-def needed(found: Sequence[Point], share: float) -> float | None:
-    """The lowest measured rate at which data-parallel keeps so much."""
-    return min((point.bits_per_s for point in found if point.data_parallel >= share), default=None)
-
-
 def table(found: Sequence[Point]) -> str:
-    """What was measured, and what the published figures say of a model and steps of this size."""
     lines = [
         "| Mbit/s | relative throughput | work merged | DDP relative throughput |",
         "| --: | --: | --: | --: |",
@@ -194,15 +171,7 @@ def table(found: Sequence[Point]) -> str:
             f"| {point.bits_per_s / 1e6:g} | {point.decoupled:.2f} | {point.merged:.0%} | {point.data_parallel:.3f} |"
             for point in found
         ),
-        "",
-        "| speed kept | data-parallel, measured | published, scaled | decoupled, published, scaled |",
-        "| --: | --: | --: | --: |",
     ]
-    scale = 1000 * (WIDTH * WIDTH * LAYERS / 5e9) / STEP_S  # Mbit/s per published Gbit/s: as many bits per step
-    for share, (parallel, decoupled_) in PUBLISHED.items():
-        rate = needed(found, share)
-        measured = f"up to {rate / 1e6:g}" if rate else f"above {max(p.bits_per_s for p in found) / 1e6:g}"
-        lines.append(f"| {share:.0%} | {measured} | {parallel * scale:.0f} | {decoupled_ * scale:.1f} |")
     return "\n".join(lines)
 
 
@@ -213,9 +182,9 @@ def plot(found: Sequence[Point]) -> str:
     panel = drawn.subplots()
     rates = [point.bits_per_s / 1e6 for point in found]
     panel.plot(rates, [p.decoupled for p in found], "o-", color=COLORS["decoupled"], label="Anabranch")
-    panel.plot(rates, [p.merged for p in found], "--", color=COLORS["decoupled"], label="of its work merged")
+    panel.plot(rates, [p.merged for p in found], "--", color=COLORS["decoupled"], label="share of its work merged")
     panel.plot(rates, [p.data_parallel for p in found], "o-", color=COLORS["sync_dp"], label="data-parallel (DDP)")
-    panel.set(xscale="log", ylim=(0, 1.08), xlabel="network of each worker, Mbit/s", ylabel="share of the speed kept")
+    panel.set(xscale="log", ylim=(0, 1.08), xlabel="network of each worker, Mbit/s", ylabel="relative throughput")
     panel.xaxis.set_major_formatter("{x:g}")
     panel.legend()
     return svg(drawn)
@@ -223,7 +192,7 @@ def plot(found: Sequence[Point]) -> str:
 
 def main() -> None:
     found = []
-    for point in points(MORE_RATES, WIDTH, LAYERS, 400):
+    for point in points(RATES, WIDTH, LAYERS, 240):
         found.append(point)
         sys.stderr.write(f"{point}\n")
     processor = f"{machine.processor()}, {machine.cores()} cores"

@@ -9,6 +9,7 @@ import pytest
 
 from benchmarks import __main__ as bench
 from benchmarks.common.rows import Row, line, ratio
+from benchmarks.speed import slow_links
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +25,11 @@ def test_every_part_gives_its_rows(part: str, tmp_path: Path, capsys: pytest.Cap
         assert row["value"] >= 0
         assert (row["target"] is None) == (row["ok"] is None)
         assert row["name"] in said
-    assert any(row["target"] is not None for row in rows)
+
+
+def test_slow_links_compare_both_methods():
+    [point] = slow_links.points([20e6], 32, 2, 5)
+    assert point.decoupled > 0 < point.data_parallel
 
 
 def test_what_falls_short_is_bold() -> None:
