@@ -74,6 +74,9 @@ _NEWEST = max(_SINCE.values())
 #: Defaults of earlier releases, which still apply to runs that were created with them.
 FORMER_DEFAULTS: dict[str, Any] = {"workers.codec": "bf16", "workers.broadcast": "bf16", "merge.matrix": "orthogonal"}
 
+#: Settings whose defaults adapt to the model's size. An explicit value is applied exactly (`RunSpec.pinned`).
+ELASTIC = ("checkpoint.every_s", "limits.superseded_ttl_s")
+
 AUTO = "auto"
 
 Positive = Annotated[float, Field(gt=0)]
@@ -324,6 +327,17 @@ class RunSpec(Section):
             if not mentioned and getattr(getattr(stored, section), field) == former:
                 data[section][field] = former
         return parse_spec(data)
+
+    def pinned(self, *, stored: bool = False) -> frozenset[str]:
+        """Return the `ELASTIC` settings that the user chose. A `stored` definition lists defaults too."""
+        found = set()
+        for key in ELASTIC:
+            name, field = key.split(".")
+            section = getattr(self, name)
+            changed = getattr(section, field) != type(section).model_fields[field].default
+            if changed or (not stored and field in section.model_fields_set):
+                found.add(key)
+        return frozenset(found)
 
     def overruled(self, stored: RunSpec) -> list[str]:
         """List explicit mutable settings whose values differ from those in the running run `stored`."""

@@ -7,6 +7,7 @@ in the header's order without gaps. In checkpoints fragment follows fragment, so
 from __future__ import annotations
 
 import hashlib
+import io
 import json
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
@@ -46,6 +47,18 @@ class HashedSink:
         self._sha256.update(view)
         self._sink.write(view)
         self.bytes += view.nbytes
+
+    def write_zeros(self, count: int) -> None:
+        """Append zero bytes. In a local file they are a hole, which costs no disk writes."""
+        piece = memoryview(bytes(min(count, PIECE_BYTES)))
+        for start in range(0, count, PIECE_BYTES):
+            part = piece[: count - start]
+            self._sha256.update(part)
+            if isinstance(self._sink, io.BufferedWriter):
+                self._sink.truncate(self._sink.seek(part.nbytes, io.SEEK_CUR))
+            else:
+                self._sink.write(part)
+        self.bytes += count
 
     def hexdigest(self) -> str:
         return self._sha256.hexdigest()

@@ -8,6 +8,7 @@ import logging
 import os
 import re
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -112,6 +113,14 @@ def up(
             help="Encrypt connections. Default: on for a new --dir if --host is not loopback.",
         ),
     ] = None,
+    write_budget_gb: Annotated[
+        float | None,
+        typer.Option(
+            help="Disk writes in GB per day (300 for a new --dir). Above it, a power failure costs the work since "
+            "the last checkpoint. 0 writes every merge to disk. Remembered across restarts.",
+            min=0.0,
+        ),
+    ] = None,
     print_config: PrintConfig = False,
 ) -> None:
     """Start or resume a run: embedded server, synchronizer and status page."""
@@ -130,7 +139,8 @@ def up(
     goes_on = has_begun(directory) and spec is None and not overrides
     if goes_on:
         warn_ignored(settings.name)
-    run_async(_keep_up(directory, None if goes_on else settings, settings.name, flags.options(), host, port, tls))
+    options = replace(flags.options(), write_budget_gb=write_budget_gb)
+    run_async(_keep_up(directory, None if goes_on else settings, settings.name, options, host, port, tls))
 
 
 async def _keep_up(
@@ -148,20 +158,16 @@ async def _keep_up(
     ending = asyncio.Event()
     with set_on_signals(ending):
         async with bring_up(directory, settings, name, options, host, port, tls) as running:
-            dead = asyncio.create_task(running.server.wait_dead(), name="cli: watch the server")
-            try:
-                # Print the join command only after the run exists on the server.
-                await _first_of(ending, running.synchronizer.known, running.task, dead)
-                typer.echo(f"run directory: {directory}\nstatus page:   {running.page}")
-                typer.echo(f"join with:     {join_line(stored_url(directory))}")
-                await _first_of(ending, running.synchronizer.stopped, running.task, dead)
-                if running.synchronizer.stopped.is_set():
-                    await members_left(running.synchronizer)
-                if dead.done():
-                    log_tail = running.server.log_tail()
-                    raise ServerError(f"the embedded server exited unexpectedly; its log:\n{log_tail}")
-            finally:
-                dead.cancel()
+            # Print the join command only after the run exists on the server.
+            await _first_of(ending, running.synchronizer.known, running.task, running.supervisor)
+            typer.echo(f"run directory: {directory}\nstatus page:   {running.page}")
+            typer.echo(f"join with:     {join_line(stored_url(directory))}")
+            await _first_of(ending, running.synchronizer.stopped, running.task, running.supervisor)
+            if running.synchronizer.stopped.is_set():
+                await members_left(running.synchronizer)
+            if running.supervisor.done():
+                running.supervisor.result()
+                raise ServerError(f"the embedded server exited unexpectedly; its log:\n{running.server.log_tail()}")
 
 
 @app.command(name="url")

@@ -17,11 +17,15 @@ from redis.exceptions import RedisError
 
 from anabranch._util import values
 from anabranch._util.values import duration_text, rate_text, size_text
+from anabranch.commands import sizing
 from anabranch.commands.operate import operator, status
+from anabranch.commands.run_directory import has_begun, pinned_settings, write_budget_gb
 from anabranch.commands.sizing import folder_needed, memory_needed, merging_needed
 from anabranch.errors import AnabranchError, CommandRefused, UsageError
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.names import COARSE
+from anabranch.orchestrator.options import GB, WRITE_BUDGET_GB
+from anabranch.orchestrator.storage.checkpoint_schedule import DAY_S, interval_s
 from anabranch.queue.client.cluster import homes_over
 from anabranch.queue.client.connection import primaries_of, whole_cluster
 from anabranch.queue.client.preflight import answer, loading, unfit
@@ -63,7 +67,8 @@ async def examine(
         info = await _info(redis, url)
         yield _version(info, ours=folder is not None)
         yield _eviction(info)
-        yield _persistence(info)
+        embedded = folder if folder is not None and has_begun(folder) else None
+        yield _persistence(info, suspended=not info.get("aof_enabled", 1) and await _saves_on_exit(redis))
         if int(info.get("loading", 0)):
             return  # it answers nothing else until then
         if int(info.get("cluster_enabled", 0)):
@@ -87,7 +92,9 @@ async def examine(
             tightest = await _tightest(redis) if homes else info
             yield _memory(tightest, spec, size, fleet, step_s, nodes)
             yield _replica(info, await _may_be_behind(redis), memory_needed(spec, size, fleet, step_s) // nodes)
-            yield _merging(spec, size, fleet)
+            yield _merging(spec, size, fleet, int(info.get("total_system_memory", 0)) if embedded else 0)
+            senders = 0 if embedded or (record is not None and record.payloads) else fleet
+            yield _writes(info, spec, size, senders, step_s, embedded)
             yield _traffic(spec, size, step_s)
         owner = url.invitation.name if url.invitation is not None else "doctor"
         yield await _bandwidth(redis, Keys(url.run), spec, size, owner)
@@ -126,7 +133,14 @@ def _eviction(info: dict[str, Any]) -> Check:
     return Check("eviction", wrong is None, wrong or f"maxmemory-policy {policy}: nothing is evicted")
 
 
-def _persistence(info: dict[str, Any]) -> Check:
+async def _saves_on_exit(redis: Redis) -> bool:
+    with suppress(CommandRefused, RedisError):
+        found: Any = await redis.config_get("shutdown-on-sigterm")
+        return any("save" in _text(value).split() for value in found.values())
+    return False
+
+
+def _persistence(info: dict[str, Any], *, suspended: bool = False) -> Check:
     if not info:
         return Check("persistence", None, "not known", "appendonly yes keeps the run over a restart")
     if int(info.get("loading", 0)):
@@ -136,6 +150,9 @@ def _persistence(info: dict[str, Any]) -> Check:
             return Check("persistence", False, f"{key} is {info[key]}", "free some space on the server's disk")
     if int(info.get("aof_enabled", 0)):
         return Check("persistence", True, "the append-only file is on: a restart loses nothing that was merged")
+    if suspended:
+        says = "the server saves only when it exits: a power failure costs the work since the last checkpoint"
+        return Check("persistence", None, says, "anabranch up --write-budget-gb 0 writes every merge to disk")
     return Check(
         "persistence",
         False,
@@ -344,10 +361,43 @@ def _text(word: bytes | str) -> str:
     return word.decode() if isinstance(word, bytes) else word
 
 
-def _merging(spec: RunSpec, size: int, workers: int) -> Check:
+def _merging(spec: RunSpec, size: int, workers: int, machine: int = 0) -> Check:
+    """`machine` is the memory that the synchronizer shares with the servers, or 0 if it runs elsewhere."""
     alone, each = (merging_needed(spec, size, workers, count) for count in (1, MERGERS))
     shared = f"or each of {MERGERS} others (`anabranch merger`) {size_text(each)}"
-    return Check("merging", None, f"the synchronizer needs up to {size_text(alone)} on its machine, {shared}")
+    says = f"the synchronizer needs up to {size_text(alone)} on its machine, {shared}"
+    if not machine:
+        return Check("merging", None, says)
+    total = alone + memory_needed(spec, size, workers)
+    says += f"; with the servers, `up` needs {size_text(total)} of this machine's {size_text(machine)}"
+    fits = total < HEADROOM * machine
+    return Check("merging", fits, says, "" if fits else "use a larger machine, or mergers on other machines")
+
+
+def _writes(
+    info: dict[str, Any], spec: RunSpec, size: int, senders: int, step_s: float | None, embedded: Path | None
+) -> Check:
+    """Estimate disk writes. `senders` workers upload to this server, and `embedded` is the folder of `up`."""
+    budget, pinned = (write_budget_gb(embedded) * GB, pinned_settings(embedded)) if embedded else (0.0, frozenset())
+    every_s = interval_s(spec, size, budget, pinned | spec.pinned(stored=True))
+    saved = sizing.checkpoint_writes(spec, size, every_s)
+    cycle = sizing.version_bytes(spec, size) + senders * encoded_bytes(spec.workers.codec, size)
+    cycles = DAY_S / (spec.rounds.inner_steps * (step_s or 1.0)) * int(info.get("aof_enabled", 1))
+    appended = cycle * cycles * sizing.rewrite_factor(spec, size)
+    says = f"about {size_text(saved + appended)} per day{'' if step_s else ' at one step per second'}: "
+    says += f"{size_text(appended)} for the append-only file, {size_text(saved)} for checkpoints"
+    says += f" (one every {duration_text(every_s)})" if every_s else ""
+    if saved + appended <= (budget or WRITE_BUDGET_GB * GB):
+        return Check("writes", True, says)
+    if saved > appended:
+        remedy = "a longer checkpoint.every_s writes less"
+    elif budget:
+        remedy = f"above {size_text(budget)}, `up` suspends that file if the run has checkpoints and no mergers"
+    elif embedded:
+        remedy = f"anabranch up --write-budget-gb {WRITE_BUDGET_GB:g} limits the wear of an SSD"
+    else:
+        remedy = "to spare an SSD, raise rounds.inner_steps, or set appendonly no and rely on checkpoints"
+    return Check("writes", None, says, remedy)
 
 
 def _traffic(spec: RunSpec, size: int, step_s: float | None) -> Check:

@@ -3,11 +3,13 @@
 It holds `data/` (the append-only file), `checkpoints/`, `tape.jsonl` (the event log, rotated), `journal/`, `token`
 (for the control API), `url` (for joining), `server-url` (local access), `tls` and `certificate.pem` (with its key).
 `password`, `host`, `port`, `page-port` and `payloads-port` keep the addresses stable across restarts.
+`write-budget-gb` and `pinned` (see `RunSpec.pinned`) keep the storage options.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import os
 import secrets
 import socket
@@ -17,6 +19,7 @@ from pathlib import Path
 
 from anabranch._util import locks
 from anabranch.errors import UsageError
+from anabranch.orchestrator.options import WRITE_BUDGET_GB
 
 log = logging.getLogger("anabranch.server")
 
@@ -26,6 +29,24 @@ LOOPBACK = "127.0.0.1"
 def has_begun(directory: Path) -> bool:
     """Whether `up` ever served a run there. A server that could not be started leaves its folder, and no URL."""
     return (directory / "data").exists() and (directory / "url").exists()
+
+
+def write_budget_gb(directory: Path, given: float | None = None) -> float:
+    """Return the given or remembered write budget. Directories of earlier releases have none, which is 0."""
+    file = directory / "write-budget-gb"
+    if given is None and not file.exists():
+        return 0.0 if has_begun(directory) else WRITE_BUDGET_GB
+    value = file.read_text("utf-8-sig", "replace").strip() if given is None else given
+    with suppress(ValueError):
+        if 0 <= float(value) < math.inf:
+            return float(value)
+    source = file if given is None else "--write-budget-gb"
+    raise UsageError(f"{source}: {value!r:.40} is invalid; pass --write-budget-gb with GB per day, or 0 for no limit")
+
+
+def pinned_settings(directory: Path) -> frozenset[str]:
+    file = directory / "pinned"
+    return frozenset(file.read_text("utf-8-sig", "replace").split() if file.exists() else ())
 
 
 class RunDirectory:

@@ -18,9 +18,10 @@ from anabranch._util.loops import end_tasks
 from anabranch.commands.encryption import Front
 from anabranch.commands.operate import status
 from anabranch.commands.output.wording import report
-from anabranch.commands.run_directory import LOOPBACK, RunDirectory
+from anabranch.commands.run_directory import LOOPBACK, RunDirectory, pinned_settings, write_budget_gb
+from anabranch.commands.write_budget import supervise
 from anabranch.errors import ServerError
-from anabranch.orchestrator.options import MEMORY, LeadOptions
+from anabranch.orchestrator.options import GB, MEMORY, LeadOptions
 from anabranch.orchestrator.reporting.alerts import check_receiver, send_alerts
 from anabranch.orchestrator.reporting.trackers import fill, parse_sink
 from anabranch.orchestrator.synchronizer import Synchronizer
@@ -30,7 +31,7 @@ from anabranch.queue.client import access
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
-from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions, address_of, free_port
+from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions, address_of, free_port, wait_until_saved
 from anabranch.spec import RunSpec
 
 log = logging.getLogger("anabranch.run")
@@ -38,7 +39,6 @@ log = logging.getLogger("anabranch.run")
 LEAVE_S = 15.0  # for members to hear that the run has stopped, and to leave
 
 _LOOK_S = 0.05
-_FIT_S = 1.0
 
 
 @dataclass(frozen=True)
@@ -56,6 +56,7 @@ class Up(Led):
     """Adds the embedded server and the optional TLS proxy."""
 
     server: EmbeddedServer
+    supervisor: asyncio.Task[None]  # ends when the server has exited and is not restarted
     front: Front | None = None
 
 
@@ -79,6 +80,12 @@ async def bring_up(
     try:
         given, host = host, host or _host_of_last_time(directory)
         encrypted = directory.encrypts(host, tls)
+        budget_gb = write_budget_gb(directory.path, options.write_budget_gb)
+        pinned = pinned_settings(directory.path) if spec is None else spec.pinned()
+        options = replace(options, write_budget_gb=budget_gb, pinned=pinned)
+        directory.write("write-budget-gb", str(budget_gb))
+        directory.write("pinned", " ".join(sorted(pinned)))
+        await wait_until_saved(directory.path / "data")
         async with AsyncExitStack() as stack:
             server, options, front = await _servers(stack, directory, options, host, port, encrypted=encrypted)
             url = joining = RunUrl.parse(f"{server.url}?run={run}")
@@ -92,9 +99,10 @@ async def bring_up(
             async with lead(own, spec, directory, options) as led:
                 if front is not None:
                     front.tell = partial(led.synchronizer.outages.note, "encryption")
-                fitting = asyncio.create_task(_fit_file(server, led.synchronizer), name="fit the server's file")
-                stack.push_async_callback(end_tasks, fitting)
-                yield Up(**{**vars(led), "url": joining}, server=server, front=front)
+                supervising = supervise(server, led.synchronizer, budget_gb * GB)
+                supervisor = asyncio.create_task(supervising, name="supervise the server")
+                stack.push_async_callback(end_tasks, supervisor)
+                yield Up(**{**vars(led), "url": joining}, server=server, supervisor=supervisor, front=front)
     finally:
         directory.unlock()
 
@@ -117,6 +125,7 @@ async def at_rest(path: Path, run: str) -> AsyncIterator[RunUrl]:
     directory.lock()
     try:
         place = ServerOptions(directory.path / "data", password=directory.secret("password"))
+        await wait_until_saved(place.directory)
         async with EmbeddedServer(place) as server:
             yield RunUrl.parse(f"{server.url}?run={run}")
     finally:
@@ -171,6 +180,7 @@ async def _synchronizers(url: RunUrl, payloads: str) -> RunUrl:
         redis = connect(place, name="anabranch-start")
         try:
             await access.set_user(redis, user, password, rules)
+            await access.keep_users(redis)  # The server may be restarted.
         finally:
             await redis.aclose()
     return url.with_user(user, password)
@@ -181,15 +191,6 @@ def _through(front: Front, url: RunUrl, host: str) -> RunUrl:
     parts, address = urlsplit(url.server), address_of(host)
     place = f"{parts.netloc.rpartition('@')[0]}@{f'[{address}]' if ':' in address else address}:{front.ports[0]}"
     return replace(url, server=f"rediss://{place}{parts.path}", cert=front.certificate)
-
-
-async def _fit_file(server: EmbeddedServer, synchronizer: Synchronizer) -> None:
-    """Size the append-only file for the model, once its layout is known."""
-    while True:
-        if (model := synchronizer.global_model) is not None and model.layout is not None:
-            await asyncio.to_thread(server.expect, sum(fragment.size for fragment in model.layout.fragments))
-            return
-        await asyncio.sleep(_FIT_S)
 
 
 @asynccontextmanager

@@ -46,6 +46,8 @@ class Context:
     init: Path | None
     payloads: str  # a second server for contributions; empty: none
     payloads_told: str  # that server's address for members
+    write_budget: float  # bytes per day; 0: unlimited
+    pinned: frozenset[str]  # see `RunSpec.pinned`
     clock: SteadyClock
     tape: Tape
     journal: Journal | None

@@ -85,7 +85,9 @@ class Jobs:
         except Exception as error:  # A member's input must never end the run.
             log.debug("version 0 refused", exc_info=True)
             reason = str(error) or type(error).__name__
-            self._events.put_nowait(InitFailed(order.incarnation, reason, order.entry))
+            self._events.put_nowait(
+                InitFailed(order.incarnation, reason, order.entry, isinstance(error, BlobMissing))
+            )
             return
         self._prepare_initial(initial, order.incarnation, order.entry)
 

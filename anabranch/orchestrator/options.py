@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 MB = 10**6  # bytes, as wherever people type sizes
+GB = 10**9
+WRITE_BUDGET_GB = 300.0  # per day, for a new run directory of `up`
 MEMORY = "memory"  # payloads: a second server of `up`, which writes nothing to disk
 
 
@@ -36,3 +38,5 @@ class LeadOptions:
     archive_mb: int = 0  # size limit; 0 disables the archive
     alert_url: str | None = None
     sinks: tuple[str, ...] = ()  # experiment trackers, as `trackers.parse_sink` takes them
+    write_budget_gb: float | None = None  # disk writes per day; 0: unlimited; None: `up` uses the directory's
+    pinned: frozenset[str] = frozenset()  # `RunSpec.pinned` of the definition that an earlier start was given

@@ -32,7 +32,7 @@ from anabranch.orchestrator.clock import SteadyClock
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.status import findings
 from anabranch.orchestrator.core.status.findings import Finding
-from anabranch.orchestrator.options import MB, LeadOptions
+from anabranch.orchestrator.options import GB, MB, LeadOptions
 from anabranch.orchestrator.replay.archive import Archive
 from anabranch.orchestrator.replay.journal import Journal
 from anabranch.orchestrator.reporting.metrics import Metrics
@@ -112,6 +112,8 @@ class Synchronizer:
         self.metrics = Metrics()
         self.replicas = Replicas()
         self.spec = spec
+        self._write_budget = (options.write_budget_gb or 0.0) * GB
+        self._pinned = options.pinned | (spec or RunSpec()).pinned()
         self.init = options.init
         keep = (spec or RunSpec()).checkpoint.keep
         where = options.checkpoints or (str(directory / CHECKPOINTS) if directory is not None else None)
@@ -252,6 +254,8 @@ class Synchronizer:
                     init=self.init,
                     payloads=self.payloads,
                     payloads_told=self._payloads_told,
+                    write_budget=self._write_budget,
+                    pinned=self._pinned,
                     clock=self.clock,
                     tape=self.tape,
                     journal=self.journal,

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -25,14 +26,16 @@ from anabranch.orchestrator.core.timers import Timers
 from anabranch.orchestrator.housekeeping.expiry import end_expired_invitations
 from anabranch.orchestrator.housekeeping.payload_quotas import PayloadQuotas
 from anabranch.orchestrator.housekeeping.payload_slots import PayloadSlots
+from anabranch.orchestrator.housekeeping.retention import Retention
 from anabranch.orchestrator.inbox import BLOCK_S, Inbox
 from anabranch.orchestrator.jobs import Jobs
 from anabranch.orchestrator.model.version import Version
 from anabranch.orchestrator.replay.journal import JournaledCore
+from anabranch.orchestrator.reporting.bottleneck import Bottleneck
 from anabranch.orchestrator.reporting.tape import ROUTINE
 from anabranch.orchestrator.reporting.tape import Event as TapeEvent
 from anabranch.orchestrator.storage.batch_writer import BatchWriter
-from anabranch.orchestrator.storage.checkpoint_schedule import CheckpointSchedule
+from anabranch.orchestrator.storage.checkpoint_schedule import CheckpointSchedule, interval_s
 from anabranch.orchestrator.storage.checkpoints import Restored, Snapshot, take_snapshot
 from anabranch.orchestrator.storage.loading import MEMORY, Loaded, pack_stored
 from anabranch.queue.client.retries import STALL
@@ -68,6 +71,8 @@ class Term:
         self._timers = Timers()
         self._drained = asyncio.Event()  # nothing is being merged any more
         self._deciding = asyncio.Lock()  # held from a decision until it is in the event log
+        self._pinned = context.pinned | loaded.state.spec.pinned(stored=True)
+        self._bottleneck = Bottleneck()
         self._batch_writer = BatchWriter(
             context.keys,
             self.core,
@@ -77,12 +82,13 @@ class Term:
             loaded.history,
             context.replicas,
             context.outages,
+            None if "limits.superseded_ttl_s" in self._pinned else Retention(),
         )
         limits = loaded.state.spec.limits
         self._homes = PayloadSlots(context, loaded.global_model, loaded.replaced)
         self._inbox = Inbox(context, self._events, self._members, limits.max_members, lambda: self._homes.fullest)
         self._jobs = Jobs(context, self._events, loaded.global_model, loaded.state)
-        self._checkpoints = CheckpointSchedule(context, self._events, self.snapshot, loaded.global_model)
+        self._checkpoints = CheckpointSchedule(context, self._events, self._single_use_snapshot, loaded.global_model)
 
     @property
     def epoch(self) -> int:
@@ -93,10 +99,17 @@ class Term:
         self._context.spawn(self._act(), "act")
         self._inbox.begin()
         self._context.spawn(end_expired_invitations(self._context), "end expired invitations")
-        shares = PayloadQuotas(self._context, self._events, self._parameters)
+        shares = PayloadQuotas(self._context, self._events, self.parameters)
         self._context.spawn(shares.watch(), "watch payload shares")
         self._homes.begin()
-        self._checkpoints.keep(self.core.state.spec.checkpoint.every_s)
+        self._checkpoints.keep(self.checkpoint_every_s)
+
+    def checkpoint_every_s(self) -> float | None:
+        return interval_s(self.core.state.spec, self.parameters(), self._context.write_budget, self._pinned)
+
+    async def checkpoint(self) -> None:
+        self._checkpoints.begin()
+        await self._checkpoints.finish()
 
     async def drain(self, within_s: float) -> None:
         """Let merges and checkpoints that are under way finish; open nothing new."""
@@ -106,8 +119,7 @@ class Term:
         with suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 await self._drained.wait()
-                self._checkpoints.begin()
-                await self._checkpoints.finish()
+                await self.checkpoint()
 
     async def rest(self) -> None:
         """Stop deciding, once the batch in flight has reached the journal and event log or has timed out."""
@@ -133,6 +145,9 @@ class Term:
         stored = pack_stored(state, self._broadcast, self._clock.now, self.history)
         return take_snapshot(state, global_model.layout, versions, stored, global_model.description, self._bring())
 
+    def _single_use_snapshot(self) -> Snapshot | None:
+        return snapshot.single_use() if (snapshot := self.snapshot()) is not None else None
+
     def memory(self) -> Restored | None:
         """Return this process's copy of the run in the form of a loaded checkpoint."""
         snapshot = self.snapshot()
@@ -148,7 +163,7 @@ class Term:
 
         return lambda fragment, version: asyncio.run_coroutine_threadsafe(fetch(fragment, version), loop).result()
 
-    def _parameters(self) -> int:
+    def parameters(self) -> int:
         layout = self.global_model.layout
         return sum(fragment.size for fragment in layout.fragments) if layout is not None else 0
 
@@ -219,18 +234,21 @@ class Term:
         if not batch.writes:
             self.core.stored(batch, self._broadcast, now)
             return
+        if batch.everything:
+            self.global_model.bottleneck = self._bottleneck.finding(self.core.state)
         transaction, tape_events = self._batch_writer.describe(batch, now, begun, untold)
         self._context.tape.unstored = tape_events
         if any(isinstance(i, do.Commit) for i in batch.instructions):
             fail_at("before commit")
         restoring = begun is not None and self._loaded.restored is not None
         names_versions = restoring or any(isinstance(i, do.Birth) for i in batch.instructions)
+        began = time.monotonic()
         self._broadcast = (await self._store(transaction, names_versions=names_versions)).broadcast
         self._context.tape.unstored = []
         if batch.everything and self._batch_writer.shown is not None:
             self._context.metrics.stored(self._batch_writer.shown)
         self._record(tape_events)
-        self._follow_up(batch)
+        self._follow_up(batch, time.monotonic() - began)
         self.core.stored(batch, self._broadcast, now)
 
     def _begin(self, instruction: do.Instruction, now: float) -> None:
@@ -252,11 +270,13 @@ class Term:
         if events:
             self._context.changed.set()
 
-    def _follow_up(self, batch: Batch) -> None:
+    def _follow_up(self, batch: Batch, write_s: float) -> None:
         """Apply the effects of a stored batch."""
         for instruction in batch.instructions:
             match instruction:
                 case do.Commit():
+                    new = self.global_model.prepared[instruction.round]
+                    self._bottleneck.committed(instruction.fragment, new.merge_s, new.upload_s + write_s)
                     self.global_model.install(instruction.fragment, instruction.round, instruction.version - 1)
                     fail_at("after commit")
                 case do.Birth():

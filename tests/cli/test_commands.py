@@ -11,6 +11,7 @@ import logging
 import re
 import time
 from contextlib import asynccontextmanager, redirect_stderr, redirect_stdout
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -189,17 +190,16 @@ def spec():
 def running(ends, dead=None):
     """A run that is led until `ends`: by itself (stopped), or with its server (dead)."""
 
-    async def wait_dead():
-        if ends != "dead":
-            await asyncio.Event().wait()
-
+    supervisor = asyncio.Future()
+    if ends == "dead":
+        supervisor.set_result(None)
     stopped, known = asyncio.Event(), asyncio.Event()
     known.set()
     if ends == "stopped":
         stopped.set()
     return SimpleNamespace(
         synchronizer=SimpleNamespace(stopped=stopped, known=known), task=asyncio.Future(), page="http://page",
-        server=SimpleNamespace(wait_dead=wait_dead, log_tail=lambda: "out of memory"),
+        supervisor=supervisor, server=SimpleNamespace(log_tail=lambda: "out of memory"),
     )  # fmt: skip
 
 
@@ -216,12 +216,12 @@ def test_up(monkeypatch, stand_in, spec, caplog):
     monkeypatch.setattr("anabranch.commands.up.bring_up", bring_up)
     left = stand_in("anabranch.commands.up.members_left", later())
     words = ["--dir=here", "--name=mine", *SETTINGS, "--host=127.0.0.3", "--port=7000", "--tls", *LEADS]
-    printed = everything("up", *words, besides=["--print-config"]).out
+    printed = everything("up", *words, "--write-budget-gb=50", besides=["--print-config"]).out
     assert printed == (
         f"run directory: here\nstatus page:   http://page\njoin with:     ANABRANCH_URL='{URL}' anabranch worker\n"
     )
     mine = spec.model_copy(update={"name": "mine"})
-    assert asked.pop() == (Path("here"), mine, "mine", LED, "127.0.0.3", 7000, True)
+    assert asked.pop() == (Path("here"), mine, "mine", replace(LED, write_budget_gb=50), "127.0.0.3", 7000, True)
     assert len(left) == 1, "a run that was stopped waits for its members"
     monkeypatch.setenv("ANABRANCH_ROUNDS__QUORUM", "5")
     typed("up", "--dir=here", "--payloads=none")

@@ -79,10 +79,11 @@ def test_the_layouts_in_the_documents_hold_what_is_said() -> None:
     """And not a tenth of a billion parameters more."""
     text, free = (Path(__file__).parents[2] / "docs/scale.md").read_text(), doctor.HEADROOM * 64e9
     rows = re.findall(r"^\| .*? \| ([\d.]+) \| ([\d.]+) \| `", text, re.MULTILINE)
-    layouts = [(1, (4, 16)), (1, (0, 0)), (4, (4, 16))]  # nodes, and workers whose contributions lie there
-    for row, (nodes, fleets) in zip(rows, layouts, strict=True):
-        for said, workers in zip(row, fleets, strict=True):
-            needed = [memory_needed(RunSpec(), int((float(said) + more) * 1e9), workers) for more in (0, 0.1)]
+    layouts = [(1, True), (1, False), (4, False)]  # nodes, and whether the synchronizer shares the machine
+    for row, (nodes, shared) in zip(rows, layouts, strict=True):
+        for said, workers in zip(row, (4, 16), strict=True):
+            cases = [(RunSpec(), int((float(said) + more) * 1e9), workers) for more in (0, 0.1)]
+            needed = [memory_needed(*case) + shared * doctor.merging_needed(*case) for case in cases]
             assert needed[0] <= nodes * free < needed[1], said
     besides = re.findall(r"(\d+) GB with (\d+)", text)
     assert len(besides) == 2
@@ -132,7 +133,8 @@ TWO_BYTES = parse_spec(
     {
         "rounds": {"fragments": 8, "inner_steps": 8, "in_flight": 1},
         "workers": {"codec": "bf16", "broadcast": "bf16"},
-        "limits": {"superseded_ttl_s": 60.0},
+        "merge": {"outer_momentum": 0.5},
+        "limits": {"superseded_ttl_s": 30.0},
         "checkpoint": {"keep": 3},
     }
 )  # a parameter, wherever it travels
@@ -143,7 +145,7 @@ def test_what_a_run_needs_in_figures(tmp_path: Path, monkeypatch: pytest.MonkeyP
     size = 10**9
     assert memory_needed(TWO_BYTES, size, 0) == 12 * size
     assert memory_needed(TWO_BYTES, size, 4) == 20 * size
-    assert memory_needed(TWO_BYTES, size, 4, step_s=0.75) == 38 * size, "ten versions in a minute"
+    assert memory_needed(TWO_BYTES, size, 4, step_s=0.75) == 28 * size, "five versions within the explicit TTL"
     needs = "1,000,000,000 parameters and 4 workers need up to 20 GB; "
     smaller = 'use a smaller workers.codec ("int4"), or --payloads for contributions'
     for info, finding in (
@@ -155,7 +157,7 @@ def test_what_a_run_needs_in_figures(tmp_path: Path, monkeypatch: pytest.MonkeyP
     ):
         ok, says, remedy = finding
         assert doctor._memory(info, TWO_BYTES, size, 4, None) == Check("memory", ok, needs + says, remedy)
-    merges = "the synchronizer needs up to 11 GB on its machine, or each of 4 others (`anabranch merger`) 8 GB"
+    merges = "the synchronizer needs up to 14.2 GB on its machine, or each of 4 others (`anabranch merger`) 8.25 GB"
     assert doctor._merging(TWO_BYTES, size, 4).says == merges
     travels = "2 GB up and 2 GB down per worker and 8 steps (rounds.inner_steps)"
     assert doctor._traffic(TWO_BYTES, size, None).says == travels
@@ -273,9 +275,10 @@ None access: this URL can do everything on this server, including erasing it and
 True permission: this user may read and write the run
 True latency: a round trip takes 2 ms (2 ms at worst)
 True clock: the server's clock and this one differ by 0.25 s
-False memory: 1,000,000,000 parameters and 4 workers need up to 38 GB, 19 GB on each of 2 nodes; maxmemory is 20 GB
+False memory: 1,000,000,000 parameters and 4 workers need up to 28 GB, 14 GB on each of 2 nodes; maxmemory is 15 GB
 True replica: 1 attached; one may be any amount behind
-None merging: the synchronizer needs up to 11 GB on its machine, or each of 4 others (`anabranch merger`) 8 GB
+None merging: the synchronizer needs up to 14.2 GB on its machine, or each of 4 others (`anabranch merger`) 8.25 GB
+None writes: about 463 TB per day: 461 TB for the append-only file, 2.3 TB for checkpoints (one every 5 min)
 None traffic: 1.2 TB up and 1.2 TB down per worker and hour
 True bandwidth: 8 Mbit/s up, 32 Mbit/s down: 33 min to send the whole model, 8 min to fetch it
 True disk: 1 TB are free in {folder}; the run takes up to {needed} there
@@ -299,7 +302,7 @@ async def test_everything_that_is_examined(tmp_path: Path, monkeypatch: pytest.M
         ahead_s=0.25,
         says={
             "execute_command ACL WHOAMI": "me", "execute_command": b"OK", "config_get": config,
-            "info memory": {"maxmemory": 20 * 10**9},
+            "info memory": {"maxmemory": 15 * 10**9},
         }
     )  # fmt: skip
     info: Any = {
@@ -307,7 +310,7 @@ async def test_everything_that_is_examined(tmp_path: Path, monkeypatch: pytest.M
         "cluster_enabled": 1, "connected_slaves": 1,
     }  # fmt: skip
     layout = SimpleNamespace(fragments=[SimpleNamespace(size=4 * 10**8), SimpleNamespace(size=6 * 10**8)])
-    record: Any = SimpleNamespace(spec=TWO_BYTES, layout=layout, homes=(3,))
+    record: Any = SimpleNamespace(spec=TWO_BYTES, layout=layout, homes=(3,), payloads="")
 
     @asynccontextmanager
     async def operator(url: RunUrl, *, check: bool) -> AsyncIterator[Any]:

@@ -12,8 +12,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -34,8 +33,9 @@ from anabranch.queue.server import aof
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.support.faults.lives import at_work, stored_run
 from tests.support.harness import make_spec, process
+from tests.support.up import Running, up
 from tests.support.wait import PATIENCE_S, wait_until, wait_until_sync
-from tests.support.zygote import Forked, run
+from tests.support.zygote import run
 
 
 class Stage:
@@ -105,55 +105,6 @@ async def test_whoever_leads_also_shows_reports_and_alerts(tmp_path: Path, monke
     with pytest.raises(UsageError, match="--alert-url"):
         async with leading.lead(url, spec, None, LeadOptions(alert_url="ops@example.org")):
             pass
-
-
-@dataclass
-class Running:
-    """An `anabranch up` process and what it printed."""
-
-    child: subprocess.Popen[str]
-    directory: Path
-    join: str
-    url: str
-    page: str
-    log: Path
-
-    def end(self) -> int:
-        self.child.send_signal(signal.SIGTERM)
-        return self.child.wait(timeout=PATIENCE_S)
-
-    def status(self) -> dict[str, Any]:
-        result = CliRunner().invoke(app, ["status", self.url, "--json"])
-        assert result.exit_code == 0, f"{result.output}\n{self.log.read_text()}"
-        shown: dict[str, Any] = json.loads(result.stdout)
-        return shown
-
-
-@contextmanager
-def up(directory: Path, *arguments: str, popen: type[subprocess.Popen[str]] = Forked) -> Iterator[Running]:
-    directory.parent.mkdir(parents=True, exist_ok=True)
-    log = directory.parent / "up.log"
-    with log.open("ab") as errors:
-        child = popen(
-            [sys.executable, "-m", "anabranch", "up", "--dir", str(directory), *arguments],
-            stdout=subprocess.PIPE,
-            stderr=errors,
-            text=True,
-            start_new_session=True,
-        )
-    try:
-        assert child.stdout is not None
-        lines = [child.stdout.readline() for _ in range(3)]
-        page = re.fullmatch(r"status page:   (http://\S+)\n", lines[1])
-        join = re.fullmatch(r"join with:     (ANABRANCH_URL='(\S+)' anabranch worker)\n", lines[2])
-        assert lines[0] == f"run directory: {directory}\n", log.read_text()
-        assert page is not None
-        assert join is not None
-        yield Running(child, directory, join.group(1), join.group(2), page.group(1), log)
-    finally:
-        if child.poll() is None:
-            child.kill()
-        child.communicate()
 
 
 @pytest.fixture(scope="module")

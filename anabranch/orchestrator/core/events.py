@@ -132,6 +132,7 @@ class InitFailed:
     incarnation: int
     reason: str
     entry: bytes
+    gone: bool = False  # The payload is missing, which need not be the sender's fault.
 
 
 @dataclass(frozen=True)

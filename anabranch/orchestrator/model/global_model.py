@@ -5,6 +5,7 @@ The core makes the decisions, and a `MergeBackend` does the work on tensors.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -41,6 +42,7 @@ class GlobalModel:
     description: Mapping[str, Any] = field(default_factory=dict)
     roster: Roster | None = None  # the merger processes
     suspect: bool = False  # The server may have lost data, so `load` verifies every byte.
+    bottleneck: Finding | None = None  # set while merging or storing limits the run
 
     def __post_init__(self) -> None:
         self.local = LocalBackend(self.spec, self.blobs, self.archive)
@@ -51,7 +53,7 @@ class GlobalModel:
 
     @property
     def trouble(self) -> Finding | None:
-        return self.roster.trouble if self.roster is not None else None
+        return (self.roster.trouble if self.roster is not None else None) or self.bottleneck
 
     def close(self) -> None:
         """Free the tensors now. A term's objects form reference cycles, which Python may collect much later."""
@@ -74,9 +76,11 @@ class GlobalModel:
 
     async def merge(self, order: Merge) -> tuple[Claim | None, str]:
         """Prepare a round's version. Return its blob reference, or None and the reason for failure."""
+        began = time.monotonic()
         new = await self._backend.merge(ModelVersions(self._layout(), self.versions, self.description), order)
         if isinstance(new, str):
             return None, new
+        new.merge_s = time.monotonic() - began - new.upload_s
         self.prepared[order.round] = new
         return new.theta_claim, ""
 

@@ -14,6 +14,7 @@ from anabranch.merge.fragments import Fragment, Layout
 from anabranch.merge.merger import inspect
 from anabranch.merge.names import Kind
 from anabranch.model import Float32, flatten, layout_for
+from anabranch.orchestrator.housekeeping.retention import SPARE_BYTES
 from anabranch.orchestrator.model.backend import ABSURD_NORM
 from anabranch.orchestrator.model.version import ModelVersions, Version
 from anabranch.orchestrator.model.version_store import VersionStore
@@ -46,6 +47,10 @@ async def from_worker(store: VersionStore, offer: messages.Init) -> ModelVersion
         described = messages.unpack(bytes(await store.blobs.get(offer.description, messages.DESCRIPTION_LIMIT)))
     if not isinstance(described, dict):
         raise MalformedMessage("the model's description is not a map")
+    if sum(claim.bytes for claim in claims) > SPARE_BYTES:
+        # The server would hold the model twice. If this process dies now, its successor requests the model again.
+        for claim in claims:
+            await store.blobs.delete(claim)
     return ModelVersions(layout, versions, described)
 
 

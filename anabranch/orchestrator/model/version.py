@@ -26,6 +26,8 @@ class Version:
     claims: dict[Part, messages.Claim] = field(default_factory=dict)
     exact: int = 0  # elements at the end that are never rounded
     given: memoryview | None = None  # the workers' copy if a difference led to it; None: Θ, rounded
+    merge_s: float = 0.0  # time to compute it, which includes the upload if a merger did
+    upload_s: float = 0.0
 
     @classmethod
     def stored(cls, claims: dict[Part, messages.Claim], exact: int) -> Version:

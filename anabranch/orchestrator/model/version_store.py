@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -40,12 +41,14 @@ class VersionStore:
             version.claims[what] = await self.blobs.put(SYNCHRONIZER, data, codec, ttl_s)
             stored.append(version.claims[what])
 
+        began = time.monotonic()
         async with self.blobs.keeping(stored, ttl_s):  # Hashing and sending overlap.
             tasks = [asyncio.create_task(put(what, *part), name=f"upload {what}") for what, part in parts.items()]
             try:
                 await asyncio.gather(*tasks)
             finally:
                 await end_tasks(*tasks)
+        version.upload_s = time.monotonic() - began
         return version
 
     async def upload_again(self, version: Version, only: Collection[Part] | None = None) -> None:

@@ -16,7 +16,7 @@ from anabranch.orchestrator.reporting.tape import Tape
 def status_snapshot(
     state: State, now: float, tape: Tape, history: History, replicas: Replicas, merging: Finding | None = None
 ) -> dict[str, Any]:
-    """`now` is the core's clock, and `merging` is the finding about mergers, if any."""
+    """`now` is the core's clock, and `merging` is the finding about mergers or the speed of merges, if any."""
     shown = view(state, now)
     found = [*shown["findings"], *(finding.plain() for finding in beside(tape, replicas, merging))]
     shown["findings"] = sorted(found, key=lambda finding: list(findings.KINDS).index(finding["kind"]))

@@ -15,6 +15,7 @@ from anabranch.orchestrator.core.ledger import COLUMNS
 from anabranch.orchestrator.core.port import Batch, Core
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.status import announcements, findings
+from anabranch.orchestrator.housekeeping.retention import Retention
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.version import LEADERS, MEMBERS, Version
 from anabranch.orchestrator.reporting.history import History
@@ -53,6 +54,7 @@ class BatchWriter:
         history: History | None = None,
         replicas: Replicas | None = None,
         outages: Outages | None = None,
+        retention: Retention | None = None,
     ) -> None:
         self._keys = keys
         self._core = core
@@ -62,6 +64,7 @@ class BatchWriter:
         self._history = history or History()
         self._replicas = replicas or Replicas()
         self._outages = outages
+        self._retention = retention
         self._records = Records(stored_state.pack_record)
         self._decided = False  # whether anything was decided since the last full write
         self.shown: dict[str, Any] | None = None  # the latest status snapshot
@@ -133,8 +136,20 @@ class BatchWriter:
             transaction.xadd(self._keys.tape, {"e": messages.pack(event)})
         if tape_events and not self._tape.failing:  # the stream keeps what the file lacks
             transaction.trim(self._keys.tape, state.spec.limits.tape_length)
+        if self._retention is not None:
+            self._drop_unneeded(self._retention, batch, now, transaction)
         self._store_state(batch, now, transaction, state)
         return transaction, tape_events
+
+    def _drop_unneeded(self, retention: Retention, batch: Batch, now: float, transaction: Transaction) -> None:
+        model, commits = self._global_model, [i for i in batch.instructions if isinstance(i, do.Commit)]
+        for commit in commits:
+            retention.add(model.versions[commit.fragment].theta_claim, commit.fragment, commit.version - 1, now)
+            if (difference := model.prepared[commit.round].claims.get("difference")) is not None:
+                retention.add(difference, commit.fragment, commit.version, now)
+        if commits or batch.everything:
+            for claim in retention.take_unneeded(self._core.state, now, model.store.being_read):
+                transaction.drop_blob(claim)
 
     def _write(self, instruction: do.Instruction, transaction: Transaction, state: State) -> None:
         keys = self._keys

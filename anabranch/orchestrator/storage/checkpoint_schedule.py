@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 
@@ -11,8 +12,25 @@ from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.events import Event, Saved
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.storage.checkpoints import Snapshot
+from anabranch.spec import RunSpec
 
+log = logging.getLogger("anabranch.checkpoint")
+
+DAY_S = 86_400
+BUDGET_SHARE = 0.8  # of the write budget, at most
 NO_PLACE = "this synchronizer has no checkpoint location; pass --dir or --checkpoints"
+
+
+def checkpoint_bytes(spec: RunSpec, size: int) -> int:
+    """Return the bytes that a checkpoint writes to a local disk, where unused momentum is a sparse file."""
+    return size * (8 if spec.merge.outer_momentum else 4)
+
+
+def interval_s(spec: RunSpec, size: int, budget: float, pinned: frozenset[str]) -> float | None:
+    """Return `checkpoint.every_s`, whose default is lengthened to fit a `budget` in bytes per day (0: unlimited)."""
+    if (every_s := spec.checkpoint.every_s) is None or not budget or "checkpoint.every_s" in pinned:
+        return every_s
+    return max(every_s, DAY_S * checkpoint_bytes(spec, size) / (BUDGET_SHARE * budget))
 
 
 class CheckpointSchedule:
@@ -41,18 +59,19 @@ class CheckpointSchedule:
         self._running.add(task)
         task.add_done_callback(self._running.discard)
 
-    def keep(self, every_s: float | None) -> None:
-        """Start a checkpoint every `every_s` seconds, unless that is None."""
-        if every_s is not None:
-            self._context.spawn(self._keep(every_s), "keep checkpoints")
+    def keep(self, every_s: Callable[[], float | None]) -> None:
+        """Start a checkpoint every `every_s()` seconds, unless that is None."""
+        self._context.spawn(self._keep(every_s), "keep checkpoints")
 
     async def finish(self) -> None:
         while self._running:
             await asyncio.wait(self._running)
 
-    async def _keep(self, every_s: float) -> None:
-        while True:
-            await asyncio.sleep(every_s)
+    async def _keep(self, every_s: Callable[[], float | None]) -> None:
+        while (wait_s := every_s()) is not None:
+            await asyncio.sleep(wait_s)
+            if (next_s := every_s()) != wait_s:
+                log.info("checkpoints are written every %.0f s, to stay within --write-budget-gb", next_s)
             await self.finish()  # Each pending checkpoint holds a whole model in memory.
             self.begin()
 

@@ -10,9 +10,9 @@ import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -26,9 +26,7 @@ from anabranch.checkpoints.tensors import HashedSink, begin_fragments, write_arr
 from anabranch.errors import CheckpointError
 from anabranch.merge.fragments import Layout
 from anabranch.orchestrator.core.state import State
-
-if TYPE_CHECKING:
-    from anabranch.orchestrator.model.version import Version
+from anabranch.orchestrator.model.version import Version
 
 __all__ = ["FOLDER", "Checkpoints", "Restored", "Snapshot", "complete_checkpoints", "take_snapshot"]
 
@@ -46,10 +44,22 @@ class Snapshot:
     state: bytes  # the core's records, members and ledger: opaque here
     bring: Callable[[int, Version], Version] | None = None  # fetches remote tensors; called in a thread
 
+    def single_use(self) -> Snapshot:
+        """Return a snapshot that frees each fragment once it is written, as merges replace them meanwhile."""
+        held, remote = {i: replace(v, given=None) for i, v in enumerate(self.versions) if v.is_here}, self.bring
+
+        def bring(index: int, version: Version) -> Version:
+            return held.pop(index) if index in held or remote is None else remote(index, version)
+
+        stubs = tuple(Version.stored({}, v.exact) if v.is_here else v for v in self.versions)
+        return replace(self, versions=stubs, bring=bring)
+
     def restored(self, location: str) -> Restored:
         """Return the snapshot as if it had been written and read back, sharing its arrays."""
         thetas = [version.theta for version in self.versions]
-        momenta = [v.momentum if v.momentum is not None else np.zeros_like(v.theta) for v in self.versions]
+        momenta = [
+            v.momentum if v.momentum is not None else np.zeros(v.theta.size, np.float32) for v in self.versions
+        ]
         given = [version.given for version in self.versions]
         claims = [{} if version.is_here else version.claims for version in self.versions]
         return Restored(location, self.manifest, self.layout, thetas, momenta, self.state, given, claims)
@@ -196,10 +206,17 @@ def _put_tensors(create: Create, snapshot: Snapshot) -> dict[str, dict[str, Any]
         sinks = {file: HashedSink(stack.enter_context(create(file))) for file in (THETA, MOMENTUM)}
         for sink in sinks.values():
             begin_fragments(sink, snapshot.layout)
+        zeros = 0  # bytes of momentum, written as late as possible so that the model is freed sooner
         for index, version in enumerate(snapshot.versions):
             here = version if version.is_here or snapshot.bring is None else snapshot.bring(index, version)
             write_array(sinks[THETA], here.theta)
-            write_array(sinks[MOMENTUM], here.momentum if here.momentum is not None else np.zeros_like(here.theta))
+            if here.momentum is None:
+                zeros += here.theta.nbytes
+            else:
+                sinks[MOMENTUM].write_zeros(zeros)
+                write_array(sinks[MOMENTUM], here.momentum)
+                zeros = 0
+        sinks[MOMENTUM].write_zeros(zeros)
     return {file: _entry(sink) for file, sink in sinks.items()}
 
 

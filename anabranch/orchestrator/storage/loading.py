@@ -223,7 +223,8 @@ async def put_back(
     state, history = state_of(copy, global_model.spec, nonce, now)
     given = copy.given or [None] * len(copy.thetas)
     claims = copy.claims or [{} for _ in copy.thetas]
-    tensors = zip(copy.thetas, copy.momenta, claims, copy.layout.fragments, given, strict=True)
+    momenta = [momentum if global_model.spec.merge.outer_momentum else None for momentum in copy.momenta]
+    tensors = zip(copy.thetas, momenta, claims, copy.layout.fragments, given, strict=True)
     versions = [Version(theta, momentum, of, planned.exact, held) for theta, momentum, of, planned, held in tensors]
     global_model.versions = await global_model.upload_all(versions, upload)
     global_model.description = copy.description

@@ -1,10 +1,11 @@
-"""Run a command that dies with its owner: `python -I -S _watchdog.py -- COMMAND [ARGUMENT ...]`.
+"""Run a command that dies with its owner: `python -I -S _watchdog.py [MARKER] -- COMMAND [ARGUMENT ...]`.
 
 The owner holds the only write end of a pipe that is this process's stdin. When the owner is gone, even by
 `kill -9`, the pipe reports end of file: the command gets SIGTERM and, after a grace period, SIGKILL. On Linux
 the kernel also kills the command when this process dies first. The first line on stdout is the command's pid;
 whatever follows is the command's own output. SIGTERM and SIGINT are passed on; the exit status is the
-command's (a command killed by a signal makes this process die of the same signal).
+command's (a command killed by a signal makes this process die of the same signal). If the file MARKER exists,
+the command saves its data on SIGTERM and gets a much longer grace period.
 
 Standard library only, and few imports: it starts in some 20 ms and stays small.
 """
@@ -18,6 +19,7 @@ import sys
 import time
 
 KILL_AFTER_S = 3.0
+SAVE_S = 1800.0
 PARENT_CHECK_S = 0.5
 _PR_SET_PDEATHSIG = 1
 
@@ -61,7 +63,7 @@ def _signal(child: int, number: int) -> None:
         os.kill(child, number)
 
 
-def _watch(child: int, wakeup: int) -> int:
+def _watch(child: int, wakeup: int, marker: str) -> int:
     """Wait for the child's end, passing signals on; end it when the owner goes. Returns its wait status."""
     owner = os.getppid()
     sources = [0, wakeup]
@@ -76,7 +78,7 @@ def _watch(child: int, wakeup: int) -> int:
         gone = (0 in ready and not os.read(0, 4096)) or os.getppid() != owner
         if gone and kill_at is None:
             _signal(child, signal.SIGTERM)
-            kill_at = time.monotonic() + KILL_AFTER_S
+            kill_at = time.monotonic() + (SAVE_S if os.path.exists(marker) else KILL_AFTER_S)
             sources = [wakeup]
         if kill_at is not None and time.monotonic() >= kill_at:
             _signal(child, signal.SIGKILL)
@@ -93,8 +95,9 @@ def _exit_like(status: int) -> None:
 
 
 def main(arguments: list[str]) -> None:
+    marker = arguments.pop(0) if arguments[1:2] == ["--"] else ""
     if arguments[:1] != ["--"] or len(arguments) < 2:
-        sys.exit("usage: _watchdog.py -- COMMAND [ARGUMENT ...]")
+        sys.exit("usage: _watchdog.py [MARKER] -- COMMAND [ARGUMENT ...]")
     wakeup, wakeup_end = os.pipe()
     os.set_blocking(wakeup_end, False)
     signal.set_wakeup_fd(wakeup_end)
@@ -104,7 +107,7 @@ def main(arguments: list[str]) -> None:
     child = os.fork()
     if child == 0:
         _become(arguments[1:], watchdog)
-    _exit_like(_watch(child, wakeup))
+    _exit_like(_watch(child, wakeup, marker))
 
 
 if __name__ == "__main__":

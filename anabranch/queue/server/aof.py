@@ -38,7 +38,7 @@ class Repaired:
 def size(data: Path) -> int:
     """Bytes that a server has to read from its folder when it starts."""
     total = 0
-    for file in (data / FOLDER).glob("*.aof"):
+    for file in (*(data / FOLDER).glob("*.aof"), *(data / FOLDER).glob("snapshot-*.rdb")):
         with suppress(FileNotFoundError):  # the server tidies up
             total += file.stat().st_size
     return total

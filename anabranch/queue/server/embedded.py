@@ -35,7 +35,8 @@ from redis.retry import Retry
 from anabranch._util import locks
 from anabranch.errors import ServerError
 from anabranch.queue.client import access
-from anabranch.queue.server import aof
+from anabranch.queue.server import aof, snapshot
+from anabranch.queue.server._watchdog import SAVE_S
 from anabranch.queue.server.program import ServerProgram, program_for, remember
 
 log = logging.getLogger("anabranch.server")
@@ -84,14 +85,14 @@ class ServerOptions:
     maxmemory_bytes: int | None = None
 
 
-def watchdog_command(argv: list[str]) -> list[str]:
+def watchdog_command(argv: list[str], marker: Path | None = None) -> list[str]:
     """The command that runs `argv` so that it dies with the process that starts it.
 
     Start it with a pipe as stdin and keep that open: its end of file ends the child. The first line on stdout
     is the child's pid, the rest its output; the exit status is the child's. Use `start_new_session=True`, so
-    that Ctrl-C reaches only the owner.
+    that Ctrl-C reaches only the owner. While the file `marker` exists, the child is given time to save its data.
     """
-    return [sys.executable, "-I", "-S", str(_WATCHDOG), "--", *argv]
+    return [sys.executable, "-I", "-S", str(_WATCHDOG), *([str(marker)] if marker else []), "--", *argv]
 
 
 class _UnreadableFile(ServerError):
@@ -110,6 +111,8 @@ class EmbeddedServer:
         self._dead: Future[int] = Future()
         self._pid: int | None = None
         self._unwanted = False  # the start was cancelled
+        self.appending = False  # whether the append-only file is on
+        self.was_suspended = False  # Its files may have been outdated when it died.
 
     @property
     def port(self) -> int:
@@ -150,6 +153,10 @@ class EmbeddedServer:
         return f"redis://{secret}{f'[{host}]' if ':' in host else host}:{self.port}/0"
 
     async def __aenter__(self) -> EmbeddedServer:
+        await self.start_async()
+        return self
+
+    async def start_async(self) -> None:
         starting = asyncio.get_running_loop().run_in_executor(None, self.start)
         try:
             await asyncio.shield(starting)
@@ -160,7 +167,6 @@ class EmbeddedServer:
             self._unwanted = False
             await asyncio.to_thread(self.stop)
             raise
-        return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -227,14 +233,14 @@ class EmbeddedServer:
         self.stop()
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """SIGTERM, wait, SIGKILL after `timeout_s` seconds. Does nothing when it is not running."""
+        """SIGTERM, wait, SIGKILL after `timeout_s` seconds unless it is saving. Does nothing if it has ended."""
         process = self._process
         if process is None:
             return
         if not self._dead.done():
             process.send_signal(signal.SIGTERM)  # the watchdog passes it on
             try:
-                self._dead.result(timeout_s)
+                self._dead.result(SAVE_S if (self.options.directory / snapshot.MARKER).exists() else timeout_s)
             except TimeoutError:
                 self.kill()
         if self._socket_folder is not None:
@@ -262,6 +268,28 @@ class EmbeddedServer:
             with contextlib.suppress(RedisError), self._client() as client:  # if it died, the next start sets it
                 client.config_set(_REWRITTEN_FROM, aof.rewritten_from(parameters))
 
+    def received_bytes(self) -> int:
+        """Return the bytes received since the start, nearly all of which a large run appends. Blocks."""
+        with self._client(STALLED_S) as client:
+            stats: Any = client.info("stats")
+        return int(stats["total_net_input_bytes"])
+
+    def suspend_appending(self) -> None:
+        """Write to disk only on exit, until the next start. Blocks; OSError if the server keeps appending."""
+        self.was_suspended = True
+        try:
+            with self._client(SAVE_S) as client:
+                snapshot.suspend_appending(client, self.options.directory)
+        except (OSError, RedisError):
+            self.resume_appending()
+            raise
+        self.appending = False
+
+    def resume_appending(self) -> None:
+        with self._client(SAVE_S) as client:
+            snapshot.resume_appending(client)
+        self.appending = True
+
     def log_tail(self, since: int = 0) -> str:
         """The last lines of the server's log, from a position on."""
         try:
@@ -280,14 +308,16 @@ class EmbeddedServer:
             self._socket = self._socket_path(directory) if self.options.unix_socket else None
             config = directory / "valkey.conf"
             _write_private(config, self._config(directory))
-            if self.options.appendfsync != "off":
+            self.appending = self.options.appendfsync != "off"
+            if self.appending:
+                snapshot.adopt(directory)
                 remember(directory, program)
             with open(directory / LOG_NAME, "ab") as log:
                 log_start = log.tell()
                 self._dead = Future()
                 self._pid = None
                 process = subprocess.Popen(
-                    watchdog_command([str(program.path), str(config)]),
+                    watchdog_command([str(program.path), str(config)], directory / snapshot.MARKER),
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
                     stderr=log,
@@ -364,13 +394,15 @@ class EmbeddedServer:
             return "silent"
         return "loading" if answer["loading"] else "ready"
 
-    def _client(self) -> redis.Redis:
+    def _client(self, timeout_s: float = 1.0) -> redis.Redis:
         at = (
             {"unix_socket_path": str(self._socket)}
             if self._socket
             else {"host": address_of(self.options.host), "port": self.port}
         )
-        return redis.Redis(**at, password=self.options.password, socket_timeout=1.0, retry=Retry(NoBackoff(), 0))
+        return redis.Redis(
+            **at, password=self.options.password, socket_timeout=timeout_s, retry=Retry(NoBackoff(), 0)
+        )
 
     def _socket_path(self, directory: Path) -> Path:
         path = directory / "valkey.sock"
@@ -391,6 +423,7 @@ class EmbeddedServer:
             ("daemonize", "no"),
             ("io-threads", "1"),
             ("save", ""),
+            ("rdbcompression", "no"),  # Weights do not compress.
             ("maxmemory-policy", "noeviction"),
             ("protected-mode", "no" if options.password else "yes"),
             ("client-output-buffer-limit", f"replica {_replica_bytes()} 0 0"),
@@ -480,6 +513,19 @@ def _lock(directory: Path, timeout_s: float) -> int:
             raise ServerError(f"another server is running on {directory}: stop it, or choose another folder")
         time.sleep(_POLL_S)
     return lock
+
+
+async def wait_until_saved(directory: Path) -> None:
+    """Wait for the server of a killed owner, which holds its port and folder until it has saved its snapshot."""
+    deadline, log_at = time.monotonic() + SAVE_S, 0.0
+    while (directory / snapshot.MARKER).exists() and (now := time.monotonic()) < deadline:
+        with contextlib.suppress(ServerError):
+            os.close(_lock(directory, 0.0))
+            return
+        if now >= log_at:
+            log_at = now + SAID_AGAIN_S
+            log.info("waiting for the previous server to save its data in %s", directory)
+        await asyncio.sleep(_POLL_S)
 
 
 def free_port(host: str) -> int:

@@ -311,7 +311,7 @@ async def test_a_slow_place_does_not_pile_up_models() -> None:
 
     context: Any = SimpleNamespace(checkpoints=SimpleNamespace(write=write), spawn=spawn)
     model: Any = SimpleNamespace(store=SimpleNamespace(reading=lambda _: nullcontext()))
-    CheckpointSchedule(context, asyncio.Queue(), take, model).keep(0.0)
+    CheckpointSchedule(context, asyncio.Queue(), take, model).keep(lambda: 0.0)
     for _ in range(50):  # it is due each time
         await asyncio.sleep(0)
     assert len(taken) == 1

@@ -390,6 +390,7 @@ async def test_before_its_start_nothing_can_be_said_of_a_server(tmp_path: Path) 
 @pytest.mark.parametrize("kept", [True, False])
 def test_every_setting_of_a_server_is_written_down(tmp_path: Path, kept: bool) -> None:
     everywhere = {
+        "rdbcompression": "no",
         "dir": str(tmp_path), "logfile": f"{tmp_path}/valkey.log", "loglevel": "notice", "daemonize": "no",
         "io-threads": "1", "save": "", "maxmemory-policy": "noeviction", "repl-backlog-size": str(256 << 20),
         "client-output-buffer-limit": f"replica {embedded._replica_bytes()} 0 0",

@@ -65,11 +65,11 @@ class Machine:
 )
 def test_a_command_ends_with_its_owner(happens, ends_at, killed, monkeypatch):
     machine = Machine(monkeypatch, happens, ends_at)
-    assert _watchdog._watch(CHILD, WAKEUP) == 9
+    assert _watchdog._watch(CHILD, WAKEUP, "") == 9
     assert machine.killed == killed
 
 
 @pytest.mark.parametrize("words", [[], ["--"], ["sleep", "1"]])
 def test_without_a_command_it_says_how_it_is_used(words):
-    with pytest.raises(SystemExit, match=r"usage: _watchdog\.py -- COMMAND"):
+    with pytest.raises(SystemExit, match=r"usage: _watchdog\.py \[MARKER\] -- COMMAND"):
         _watchdog.main(words)

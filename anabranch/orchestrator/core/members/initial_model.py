@@ -32,7 +32,10 @@ def failed(state: State, event: InitFailed) -> Iterator[Instruction]:
     if event.incarnation == state.asked_init:
         state.asked_init = 0
     yield Note(f"initial weights of {name} refused: {event.reason}", "refused", {"name": name})
-    if giver is not None:
+    if giver is not None and event.gone:
+        giver.expelled = True  # An incarnation offers only once. The worker rejoins when this one is closed.
+        yield from leaving.go(state, giver, f"{name} must rejoin and send its initial weights again")
+    elif giver is not None:
         yield from joining.expel(state, giver, f"its initial weights cannot be used: {event.reason}")
     yield from leaving.ask_for_init(state)
 

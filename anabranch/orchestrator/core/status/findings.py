@@ -42,6 +42,8 @@ KINDS: dict[str, Tone] = {
     "dataset size": "warn",
     "wasted work": "warn",
     "unsettled work": "warn",
+    "slow merging": "warn",
+    "slow storage": "warn",
     "slow network": "warn",
     "wrong books": "warn",
     "stuck worker": "warn",

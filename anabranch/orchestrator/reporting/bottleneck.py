@@ -1,0 +1,46 @@
+"""Detects that merging or storing versions, and not the workers' links, limits how often the run synchronizes."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+
+from anabranch._util.values import brief
+from anabranch.orchestrator.core.rounds.grace import SPARE
+from anabranch.orchestrator.core.rounds.inner_steps import CHOICES
+from anabranch.orchestrator.core.state import State
+from anabranch.orchestrator.core.status.findings import Finding
+
+KEPT = 2  # samples per fragment; the fastest counts, which filters out stalls
+LEAST_S = 0.1  # Faster rounds are dominated by fixed costs, which the remedies do not lower.
+SHARE = 0.25  # With a smaller share of the round or of H, the cause lies elsewhere.
+
+
+class Bottleneck:
+    def __init__(self) -> None:
+        self._samples = defaultdict[int, deque[tuple[float, float]]](lambda: deque(maxlen=KEPT))
+
+    def committed(self, fragment: int, merging_s: float, storing_s: float) -> None:
+        self._samples[fragment].append((merging_s, storing_s))
+
+    def finding(self, state: State) -> Finding | None:
+        rounds, step_s = state.pacing, state.averages.step_s
+        best = [min(samples, key=sum) for samples in self._samples.values() if len(samples) == KEPT]
+        training = not (state.paused or state.stopped) and any(m.live and m.is_worker for m in state.members.values())
+        if not step_s or not training or len(best) < rounds.fragments:
+            return None
+        merging_s, storing_s = (sum(column) / len(best) for column in zip(*best, strict=True))
+        steps = rounds.fragments * (merging_s + storing_s) / (rounds.in_flight * step_s)
+        if merging_s + storing_s < max(LEAST_S, SHARE * state.averages.takes_s):
+            return None
+        if steps > rounds.inner_steps:
+            effect = f"stretches a cycle to at least {steps:.0f} steps (H = {rounds.inner_steps})"
+        elif rounds.adaptive and CHOICES[0] < min(rounds.inner_steps, SPARE * steps) >= SHARE * rounds.inner_steps:
+            effect = f"forces H up to {rounds.inner_steps}"
+        else:
+            return None
+        times = f"a fragment takes {brief(merging_s)} s to merge and {brief(storing_s)} s to store"
+        if storing_s > merging_s:
+            remedy = "give the server a faster disk or a faster link to the synchronizer; see anabranch doctor URL"
+            return Finding("slow storage", f"the server {effect}: {times}", remedy)
+        remedy = "give it more cores, or merge on more machines: anabranch merger URL"
+        return Finding("slow merging", f"the synchronizer's CPU {effect}: {times}", remedy)
