@@ -78,7 +78,7 @@ def _watch(child: int, wakeup: int, marker: str) -> int:
         gone = (0 in ready and not os.read(0, 4096)) or os.getppid() != owner
         if gone and kill_at is None:
             _signal(child, signal.SIGTERM)
-            kill_at = time.monotonic() + (SAVE_S if os.path.exists(marker) else KILL_AFTER_S)
+            kill_at = time.monotonic() + (SAVE_S if marker and os.path.exists(marker) else KILL_AFTER_S)
             sources = [wakeup]
         if kill_at is not None and time.monotonic() >= kill_at:
             _signal(child, signal.SIGKILL)
