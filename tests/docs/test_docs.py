@@ -126,3 +126,20 @@ def test_links_to_a_heading_lead_to_one(document: Path) -> None:
     for target, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#([^)]+)\)", document.read_text()):
         there = document.parent / target if target else document
         assert anchor in _anchors(there), f"{document.name}: {target}#{anchor}"
+
+
+def test_the_hand_written_manual_stays_short() -> None:
+    text = "\n".join(path.read_text() for path in DOCUMENTS)
+    assert len(re.sub(r"<!-- ([\w ]+): begin -->.*?<!-- \1: end -->", "", text, flags=re.DOTALL).split()) <= 22_000
+
+
+def test_the_readme_links_every_page() -> None:
+    readme = (ROOT / "README.md").read_text()
+    assert not [page.name for page in ROOT.glob("docs/*.md") if f"(docs/{page.name})" not in readme]
+
+
+def test_nothing_installs_the_project_by_its_bare_name() -> None:
+    """The project is not on PyPI, where that name could be anybody's package."""
+    bare = re.compile(r"pip install (-\S+ )*['\"]?anabranch(?!\S* @ )")
+    files = [*DOCUMENTS, *ROOT.glob("anabranch/**/*.py"), *ROOT.glob("examples/*.*"), *ROOT.glob("deploy/*")]
+    assert not [path for path in files if bare.search(path.read_text())]
