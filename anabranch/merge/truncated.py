@@ -47,7 +47,7 @@ def _lift(top: _Strongest, terms: Terms) -> _Gains:
     spectrum in order. As in the exact rule, contested directions are damped and the norm grows by less than √2."""
     common = float(max(1 - top.squares.sum() + RANK * top.squares[0], MOST_GAIN**-2) ** -0.5)
     gains = np.maximum(common * np.sqrt(top.squares[0] / top.squares), 1)
-    to_rms = np.maximum(top.squares * top.side, MOST_GAIN**-2) ** -0.5
+    to_rms = np.maximum(top.squares * top.side, MOST_GAIN**-2) ** np.float32(-0.5)
     damp(gains, to_rms, top.left[-CHECKED:].copy(), top.right[-CHECKED:], terms)
     return gains, common
 

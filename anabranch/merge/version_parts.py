@@ -91,6 +91,7 @@ def stored_parts(
 ) -> dict[Part, tuple[str, memoryview]]:
     """Return each stored part's codec and bytes. `halved` sends workers bf16; `given` is their copy under int4."""
     found: dict[Part, tuple[str, memoryview]] = {}
+    kernels_for(theta.size)  # Load them with version 0: a slow first round would raise H.
     if given is not None:
         found |= {"theta": ("bf16", given), "rest": (LACK, lack(theta, given, exact, map_blocks=map_blocks))}
     elif halved:

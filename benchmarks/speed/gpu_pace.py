@@ -13,11 +13,12 @@ from typing import NamedTuple
 
 import psutil
 
+from anabranch.commands.sizing import checkpoint_writes
+from anabranch.orchestrator.options import GB, WRITE_BUDGET_GB
+from anabranch.orchestrator.storage.checkpoint_schedule import DAY_S, interval_s
 from anabranch.spec import RunSpec
 from benchmarks.common import live, machine, paced_worker
 from benchmarks.common.rows import Row
-
-DAY_S = 86400
 
 
 class Case(NamedTuple):
@@ -48,6 +49,8 @@ def measure(case: Case, settings: dict[str, str] | None = None) -> dict[str, flo
     size = paced_worker.parameters(case.model)
     with live.run_with(settings or {}) as run, paced_worker.workers(run, *case[:3]) as log:
         time.sleep(case.seconds / 2)
+        if case.model != "tiny":  # Measure the steady state, after the write budget has taken effect.
+            live.until(lambda: "is suspended" in (run.directory / "log").read_text(), "the budget applies", 300)
         began, before = time.time(), usage(run.pid)
         time.sleep(case.seconds)
         live.until(lambda: any(event["time"] > began for event in run.tape("merged")), "a fragment is merged")
@@ -88,7 +91,8 @@ def _rows(case: Case) -> Iterator[Row]:
         merged,
     )
     # No checkpoint falls into so short a run.
-    saved = 4 * size * DAY_S / RunSpec().checkpoint.every_s / 1e12
+    every_s = interval_s(RunSpec(), size, WRITE_BUDGET_GB * GB, frozenset())
+    saved = checkpoint_writes(RunSpec(), size, every_s) / 1e12
     disk = f"{found['tb']:.3f} measured, {saved:.2f} computed for checkpoints"
     yield Row(f"{name}: disk writes", round(found["tb"] + saved, 2), "TB/day", 0.3, "most", measured=disk)
     yield Row(f"{name}: training blocked", round(found["blocked"], 1), "%", measured="parameters on the CPU")

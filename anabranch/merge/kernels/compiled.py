@@ -8,34 +8,49 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 import numba
 import numpy as np
 from numpy import float32, int32, uint8, uint16, uint32
 
 Array = Any  # numba's scalar types do not match numpy's annotations
+Kernel = Callable[..., Any]
 
 
-def _compiled(function: Callable[..., Any]) -> Callable[..., Any]:
-    compiled = numba.njit(function, nogil=True, error_model="numpy", inline="always")
-    with suppress(RuntimeError):  # Without a writable cache folder, each process compiles for a few seconds.
-        compiled.enable_caching()
-    return compiled
+def _compiled(inputs: str, outputs: str) -> Callable[[Kernel], Kernel]:
+    """Compile at import, so that no round pays for it. An array is given as `dtype:dimensions`."""
+    signature = tuple(
+        numba.types.Array(getattr(numba, array[:-2]), int(array[-1]), "C", readonly=readonly, aligned=False)
+        for arrays, readonly in ((inputs, True), (outputs, False))
+        for array in arrays.split()
+    )
+
+    def compile_now(function: Kernel) -> Kernel:
+        build = partial(numba.njit, [signature], nogil=True, error_model="numpy")
+        with suppress(RuntimeError, OSError):  # There may be no writable folder for the cache.
+            return cast("Kernel", build(cache=True)(function))
+        return cast("Kernel", build()(function))
+
+    return compile_now
 
 
-@_compiled
+_inlined: Callable[[Kernel], Kernel] = numba.njit(inline="always")
+
+
+@_inlined
 def _widen(half: Array) -> Array:
     return uint32(uint32(half) << uint32(16)).view(float32)
 
 
-@_compiled
+@_inlined
 def _narrow(value: Array) -> Array:
     """Round to bfloat16, with ties away from zero."""
     return uint16(uint32(float32(value).view(uint32) + uint32(0x8000)) >> uint32(16))
 
 
-@_compiled
+@_compiled("u2:1 u1:2", "f4:2")
 def decode(scales: Array, codes: Array, out: Array) -> None:
     packed, flat = codes.reshape(-1), out.reshape(-1)
     for i in range(len(packed)):
@@ -47,7 +62,7 @@ def decode(scales: Array, codes: Array, out: Array) -> None:
             out[group, i] *= step
 
 
-@_compiled
+@_compiled("f4:2", "u2:1 u1:2 f4:2")
 def encode(values: Array, scales: Array, codes: Array, levels: Array) -> None:
     for group in range(len(scales)):
         largest = uint32(0)
@@ -66,25 +81,25 @@ def encode(values: Array, scales: Array, codes: Array, levels: Array) -> None:
         packed[i] = uint8(float32(pair).view(uint32))
 
 
-@_compiled
+@_compiled("f4:1 u2:1", "f4:1")
 def subtract(theta: Array, halves: Array, out: Array) -> None:
     for i in range(len(out)):
         out[i] = theta[i] - _widen(halves[i])
 
 
-@_compiled
+@_compiled("u2:1 f4:1", "u2:1")
 def advance(old: Array, step: Array, new: Array) -> None:
     for i in range(len(new)):
         new[i] = _narrow(_widen(old[i]) + step[i])
 
 
-@_compiled
+@_compiled("f4:1 u2:1", "u2:1")
 def residual(theta: Array, halves: Array, rest: Array) -> None:
     for i in range(len(rest)):
         rest[i] = _narrow(theta[i] - _widen(halves[i]))
 
 
-@_compiled
+@_compiled("u2:1 u2:1", "f4:1")
 def combine(halves: Array, rest: Array, out: Array) -> None:
     for i in range(len(out)):
         out[i] = _widen(halves[i]) + _widen(rest[i])
