@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import sys
 from importlib.util import find_spec
 
 from anabranch.errors import AnabranchError, UsageError
@@ -37,7 +38,19 @@ def one_line(error: BaseException) -> str | None:
         where = ", ".join(str(path) for path in (error.filename, error.filename2) if path is not None)
         what = f"{where}: {error.strerror}" if where and error.strerror else str(error) or type(error).__name__
         return f"{what}; {_REMEDIES.get(error.errno or 0, '`anabranch --debug …` shows the traceback')}"
-    return None
+    return _out_of_memory(error) if sys.modules.get("torch") else None
+
+
+def _out_of_memory(error: BaseException) -> str | None:
+    from anabranch.workers.model.devices import is_out_of_memory
+
+    if not is_out_of_memory(error):
+        return None
+    detail = str(error).partition("\n")[0] or type(error).__name__
+    return (
+        f"there is not enough memory ({detail:.200}); free some or choose another device. "
+        "A worker needs less with a smaller --batch, --batch auto or --offload-base"
+    )
 
 
 def require(package: str) -> None:

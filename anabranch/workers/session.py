@@ -120,6 +120,8 @@ class Session(Participation):
         self._background = Background(self._client, self._prepare, self._wake)
         yields = serving is not None and serving.yields
         self._rests = Rests(duty, self._client.vitals, self._wake, self._answer, yields=yields)
+        self._idles = duty < 1 or yields
+        self._store: TorchStore | None = None
         self._companion = companion or Companion()
         self._diary = diary
         self._noted: Incarnation | None = None
@@ -324,6 +326,7 @@ class Session(Participation):
     def step(self, tokens: SupportsInt, loss: torch.Tensor | float | None = None) -> None:
         count, loss = whole("tokens", tokens, most=STEP_TOKENS), one_value("loss", loss)
         self._background.check()
+        loss = self._await_device(loss)
         now = time.monotonic()
         trained_s = now - self._last
         vitals = self._client.vitals
@@ -341,6 +344,19 @@ class Session(Participation):
         vitals.life_s = done - self._began
         self._last = done
         self._background.call_soon(self._client.progressed)
+
+    def _await_device(self, loss: torch.Tensor | float | None) -> torch.Tensor | float | None:
+        """Wait once for an accelerator if this boundary needs its results or the step's duration. Return the loss.
+
+        The wait is training time, so it must come before the clock is read.
+        """
+        if self._store is None or not self._store.accelerators:
+            return loss
+        unread = loss if isinstance(loss, torch.Tensor) and self.wants_loss else None
+        learner = self._life().learner
+        needed = self._idles or unread is not None or learner.has_versions
+        read = self._store.wait(learner.awaited(), unread) if needed else None
+        return read if isinstance(loss, torch.Tensor) else loss
 
     def skip(self) -> None:
         self._background.check()
@@ -451,7 +467,7 @@ class Session(Participation):
             log.info("%d buffers are synchronized (%.3g MB; merge.buffers)", len(self._buffers), size_mb)
         if (wished := record.spec.rounds.fragments) > (count := len(layout.fragments)):
             log.info("the model has only %d tensors, each a fragment, although rounds.fragments = %d", count, wished)
-        own = TorchStore(
+        own = self._store = TorchStore(
             self._model,
             layout,
             self._buffers,
@@ -489,6 +505,8 @@ class Session(Participation):
             self._background.call_soon(partial(life.outbox.submit, item))
 
         adopted = life.learner.boundary(self._client.vitals.loss, send, step_s)
+        if self._store is not None:
+            self._store.known_finite.clear()
         self._companion.adopted(adopted)
         if adopted:
             self._background.call_soon(self._client.progressed)

@@ -22,7 +22,7 @@ import torch
 from anabranch._util.loops import leaf
 from anabranch._version import VERSION
 from anabranch.errors import UsageError
-from anabranch.workers.process.fit import choose_device, describe
+from anabranch.workers.process.fit import choose_device, describe, make_current
 from benchmarks.common.machine import cores, processor
 from gpu_check.common import FULL, QUICK, Bench, CheckFailed, Figures
 from gpu_check.live import check_island, check_two_workers, check_worker
@@ -49,6 +49,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     try:
         device = choose_device(options.device or "auto")
+        make_current(device)
     except UsageError as error:
         return _nothing_to_check(str(error))
     if device.type == "cpu" and options.device is None:

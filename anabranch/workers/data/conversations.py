@@ -67,6 +67,10 @@ class Conversations:
     def __len__(self) -> int:
         return len(self._items)
 
+    def longest(self, count: int) -> Indices:
+        """Return the items of the batch that needs the most memory, for `--batch auto`."""
+        return np.argsort([inputs.size for inputs, _ in self._items])[-count:]
+
     def batch(self, indices: Indices, epoch: int) -> AnswerBatch:
         chosen = [self._items[int(index)] for index in indices]
         longest = max(inputs.size for inputs, _ in chosen)

@@ -34,6 +34,7 @@ class Membership:
         duty: float,
         warm_start: bool,
         on_adopt: OnAdopt | None,
+        offload_base: bool = False,
         reseed: bool = True,
         final_s: float = FINAL_S,
     ) -> None:
@@ -43,7 +44,8 @@ class Membership:
         self._url = url
         duty = real("duty", duty, above=0, most=1)
         self._options: dict[str, Any] = {
-            "name": name, "label": label, "duty": duty, "warm_start": warm_start, "on_adopt": on_adopt
+            "name": name, "label": label, "duty": duty, "warm_start": warm_start, "on_adopt": on_adopt,
+            "offload_base": offload_base,
         }  # fmt: skip
         self._heeding = ExitStack()  # holds the signal handlers during training
 

@@ -150,6 +150,20 @@ class Learner:
 
     # --- the training thread ------------------------------------------------------------------------------
 
+    @property
+    def has_versions(self) -> bool:
+        """Whether a version is queued for the next boundary."""
+        with self._lock:
+            return bool(self._versions)
+
+    def awaited(self) -> list[int]:
+        """List the fragments with a new version that is queued, or is likely to arrive before the next boundary."""
+        with self._lock:
+            known = {*self._versions, *self._copies, *self._parcels}
+        return [
+            fragment for fragment in range(len(self.ledger)) if fragment in known or not self.ledger.idle(fragment)
+        ]
+
     def boundary(
         self, loss: float | None, send: Callable[[Outgoing | DeclinedCall], None], step_s: float = 0.0
     ) -> list[int]:

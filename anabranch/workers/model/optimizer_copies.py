@@ -15,13 +15,13 @@ import inspect
 import logging
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
 from anabranch.errors import UsageError
+from anabranch.workers.model.devices import forked_rng
 from anabranch.workers.model.tensors import is_sharded, local
 
 log = logging.getLogger("anabranch.worker")
@@ -85,7 +85,8 @@ class Adopter:
                 change = new.to(live.device).float() - live.detach().float()
                 live.copy_(new)
                 self.copies.move(parameter, change)
-                changes[name] = change
+                if self._on_adopt is not None:
+                    changes[name] = change
             else:
                 live.copy_(new)
         if self._on_adopt is not None:
@@ -114,7 +115,7 @@ def find_copies(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Opt
     if kind.__module__.startswith(_KNOWN):
         return Copies(optimizer, _OF_TORCH.get(kind.__name__, frozenset()), masters)
     try:
-        with _undisturbed(parameters):
+        with forked_rng(parameters):
             roots, left = _try_out(parameters, optimizer)
     except Exception as error:  # a failed probe must not prevent training
         log.warning(
@@ -378,11 +379,3 @@ def in_training(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
     if callable(train := getattr(optimizer, "train", None)):
         train()
     return optimizer
-
-
-@contextmanager
-def _undisturbed(parameters: list[torch.nn.Parameter]) -> Iterator[None]:
-    """Preserve the user's random number generators."""
-    devices = sorted({p.device.index or 0 for p in parameters if p.device.type == "cuda"})
-    with torch.random.fork_rng(devices=devices):
-        yield

@@ -231,8 +231,21 @@ def forget_spoilt(
     spoilt = [place for place, is_finite in enumerate(finite) if not is_finite]
     for place in spoilt:
         fresh = _fresh(optimizer, *parameters[place], kept[place])
-        kept[place].update({key: value for key, value in fresh.items() if key not in copies})
+        for key in fresh.keys() - copies:
+            kept[place][key] = _overwritten(kept[place].get(key), fresh[key])
     return len(spoilt)
+
+
+@torch.no_grad()
+def _overwritten(old: Any, new: Any) -> Any:
+    """Write a tensor in place if possible, because a captured CUDA graph keeps using its address."""
+    if (
+        isinstance(old, torch.Tensor)
+        and type(old) is type(new)
+        and (old.shape, old.layout) == (new.shape, new.layout)
+    ):
+        return old.copy_(new)
+    return new
 
 
 def _fresh(

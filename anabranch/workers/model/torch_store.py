@@ -1,27 +1,29 @@
-"""A torch model as a `ParameterStore`: Δ is computed on the model's device, transfers are flat fragments."""
+"""A torch model as a `ParameterStore`: Δ is computed on each tensor's device, and transferred as float32."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from anabranch.merge.fragments import Fragment, Layout, TensorSpec
 from anabranch.workers.member.adoption import Float32
+from anabranch.workers.model.devices import accelerators
 from anabranch.workers.model.optimizer_copies import Adopter
 from anabranch.workers.model.tensors import Buffer, local, reshard, trainable
 
 log = logging.getLogger("anabranch.worker")
 
-_Change = Callable[[torch.Tensor, int, int], torch.Tensor]
-"""Maps a parameter and its start and stop in the fragment to its new flat value."""
+_Change = Callable[[torch.Tensor, torch.Tensor, torch.Tensor, slice], torch.Tensor]
+"""Maps a flat parameter, its old base, its new base and its place in the fragment to its new value."""
 
 
 class TorchStore:
-    """Keeps one flat float32 base per fragment: 4 extra bytes per parameter, on the device or the host.
+    """Keeps a flat float32 base of each tensor: 4 extra bytes per parameter, on its device or on the host.
 
     A half-precision parameter rounds adopted values, so its base is rounded too, and Δ is exactly zero until it
     trains. Buffers hold no unmerged work and are overwritten under every policy. For a sharded model, fragments
@@ -37,7 +39,7 @@ class TorchStore:
         offload_base: bool = False,
         adopter: Adopter | None = None,
     ) -> None:
-        """With `offload_base`, bases stay on the host and move to the device one fragment at a time."""
+        """With `offload_base`, bases stay on the host and move to the device one tensor at a time."""
         named, buffers = dict(trainable(model)), buffers or {}
         whole, layout = layout, _share_of(layout, named)
         self.is_whole = layout == whole
@@ -48,8 +50,8 @@ class TorchStore:
             for found in (fragment.segments for fragment in layout.fragments)
         ]
         self._buffers = [
-            [(buffers[tensor.name], start, stop) for tensor, start, stop in fragment.buffers]
-            for fragment in layout.fragments
+            [(buffers[tensor.name], slice(start - f.weights, stop - f.weights)) for tensor, start, stop in f.buffers]
+            for f in layout.fragments
         ]
         if rounded := [name for name, p in named.items() if p.dtype.itemsize < torch.float32.itemsize]:
             log.warning(
@@ -57,28 +59,37 @@ class TorchStore:
                 "than their spacing; use float32 parameters with autocast", len(rounded), rounded[0],
             )  # fmt: skip
         self._adopter = adopter or Adopter()
-        self._first = next(iter(named.values()))
-        where = torch.device("cpu") if offload_base else self._device
-        self._bases = [torch.empty(fragment.size, device=where) for fragment in layout.fragments]
+        self._fragments = layout.fragments
+        self._offload_base = offload_base
+        self._bases: dict[str, torch.Tensor] = {}  # by parameter name, once adopted
+        self._buffer_bases = [torch.zeros(f.exact, dtype=torch.float32, device="cpu") for f in layout.fragments]
+        self.known_finite: set[int] = set()  # fragments checked by `wait`; its caller clears this before training
 
     @property
-    def _device(self) -> torch.device:
-        """The model's current device, which may change after joining."""
-        return self._first.device
+    def accelerators(self) -> set[torch.device]:
+        """The model's current devices other than the CPU, which may change after joining."""
+        return accelerators(part[1] for parts in self._parts for part in parts)
+
+    @torch.no_grad()
+    def wait(self, fragments: Sequence[int], loss: torch.Tensor | None) -> float | None:
+        """With a single transfer, wait for all accelerators, check that `fragments` are finite, and read `loss`."""
+        marks = [torch.zeros((), device=device) for device in self.accelerators]
+        groups = [*map(self._tensors, fragments), marks if loss is None else [*marks, local(loss)]]
+        *sums, read = torch.stack([_sum(group, marks[0].device) for group in groups]).cpu().tolist()
+        self.known_finite = {fragment for fragment, total in zip(fragments, sums, strict=True) if np.isfinite(total)}
+        return None if loss is None else float(read)
 
     @torch.no_grad()
     def delta(self, fragment: int) -> Float32:
-        kept = self._bases[fragment].to(self._device)
-        result = _room(kept.numel(), self._device)
-        for _, parameter, start, stop in self._parts[fragment]:
-            live = local(parameter).detach().reshape(-1).to(self._device)
-            if live.dtype == torch.float64:  # rounded once, and after the difference was taken
-                result[start:stop] = kept[start:stop].double() - live
-            else:
-                torch.sub(kept[start:stop], live.float(), out=result[start:stop])
-        for buffer, start, stop in self._buffers[fragment]:
-            there = buffer.value
-            result[start:stop] = 0 if there is None else kept[start:stop] - self._flat(there)
+        result = _room(self._fragments[fragment].size, self._staging(fragment))
+        for name, parameter, start, stop in self._parts[fragment]:
+            live = local(parameter).detach().reshape(-1)
+            base = self._bases[name].to(live.device, torch.float32)
+            if live.dtype == torch.float32 and live.device == result.device:
+                torch.sub(base, live, out=result[start:stop])
+            else:  # A float64 parameter is rounded once, after the subtraction.
+                result[start:stop] = base - live
+        self._buffer_delta(fragment, result[self._fragments[fragment].weights :])
         return _to_numpy(result)
 
     def snapshot(self, fragment: int) -> Float32:
@@ -89,85 +100,102 @@ class TorchStore:
 
     @torch.no_grad()
     def load(self, fragment: int, theta: Float32) -> None:
-        new = self._on_device(theta)
-        self._put(fragment, lambda parameter, start, stop: new[start:stop])
+        new = self._staged(fragment, theta)
+        self._put((name, p, new[start:stop]) for name, p, start, stop in self._parts[fragment])
         self._set_base(fragment, new)
 
     @torch.no_grad()
     def blend(self, fragment: int, theta: Float32, alpha: float) -> bool:
-        new = self._on_device(theta)
-        return self._replace(fragment, new, lambda live, start, stop: torch.lerp(new[start:stop], live, alpha))
+        return self._replace(fragment, theta, lambda live, base, new, place: torch.lerp(new, live, alpha))
 
     @torch.no_grad()
     def rebase(self, fragment: int, theta: Float32, applied: Float32 | None) -> bool:
-        new, kept = self._on_device(theta), self._bases[fragment]
-        merged = None if applied is None else _tensor(applied)
+        merged = None if applied is None else from_numpy(applied)
 
-        def moved(live: torch.Tensor, start: int, stop: int) -> torch.Tensor:
+        def moved(live: torch.Tensor, base: torch.Tensor, new: torch.Tensor, place: slice) -> torch.Tensor:
             """Exactly the new base where nothing was trained since the old one."""
-            out = torch.sub(live, kept[start:stop].to(live.device), out=_room(stop - start, live.device))
-            out.add_(new[start:stop])
-            return out if merged is None else out.add_(merged[start:stop].to(live.device))
+            out = torch.sub(live, base.to(live.device), out=_room(live.numel(), live.device)).add_(new)
+            return out if merged is None else out.add_(merged[place].to(live.device))
 
-        return self._replace(fragment, new, moved)
+        return self._replace(fragment, theta, moved)
 
     @torch.no_grad()
     def recover(self, fragment: int) -> bool:
-        buffers = [there for buffer, _, _ in self._buffers[fragment] if (there := buffer.value) is not None]
-        if self.agree(_are_finite([*(local(p) for _, p, _, _ in self._parts[fragment]), *buffers])):
+        if self._is_finite(fragment, buffers=True):
             return False
-        kept = self._bases[fragment]
-        self._put(fragment, lambda parameter, start, stop: kept[start:stop])
-        for buffer, start, stop in self._buffers[fragment]:
-            if buffer.value is not None:
-                buffer.put(kept[start:stop])
+        self._put((name, p, self._bases[name]) for name, p, _, _ in self._parts[fragment])
+        for buffer, place in self._buffers[fragment]:
+            buffer.put(self._buffer_bases[fragment][place])
         return True
-
-    def _replace(self, fragment: int, new: torch.Tensor, change: _Change) -> bool:
-        """Change each parameter by `change`. False, and nothing changed, if one is not finite."""
-        if not self.agree(_are_finite([local(parameter) for _, parameter, _, _ in self._parts[fragment]])):
-            return False
-        self._put(fragment, lambda parameter, start, stop: change(self._flat(parameter), start, stop))
-        self._set_base(fragment, new)
-        return True
-
-    def _put(self, fragment: int, value: _Change) -> None:
-        """Write the values one after the other, so that there is never a second copy of all of them."""
-        reshard(self._model)
-        self._adopter.put((name, p, value(p, start, stop)) for name, p, start, stop in self._parts[fragment])
-
-    def _set_base(self, fragment: int, new: torch.Tensor) -> None:
-        """Keep `new` itself as the base, unless it has to be rounded: new memory costs more than the copy."""
-        buffers = self._buffers[fragment]
-        rounded = [part for part in self._parts[fragment] if part[1].dtype.itemsize < new.dtype.itemsize]
-        kept = (new.clone() if buffers or rounded else new).to(self._bases[fragment].device)
-        for _, parameter, start, stop in rounded:
-            kept[start:stop] = kept[start:stop].to(parameter.dtype)
-        for buffer, start, stop in buffers:
-            if buffer.kind == "counter":
-                kept[start:stop].round_()
-            elif (there := buffer.value) is not None:
-                kept[start:stop] = kept[start:stop].to(there.dtype)
-            buffer.put(kept[start:stop])
-        self._bases[fragment] = kept
-
-    def _live(self, fragment: int) -> torch.Tensor:
-        """The live parameters as a new flat float32 vector on the model's device."""
-        parts = [self._flat(parameter) for _, parameter, _, _ in self._parts[fragment]]
-        for buffer, start, stop in self._buffers[fragment]:
-            there = buffer.value
-            parts.append(self._bases[fragment][start:stop] if there is None else self._flat(there))
-        return torch.cat([part.to(self._device) for part in parts])
-
-    def _flat(self, tensor: torch.Tensor) -> torch.Tensor:
-        return local(tensor).detach().reshape(-1).to(self._device, torch.float32)
-
-    def _on_device(self, flat: Float32) -> torch.Tensor:
-        return _tensor(flat).to(self._device)
 
     @torch.no_grad()
     def initial(self, fragment: int) -> Float32:
-        return _to_numpy(self._live(fragment))
+        result = _room(self._fragments[fragment].size, torch.device("cpu"))
+        for _, parameter, start, stop in self._parts[fragment]:
+            result[start:stop] = flattened(parameter)
+        tail = result[self._fragments[fragment].weights :]
+        for buffer, place in self._buffers[fragment]:
+            tail[place] = self._buffer_bases[fragment][place] if buffer.value is None else flattened(buffer.value)
+        return _to_numpy(result)
+
+    def _tensors(self, fragment: int, *, buffers: bool = True) -> list[torch.Tensor]:
+        found = [there for buffer, _ in self._buffers[fragment] if buffers and (there := buffer.value) is not None]
+        return [*(local(p) for _, p, _, _ in self._parts[fragment]), *found]
+
+    def _is_finite(self, fragment: int, *, buffers: bool) -> bool:
+        return self.agree(fragment in self.known_finite or _are_finite(self._tensors(fragment, buffers=buffers)))
+
+    def _staging(self, fragment: int) -> torch.device:
+        """Choose where to assemble a fragment: on its device, or on the host if it spans several."""
+        devices = {tensor.device for tensor in self._tensors(fragment)}
+        return devices.pop() if len(devices) == 1 else torch.device("cpu")
+
+    def _staged(self, fragment: int, theta: Float32) -> torch.Tensor:
+        return from_numpy(theta).to("cpu" if self._offload_base else self._staging(fragment))
+
+    def _replace(self, fragment: int, theta: Float32, change: _Change) -> bool:
+        """Change each parameter by `change`. False, and nothing changed, if one is not finite."""
+        if not self._is_finite(fragment, buffers=False):
+            return False
+        new = self._staged(fragment, theta)
+        self._put(
+            (name, p, change(flattened(p), self._bases[name], new[start:stop].to(p.device), slice(start, stop)))
+            for name, p, start, stop in self._parts[fragment]
+        )
+        self._set_base(fragment, new)
+        return True
+
+    def _put(self, values: Iterable[tuple[str, torch.nn.Parameter, torch.Tensor]]) -> None:
+        """Write the values one after the other, so that there is never a second copy of all of them."""
+        reshard(self._model)
+        self._adopter.put(values)
+
+    def _set_base(self, fragment: int, new: torch.Tensor) -> None:
+        """Keep views of `new` as the base, unless it has to be rounded: new memory costs more than the copy."""
+        rounds = any(part[1].dtype.itemsize < new.dtype.itemsize for part in self._parts[fragment])
+        for name, parameter, start, stop in self._parts[fragment]:
+            base = new[start:stop].to(parameter.dtype, copy=True).float() if rounds else new[start:stop]
+            self._bases[name] = base if self._offload_base else base.to(parameter.device)
+        self._set_buffers(fragment, new[self._fragments[fragment].weights :])
+
+    def _set_buffers(self, fragment: int, values: torch.Tensor) -> None:
+        kept = self._buffer_bases[fragment] = values.clone()
+        for buffer, place in self._buffers[fragment]:
+            if buffer.kind == "counter":
+                kept[place].round_()
+            elif (there := buffer.value) is not None:
+                kept[place] = kept[place].to(there.dtype)
+            buffer.put(kept[place])
+
+    def _buffer_delta(self, fragment: int, out: torch.Tensor) -> None:
+        for buffer, place in self._buffers[fragment]:
+            there, base = buffer.value, self._buffer_bases[fragment][place]
+            out[place] = 0 if there is None else base.to(there.device) - flattened(there)
+
+
+def flattened(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the local values as a float32 vector, which is a view if possible."""
+    return local(tensor).detach().reshape(-1).float()
 
 
 def _share_of(layout: Layout, named: Mapping[str, torch.nn.Parameter]) -> Layout:
@@ -180,10 +208,14 @@ def _share_of(layout: Layout, named: Mapping[str, torch.nn.Parameter]) -> Layout
     return Layout(tuple(map(share, layout.tensors)), fragments)
 
 
+def _sum(tensors: Sequence[torch.Tensor], device: torch.device) -> torch.Tensor:
+    sums = [tensor.sum(dtype=torch.float32).to(device) for tensor in tensors]
+    return torch.stack(sums).sum() if sums else torch.zeros((), dtype=torch.float32, device=device)
+
+
 def _are_finite(tensors: Sequence[torch.Tensor]) -> bool:
     """Whether all values are finite. Checking the sums usually suffices, and needs only one device sync."""
-    sums = [tensor.sum(dtype=torch.float32) for tensor in tensors]
-    known = not sums or bool(torch.stack([total.to(sums[0].device) for total in sums]).isfinite().all())
+    known = not tensors or bool(_sum(tensors, tensors[0].device).isfinite())
     return known or all(bool(tensor.isfinite().all()) for tensor in tensors)
 
 
@@ -194,7 +226,7 @@ def _room(size: int, device: torch.device) -> torch.Tensor:
     return torch.empty(size, dtype=torch.float32, device=device)  # the user may have another default
 
 
-def _tensor(flat: Float32) -> torch.Tensor:
+def from_numpy(flat: NDArray[np.generic]) -> torch.Tensor:
     """Wrap the array without copying if it can be made writable, since torch has no read-only tensors."""
     array = flat.view()
     try:

@@ -14,6 +14,7 @@ from anabranch._util.values import brief
 from anabranch.errors import UsageError
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.spec import WorkersSpec
+from anabranch.workers.model.devices import forked_rng, is_out_of_memory
 from anabranch.workers.model.tensors import trainable
 from anabranch.workers.muon import Muon
 from anabranch.workers.tasks.base import SharedTask
@@ -35,6 +36,18 @@ def choose_device(wish: str = "auto") -> torch.device:
     return device
 
 
+def make_current(device: torch.device) -> None:
+    """Check a numbered device and select it, so that libraries do not allocate on device 0."""
+    if device.type == "cpu" or device.index is None:
+        return
+    backend = getattr(torch, device.type)
+    if not 0 <= device.index < (count := backend.device_count()):
+        have = ", ".join(["cpu", *(f"{device.type}:{index}" for index in range(count))])
+        raise UsageError(f"--device '{device}': this machine has no such device; available: {have}")
+    if hasattr(backend, "set_device"):  # MPS has only one device.
+        backend.set_device(device.index)
+
+
 def describe(device: torch.device) -> str:
     """The device in words, for the status page."""
     if device.type == "cuda":
@@ -46,7 +59,7 @@ def _available(kind: str) -> bool:
     if kind == "mps":
         return torch.backends.mps.is_available()
     backend = getattr(torch, kind, None)
-    return backend is not None and bool(backend.is_available())
+    return backend is not None and hasattr(backend, "is_available") and bool(backend.is_available())
 
 
 log = logging.getLogger("anabranch.worker")
@@ -57,8 +70,6 @@ PROBE_S = 0.5  # per batch size
 LONGEST_S = 60.0  # for all of them
 GAIN = 1.05  # speedup required to prefer a larger batch
 _MEASURED_STEPS = 20
-_OUT_OF_MEMORY = (MemoryError, torch.OutOfMemoryError)
-_NO_MEMORY = ("can't allocate memory", "out of memory")  # on the CPU, torch raises a plain RuntimeError
 
 
 def memory_needed(
@@ -112,7 +123,7 @@ class Speedometer:
                 log.info("training at %s tokens/s", f"{self._tokens / max(spent_s, 1e-9):,.0f}")
 
 
-def choose_batch(task: SharedTask, model: torch.nn.Module, wish: str | None) -> int:
+def choose_batch(task: SharedTask, model: torch.nn.Module, wish: str | None, *, offload_base: bool = False) -> int:
     """Resolve `--batch`. `auto` probes for the fastest size that fits, and leaves the model unchanged."""
     if wish is None:
         return task.batch
@@ -123,8 +134,12 @@ def choose_batch(task: SharedTask, model: torch.nn.Module, wish: str | None) -> 
     # Save only tensors that a step can change: frozen weights are large, and quantized ones cannot be reloaded.
     changed = [*((name, p) for name, p in model.named_parameters() if p.requires_grad), *model.named_buffers()]
     kept = {name: value.detach().cpu().clone() for name, value in changed}
-    with torch.random.fork_rng():
+    # Occupy the memory that the session will hold during steps. Its work between steps reuses that of the gradients.
+    each = 0 if offload_base else BASE_BYTES
+    reserved = [p.new_empty(each * p.numel(), dtype=torch.uint8) for _, p in trainable(model)]
+    with forked_rng(model.parameters()):
         best, speed = _best(_speeds(task, model))
+    del reserved
     model.load_state_dict(kept, strict=False)
     model.zero_grad(set_to_none=True)
     log.info("--batch auto: %d items per step, %s tokens/s", best, f"{speed:,.0f}")
@@ -154,14 +169,15 @@ def _speeds(task: SharedTask, model: torch.nn.Module) -> Iterator[tuple[int, flo
     while items <= len(shards) and time.monotonic() < deadline:
         try:
             batch = shards.batch(np.arange(items), 0).to(device)
-            _step(task, model, optimizer, batch)  # warm-up
+            largest = shards.batch(shards.longest(items), 0).to(device) if hasattr(shards, "longest") else batch
+            _step(task, model, optimizer, largest)  # also the warm-up
             began, steps = time.monotonic(), 0
             while steps == 0 or time.monotonic() - began < PROBE_S:
                 _step(task, model, optimizer, batch)
                 steps += 1
             yield items, steps * batch.tokens / (time.monotonic() - began)
         except (MemoryError, RuntimeError) as error:
-            if not isinstance(error, _OUT_OF_MEMORY) and not any(words in str(error) for words in _NO_MEMORY):
+            if not is_out_of_memory(error):
                 raise
             log.info("--batch auto: %d items do not fit", items)
             model.zero_grad(set_to_none=True)

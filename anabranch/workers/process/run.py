@@ -56,7 +56,7 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     from anabranch.workers.session import Session
 
     task, model, device = build(spec, options)
-    batch = _batch(task, model, options.batch)
+    batch = _batch(task, model, options.batch, offload_base=options.offload_base)
     if options.own_data and options.batch is not None:
         task, options = _with_own_batches(spec, options, task, batch)
     size = _dataset_size(task) if options.own_data else None
@@ -89,13 +89,13 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
         diary.close()
 
 
-def _batch(task: Task, model: torch.nn.Module, wish: str | None) -> int:
+def _batch(task: Task, model: torch.nn.Module, wish: str | None, *, offload_base: bool = False) -> int:
     """Choose the batch size before joining, so that probing does not look like a stuck worker."""
     from anabranch.workers.process.fit import choose_batch
     from anabranch.workers.tasks.base import SharedTask
 
     if isinstance(task, SharedTask):
-        return choose_batch(task, model, wish)
+        return choose_batch(task, model, wish, offload_base=offload_base)
     if wish is not None:
         raise UsageError(f"--batch {wish}: the task {type(task).__name__} has no shared dataset to take items from")
     return 0
@@ -224,9 +224,10 @@ def build(spec: RunSpec, options: MemberOptions) -> tuple[Task, torch.nn.Module,
     """Return the task, a new model and a description of its device."""
     import torch
 
-    from anabranch.workers.process.fit import choose_device, describe
+    from anabranch.workers.process.fit import choose_device, describe, make_current
 
     device = choose_device(options.device)
+    make_current(device)
     if options.threads is not None or device.type == "cpu":
         torch.set_num_threads(options.threads or 1)
     task = load_task(spec.task, options.task, options.task_options)

@@ -31,6 +31,7 @@ from anabranch.workers.data.conversations import AnswerBatch, Conversations, loa
 from anabranch.workers.data.corpus import check_encoding, heldout_length, windows
 from anabranch.workers.data.datasets import TokenWindows
 from anabranch.workers.data.tokens import TokenCorpus, load_tokens
+from anabranch.workers.model.devices import accelerators, forked_rng
 from anabranch.workers.tasks.base import Recipe, TokenBatch, continued, generator_of
 from anabranch.workers.tasks.options import read_options, require
 
@@ -162,7 +163,8 @@ class HFTask:
         return adapted
 
     def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
-        return self.config.build_optimizer(model)
+        # On an accelerator, torch's default implementation needs a temporary copy of all parameters.
+        return self.config.build_optimizer(model, fused=True if accelerators(model.parameters()) else None)
 
     def loss(self, model: nn.Module, batch: TokenBatch) -> torch.Tensor:
         """Mean cross entropy in nats per token."""
@@ -287,7 +289,7 @@ class HFTask:
         )
         likeliest: dict[str, Any] = {"do_sample": False, "temperature": None, "top_p": None, "top_k": None}
         chosen = {"do_sample": True, "temperature": temperature} if temperature > 0 else likeliest
-        with torch.random.fork_rng():
+        with forked_rng(model.parameters()):
             torch.manual_seed(seed)
             made = model.generate(**inputs, max_new_tokens=length, use_cache=True, **chosen)
         answer: str = self.tokenizer.decode(made[0, inputs["input_ids"].shape[1] :], skip_special_tokens=True)

@@ -57,7 +57,7 @@ def test_it_joins_as_it_was_told_and_heeds_signals_while_it_trains(monkeypatch):
     session = Session()
     session.notice = SimpleNamespace(heeded=heeded)
     monkeypatch.setattr(membership_module, "join", lambda *given, **named: joined.append((given, named)) or session)
-    options = {"name": "w", "label": "A100", "duty": 0.5, "warm_start": True, "on_adopt": print}
+    options = {"name": "w", "label": "A100", "duty": 0.5, "warm_start": True, "on_adopt": print, "offload_base": True}
     made = Membership("url", **options)
     assert made._join("model", "optimizer") is made.session is session
     assert (joined, heeding) == ([(("url", "model", "optimizer"), options)], ["begins"])

@@ -489,3 +489,13 @@ def test_copies_of_the_parameters_are_not_forgotten() -> None:
 
 def test_without_an_optimizer_there_is_nothing_to_forget() -> None:
     assert forget_spoilt(None, frozenset()) == 0
+
+
+def test_non_finite_state_is_reset_in_place():
+    parameter = torch.nn.Parameter(torch.ones(3))
+    parameter.grad = torch.full((3,), torch.nan)
+    optimizer = torch.optim.AdamW([parameter])
+    optimizer.step()
+    before = dict(optimizer.state[parameter])
+    assert forget_spoilt(optimizer, frozenset()) == 1
+    assert all(value is before[key] and value.isfinite().all() for key, value in optimizer.state[parameter].items())

@@ -1,0 +1,135 @@
+"""A simulated accelerator, `standin:0` and `standin:1`, that counts transfers, host waits and memory.
+
+Its tensors wrap CPU tensors. As on a GPU, an operation cannot mix devices, `.numpy()` fails, and reading a value or
+copying without `non_blocking` waits for queued work. As on MPS, there is no float64. It has no streams or pinned
+memory, so it cannot reveal races. `install` cannot be undone: call it only in a dedicated process.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import weakref
+from collections import Counter
+
+import torch
+from torch.utils import backend_registration
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+aten = torch.ops.aten
+_READS = (aten._local_scalar_dense, aten.equal, aten.nonzero, aten.masked_select)
+
+
+class Backend(backend_registration._DummyBackendModule):
+    """The module `torch.standin`, with the counters."""
+
+    def __init__(self):
+        self.held = Counter()  # bytes by device index
+        self._storages = set()
+        self.reset()
+
+    def reset(self):
+        self.capacity, self.peak, self.current = math.inf, self.held.total(), 0
+        self.to_host = self.to_device = 0
+        self.waits = Counter()  # by thread
+        self.queued_s = self.now = 0.0  # A wait advances this simulated clock by the queued time.
+        self.generators_read = set()
+
+    def synchronize(self, device=None):
+        self.waits[threading.current_thread()] += 1
+        self.now, self.queued_s = self.now + self.queued_s, 0.0
+
+    def allocate(self, storage, index):
+        if id(storage) in self._storages:
+            return
+        if self.held[index] + storage.nbytes() > self.capacity:
+            raise torch.OutOfMemoryError(f"standin:{index} cannot allocate {storage.nbytes()} bytes")
+        self._storages.add(id(storage))
+        self.held[index] += storage.nbytes()
+        self.peak = max(self.peak, self.held.total())
+        weakref.finalize(storage, self._free, id(storage), index, storage.nbytes())
+
+    def _free(self, key, index, size):
+        self._storages.remove(key)
+        self.held[index] -= size
+
+    def device_count(self):
+        return 2
+
+    def set_device(self, index):
+        self.current = index
+
+    def get_rng_state(self, index):
+        self.generators_read.add(index)
+
+    def set_rng_state(self, state, index):
+        """Random numbers come from the CPU's generator."""
+
+
+backend = Backend()
+
+
+class DeviceTensor(torch.Tensor):
+    __torch_function__ = torch._C._disabled_torch_function_impl
+
+    def __new__(cls, host, device):
+        if host.dtype == torch.float64:
+            raise TypeError("standin does not support float64")
+        device = torch.device("standin", backend.current if device.index is None else device.index)
+        backend.allocate(host.untyped_storage(), device.index)
+        self = cls._make_wrapper_subclass(
+            cls, host.shape, host.stride(), host.storage_offset(), dtype=host.dtype, device=device
+        )
+        self.host = host
+        return self
+
+    def __repr__(self):
+        return f"{self.host} on {self.device}"
+
+    @classmethod
+    def __torch_dispatch__(cls, op, types, args=(), kwargs=None):
+        kwargs = dict(kwargs or {})
+        tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
+        own = {id(tensor.host): tensor for tensor in tensors if isinstance(tensor, cls)}
+        target = kwargs.pop("device", None) or next(iter(own.values())).device
+        if op is aten.copy_.default:
+            _count_copy(args[1], args[0].device, *args[2:])
+        elif op is aten._to_copy.default:
+            _count_copy(args[0], target, kwargs.get("non_blocking", False))
+        elif len({tensor.device for tensor in tensors if tensor.ndim or not tensor.is_cpu}) > 1:
+            raise RuntimeError(f"{op} got tensors on different devices")
+        elif op.overloadpacket in _READS:
+            backend.synchronize()
+        host_args, host_kwargs = tree_map_only(cls, lambda tensor: tensor.host, (args, kwargs))
+        result = op(*host_args, **host_kwargs)
+        if op is aten.copy_.default:
+            return args[0]
+        if target.type == "cpu":
+            return result
+        return tree_map_only(
+            torch.Tensor, lambda host: own[id(host)] if id(host) in own else cls(host, target), result
+        )
+
+
+def _count_copy(source, target, non_blocking=False):
+    if source.device.type == target.type:
+        return
+    if source.is_cpu:
+        backend.to_device += source.nbytes
+    else:
+        backend.to_host += source.nbytes
+    if not non_blocking:
+        backend.synchronize()
+
+
+def _empty(size, stride=None, *, dtype=None, device=None, **_):
+    host = torch.empty(size, dtype=dtype) if stride is None else torch.empty_strided(size, stride, dtype=dtype)
+    host.untyped_storage().fill_(255)  # Uninitialized memory reads as NaN.
+    return DeviceTensor(host, device)
+
+
+def install():
+    backend_registration._setup_privateuseone_for_python_backend("standin", backend)
+    for name in ("aten::empty.memory_format", "aten::empty_strided"):
+        torch.library.impl(name, "privateuseone", _empty)
+    torch.autograd.set_multithreading_enabled(False)
