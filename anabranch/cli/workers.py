@@ -90,7 +90,7 @@ OffloadBase = Annotated[
     bool,
     typer.Option(
         "--offload-base",
-        help="Keep the base weights in host memory. Saves 4 bytes per parameter on the device.",
+        help="Keep the base weights in host memory. Saves 2 or 4 bytes per parameter on the device.",
         rich_help_panel=MACHINE,
     ),
 ]

@@ -38,10 +38,12 @@ from anabranch.workers.member.final_model import FINAL_S, final_fragments, repor
 from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.member.log_lines import part_of
 from anabranch.workers.member.outgoing import DeclinedCall, Outgoing
+from anabranch.workers.member.packed import PackedParameters
 from anabranch.workers.member.registration import Identity, name_for
 from anabranch.workers.member.warm_start import WAIT_S, StateStore, WarmStart
 from anabranch.workers.model.description import described, other_scale
 from anabranch.workers.model.optimizer_copies import Adopter, OnAdopt, adopter_for
+from anabranch.workers.model.store_choice import store_class
 from anabranch.workers.model.tensors import Buffer, buffers_of, layout_of, names_in, trainable
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.model.unsynchronized import Watch
@@ -411,6 +413,11 @@ class Session(Participation):
         return self._life().record
 
     @property
+    def packed(self) -> bool:
+        """Whether updates are quantized and applied on the model's device, with a bfloat16 base."""
+        return isinstance(self._store, PackedParameters)
+
+    @property
     def wants_loss(self) -> bool:
         """Whether the next `step` will read its loss. Reads are rate-limited because they wait for the GPU."""
         return time.monotonic() - self._loss_at >= LOSS_EVERY_S
@@ -467,7 +474,7 @@ class Session(Participation):
             log.info("%d buffers are synchronized (%.3g MB; merge.buffers)", len(self._buffers), size_mb)
         if (wished := record.spec.rounds.fragments) > (count := len(layout.fragments)):
             log.info("the model has only %d tensors, each a fragment, although rounds.fragments = %d", count, wished)
-        own = self._store = TorchStore(
+        own = self._store = store_class(self._model, layout, record.spec.workers)(
             self._model,
             layout,
             self._buffers,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from typing import Any, get_args
 
@@ -18,6 +20,9 @@ from anabranch.workers.member.adoption import adoption_of
 from anabranch.workers.member.learner import Learner, NewVersion
 from anabranch.workers.member.ledger import Ledger
 from anabranch.workers.member.outgoing import DeclinedCall, Outgoing
+from anabranch.workers.member.packed import PackedVersion
+from anabranch.workers.model.packed_store import PackedStore
+from anabranch.workers.model.store_choice import verify
 from anabranch.workers.model.tensors import layout_of
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.tasks.base import TokenBatch
@@ -74,7 +79,34 @@ def _size(bench: Bench, spec: RunSpec, options: Mapping[str, Any]) -> Figures:
             "share_of_step": ratio(both_s, step_s),
             "share_of_training": ratio(both_s, both_s + spec.rounds.interval_steps * step_s),
         }
+    figures["packed"] = _packed(bench, spec, training, step_s)
     return figures
+
+
+def _packed(bench: Bench, spec: RunSpec, training: _Training, step_s: float) -> Figures:
+    """Check and time the default path, which quantizes and applies one fragment on the device."""
+    try:
+        verify(bench.device)
+    except ArithmeticError as error:
+        raise CheckFailed(f"quantization on the device: {error}") from error
+    store = PackedStore(training.model, layout_of(spec, training.model, {}))
+    version = PackedVersion(encode("bf16", store.initial(0)), b"0")
+    store.load_packed(0, version)
+    training.step()
+    expected, update = encode("int4", store.delta(0)), store.quantize(0)
+    training.step()  # As in a run, another thread fetches the update while the device trains.
+    with ThreadPoolExecutor(1) as pool:
+        if pool.submit(update.data).result() != expected:
+            raise CheckFailed("an update that was quantized on the device differs from the host's")
+    unchanged = replace(version, since=b"0", differences=(encode("int4", np.zeros(update.size, np.float32)),))
+    snapshot_s = bench.median_s(lambda: store.quantize(0))
+    carry_s = bench.median_s(lambda: store.rebase_packed(0, unchanged, [update]))
+    both_s = snapshot_s + carry_s
+    return {
+        "snapshot_ms": _ms(snapshot_s),
+        "carry_ms": _ms(carry_s),
+        "share_of_training": ratio(both_s, both_s + spec.rounds.interval_steps * step_s),
+    }
 
 
 class _Training:

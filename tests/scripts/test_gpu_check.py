@@ -62,6 +62,7 @@ def test_boundaries_and_codecs_at_toy_size(tmp_path: Path) -> None:
     checks = toy(tmp_path, "stall", "codecs")["checks"]
     assert checks["codecs"]["figures"]["codecs"].keys() == set(get_args(Codec))
     [size] = checks["stall"]["figures"]["sizes"].values()
+    assert size["packed"].keys() == {"snapshot_ms", "carry_ms", "share_of_training"}
     assert size["base_on_device"].keys() == size["base_offloaded"].keys() == STALL
     assert checks["worker"]["error"] == "not run"
 

@@ -20,8 +20,10 @@ from anabranch.merge.version_parts import follow
 from anabranch.queue.payloads.blobs import digest_of
 from anabranch.queue.protocol.messages import Claim
 from anabranch.queue.protocol.records import FragmentRecord
+from anabranch.workers.member.adoption import Float32
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.learner import NewVersion
+from anabranch.workers.member.packed import PackedVersion
 from anabranch.workers.member.transfers import Transfers
 
 log = logging.getLogger("anabranch.worker")
@@ -52,10 +54,11 @@ class Fetcher:
         transfers: Transfers,
         *,
         differences: bool = False,
+        packed: bool = False,
         prepare: Callable[[NewVersion], None] = lambda version: None,
     ) -> None:
         """`newest` reads a fragment's record from `state`. `prepare` processes a version in another thread before
-        delivery. `differences` is true if the run publishes them."""
+        delivery. `differences` is true if the run publishes them. With `packed`, bf16 versions are not decoded."""
         self._connection = connection
         self._fragments = fragments
         self._newest = newest
@@ -65,6 +68,7 @@ class Fetcher:
         self._superseded_ttl_s = superseded_ttl_s
         self._wanted: dict[int, FragmentRecord] = {}
         self._differences = differences
+        self._packed = packed
         self._held: dict[int, _Held] = {}
         self._differing: dict[int, list[FragmentRecord]] = {}  # by fragment: versions with a difference, oldest first
         self._running: dict[int, asyncio.Task[None]] = {}
@@ -117,7 +121,8 @@ class Fetcher:
             try:
                 codec = codec_named(record.theta.codec)
                 with self._transfers.measured("down", size):
-                    data = await self._follow(fragment, record) or await self._get(record.theta, codec, size, exact)
+                    followed = await self._follow(fragment, record)
+                    data = followed.data if followed else await self._get(record.theta, codec, size, exact)
                 break
             except BlobMissing:  # superseded meanwhile: `state` names the newer one
                 newest = await self._newest(fragment)
@@ -129,26 +134,30 @@ class Fetcher:
                 return
         if self._differences:
             self._held[fragment] = _Held(record, data)
-        theta = await off_loop(data.nbytes, decode, codec, data, size, exact)
+        theta: Float32 | PackedVersion
+        if self._packed and codec == "bf16" and data.nbytes == encoded_bytes(codec, size, exact):
+            theta = followed or PackedVersion(data, record.theta.digest)
+        else:
+            theta = await off_loop(data.nbytes, decode, codec, data, size, exact)
         version = NewVersion(fragment, record.version, record.theta.digest, theta, record.timeline)
-        await off_loop(theta.nbytes, self._prepare, version)
+        await off_loop(4 * size, self._prepare, version)
         self._deliver(version)
 
     async def _get(self, claim: Claim, codec: Codec, size: int, exact: int) -> memoryview:
         fetch = partial(self._connection.blobs.get, claim, encoded_bytes(codec, size, exact), self._superseded_ttl_s)
         return await self._connection.persist(fetch, "fetch a fragment", bounded=False)
 
-    async def _follow(self, fragment: int, record: FragmentRecord) -> memoryview | None:
+    async def _follow(self, fragment: int, record: FragmentRecord) -> PackedVersion | None:
         """Reconstruct a version from differences. Returns None if that is impossible or saves nothing."""
         held = self._held.pop(fragment, None)
         if held is None or not (path := self._path(fragment, held.record, record)):
             return None
         size, exact = self._fragments[fragment].size, self._fragments[fragment].exact
-        data = held.data
+        data, differences = held.data, []
         try:
             for claim in path:
-                difference = await self._get(claim, "int4", size, exact)
-                data = await off_loop(data.nbytes, follow, data, difference, size, exact)
+                differences.append(await self._get(claim, "int4", size, exact))
+                data = await off_loop(data.nbytes, follow, data, differences[-1], size, exact)
         except PayloadError as error:
             log.debug("fragment %d, version %d: fetching in full: %s", fragment, record.version, error)
             return None
@@ -159,7 +168,7 @@ class Fetcher:
                 record.version,
             )
             return None
-        return data
+        return PackedVersion(data, record.theta.digest, held.record.theta.digest, tuple(differences))
 
     def _path(self, fragment: int, held: FragmentRecord, wanted: FragmentRecord) -> list[Claim]:
         """Return the chain of differences, or [] if it is incomplete or not smaller than the full version."""

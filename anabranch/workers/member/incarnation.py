@@ -124,6 +124,7 @@ class Incarnation:
             spec.limits.superseded_ttl_s,
             self.transfers,
             differences=spec.workers.broadcast == "int4",
+            packed=self.learner.packed is not None,
             prepare=self.learner.expect,
         )
         self._timeline = ""  # of the versions we follow

@@ -10,15 +10,16 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from threading import Lock
 
 from anabranch.merge.codecs import Codec
 from anabranch.queue.protocol import messages, records
-from anabranch.workers.member.adoption import Adoption, Float32, ParameterStore
+from anabranch.workers.member.adoption import Adoption, Float32, ParameterStore, Rebase
 from anabranch.workers.member.call_forecast import CallForecast
 from anabranch.workers.member.ledger import Ledger, UnmergedWork
 from anabranch.workers.member.outgoing import DeclinedCall, EncodedDelta, Outgoing, work_of
+from anabranch.workers.member.packed import PackedParameters, PackedVersion
 
 ANSWERS_KEPT = 4  # answers kept per base, since a merge may include any of them and rounds may keep failing
 
@@ -30,7 +31,7 @@ class NewVersion:
     fragment: int
     version: int
     digest: bytes
-    theta: Float32  # [size], read-only
+    theta: Float32 | PackedVersion  # [size], read-only; packed only for a learner with a `packed` store
     timeline: str = ""
 
 
@@ -68,6 +69,8 @@ class Learner:
     ) -> None:
         """`exact` gives the number of trailing buffer elements in each fragment, which are not quantized."""
         self.store = store
+        packs = codec == "int4" and isinstance(adoption, Rebase)
+        self.packed: PackedParameters | None = store if packs and isinstance(store, PackedParameters) else None
         self.ledger = ledger
         self._adoption = adoption
         self._codec: Codec = codec
@@ -137,7 +140,8 @@ class Learner:
 
     def expect(self, version: NewVersion) -> None:
         """Prepare for a version that is about to be offered. Thread-safe."""
-        self.store.expect(version.fragment, version.theta, self._applied(version.fragment)[1])
+        if not isinstance(version.theta, PackedVersion):
+            self.store.expect(version.fragment, version.theta, work_of(self._applied(version.fragment)[1]))
 
     def offer(self, version: NewVersion) -> None:
         """Queue a version for the next boundary, replacing an older one. Versions of past timelines are ignored."""
@@ -145,6 +149,8 @@ class Learner:
             if version.timeline != self._timeline:
                 return
             waiting = self._versions.get(version.fragment)
+            if waiting and isinstance(waiting.theta, PackedVersion) and isinstance(version.theta, PackedVersion):
+                version = replace(version, theta=version.theta.after(waiting.theta))
             if waiting is None or waiting.version < version.version:
                 self._versions[version.fragment] = version
 
@@ -210,10 +216,13 @@ class Learner:
 
     def _parcel(self, fragment: int) -> Outgoing:
         """Build a pushed update from the fragment's unsent work."""
-        delta = self.store.delta(fragment)
-        if (sent := self._work_sent(fragment)) is not None:
-            delta -= sent
-        encoded = EncodedDelta(self._codec, delta, self._exact[fragment] if self._exact else 0)
+        if self.packed is not None:
+            encoded = self.packed.quantize(fragment, self._pushed(fragment))
+        else:
+            delta = self.store.delta(fragment)
+            if (sent := work_of(self._pushed(fragment))) is not None:
+                delta -= sent
+            encoded = EncodedDelta(self._codec, delta, self._exact[fragment] if self._exact else 0)
         work = self.ledger.take_parcel(fragment)
         with self._lock:
             self._parcels.setdefault(fragment, []).append(encoded)
@@ -221,11 +230,10 @@ class Learner:
         self.note("parcel", fragment, work.parcel, work.tokens)
         return Outgoing(fragment, 0, self.timeline, digest, work, loss, encoded, needed_again=True)
 
-    def _work_sent(self, fragment: int) -> Float32 | None:
-        """Sum the decoded pushed updates whose work is still in the parameters, if any."""
+    def _pushed(self, fragment: int) -> list[EncodedDelta]:
+        """List the pushed updates whose work is still in the parameters."""
         with self._lock:
-            parcels = list(self._parcels.get(fragment, ()))
-        return work_of(parcels)
+            return list(self._parcels.get(fragment, ()))
 
     def _adopt(self, version: NewVersion) -> list[int]:
         """Apply a version, and return the changed fragments."""
@@ -235,13 +243,20 @@ class Learner:
         kept = 0 <= held < version.version and self._carry(version)
         diverged = not kept and held >= 0 and self.store.recover(version.fragment)
         if not kept:
-            self.store.load(version.fragment, version.theta)
+            self._load(version)
         self.note("adopted", version.fragment, version.digest, kept, self.ledger.applied(version.fragment))
         with self._lock:
             self.ledger.adopt(version.fragment, version.version, keep=kept)
             self._digests[version.fragment] = version.digest
             self._forget(version.fragment)
         return [version.fragment, *(self._recover() if diverged else [])]
+
+    def _load(self, version: NewVersion) -> None:
+        if isinstance(version.theta, PackedVersion):
+            assert self.packed is not None
+            self.packed.load_packed(version.fragment, version.theta)
+        else:
+            self.store.load(version.fragment, version.theta)
 
     def _recover(self) -> list[int]:
         """Reset all non-finite fragments to their bases, or the next step would corrupt the one just adopted."""
@@ -265,20 +280,24 @@ class Learner:
         if self.ledger.refused(fragment):
             return False
         held = self.ledger.holds(fragment)
-        if (sent := self._work_sent(fragment)) is not None:
-            left = self.ledger.left_by_parcels(fragment)
-            return self._adoption.carry(self.store, fragment, version.theta, sent, left / max(1, held))
-        tokens, applied = self._applied(fragment)
-        if tokens and applied is None:
-            return False  # the merged Δ is no longer kept
-        return self._adoption.carry(self.store, fragment, version.theta, applied, (held - tokens) / max(1, held))
+        if applied := self._pushed(fragment):
+            unmerged = self.ledger.left_by_parcels(fragment) / max(1, held)
+        else:
+            tokens, applied = self._applied(fragment)
+            if tokens and not applied:
+                return False  # the merged Δ is no longer kept
+            unmerged = (held - tokens) / max(1, held)
+        if isinstance(version.theta, PackedVersion):  # With int4, `rebase` never overwrites.
+            assert self.packed is not None
+            return self.packed.rebase_packed(fragment, version.theta, applied)
+        return self._adoption.carry(self.store, fragment, version.theta, work_of(applied), unmerged)
 
-    def _applied(self, fragment: int) -> tuple[int, Float32 | None]:
+    def _applied(self, fragment: int) -> tuple[int, list[EncodedDelta]]:
         """Return the tokens merged since the base, and their Δ if still kept. Verdicts arrive before versions."""
         tokens = self.ledger.applied(fragment)
         with self._lock:
             encoded = self._sent.get(fragment, {}).get(tokens) if tokens else None
-        return tokens, encoded.as_sent() if encoded is not None else None
+        return tokens, [encoded] if encoded is not None else []
 
     def _send(self, fragment: int, copy: _Copy) -> bool:
         """Record a contribution as sent. Returns False if it is obsolete."""
@@ -362,8 +381,11 @@ class Learner:
         )
 
     def _copy(self, fragment: int) -> _Copy:
-        exact = self._exact[fragment] if self._exact else 0
-        encoded = EncodedDelta(self._codec, self.store.snapshot(fragment), exact)
+        if self.packed is not None:
+            encoded = self.packed.quantize(fragment)
+        else:
+            exact = self._exact[fragment] if self._exact else 0
+            encoded = EncodedDelta(self._codec, self.store.snapshot(fragment), exact)
         copy = _Copy(self.ledger.snapshot(fragment), self._digests[fragment], encoded)
         self.note("copied", fragment, copy.base_digest, copy.snapshot.tokens)
         return copy

@@ -102,7 +102,8 @@ class Outbox:
         snapshot = item.snapshot
         fail_at("worker before upload")
         encoded = item.encoded
-        data = await off_loop(4 * encoded.size, encoded.data)
+        # Even a small packed update may have to wait for its device, which must not block the event loop.
+        data = await (asyncio.to_thread(encoded.data) if encoded.packed else off_loop(4 * encoded.size, encoded.data))
         put = partial(self._payloads.put, self._connection.name, data, encoded.codec, self._ttl_s)
         with self._transfers.measured("up", encoded.size):
             claim = await self._connection.persist(put, "upload a contribution", bounded=False)
@@ -118,7 +119,7 @@ class Outbox:
         self._on_sent(claim.bytes)
         if earlier is not None:
             await self._discard(earlier[0].claim)
-        if item.needed_again:
+        if item.needed_again and not encoded.packed:
             await off_loop(4 * encoded.size, encoded.as_sent)  # decode now, to spare the training thread
 
     def sent(self, fragment: int, base: int) -> bool:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import reduce
+from operator import add
 from threading import Lock
 
 from anabranch.merge.codecs import Codec, decode, encode
@@ -13,22 +15,33 @@ from anabranch.workers.member.adoption import ComingDelta, Float32
 from anabranch.workers.member.ledger import UnmergedWork
 
 
+@dataclass(frozen=True)
+class ComingBytes:
+    """A Δ of `size` elements that its store has already encoded, possibly on a device."""
+
+    size: int
+    wait: Callable[[], memoryview]
+
+
 class EncodedDelta:
     """One Δ, flat float32 [size], and its bytes. Each is computed once, by whichever thread needs it first."""
 
-    def __init__(self, codec: Codec, delta: Float32 | ComingDelta, exact: int = 0) -> None:
+    def __init__(self, codec: Codec, delta: Float32 | ComingDelta | ComingBytes, exact: int = 0) -> None:
         """Take ownership of `delta`. See `encode` for `exact`."""
         self.codec: Codec = codec
         self.size = delta.size
+        self.packed = isinstance(delta, ComingBytes)
         self._exact = exact
-        self._delta: Float32 | ComingDelta | None = delta  # until it is encoded
+        self._delta: Float32 | ComingDelta | ComingBytes | None = delta  # until it is encoded
         self._data: memoryview | None = None
         self._as_sent: Float32 | None = None
         self._lock = Lock()
 
     def data(self) -> memoryview:
         with self._lock:
-            if self._data is None:
+            if isinstance(self._delta, ComingBytes):
+                self._data, self._delta = self._delta.wait(), None
+            elif self._data is None:
                 assert self._delta is not None
                 delta = self._delta.wait() if isinstance(self._delta, ComingDelta) else self._delta
                 self._data, self._delta = encode(self.codec, delta, self._exact), None
@@ -44,13 +57,8 @@ class EncodedDelta:
 
 
 def work_of(parcels: Sequence[EncodedDelta]) -> Float32 | None:
-    """Sum the decoded pushed updates, or return None if there are none."""
-    if not parcels:
-        return None
-    total = parcels[0].as_sent().copy()
-    for parcel in parcels[1:]:
-        total += parcel.as_sent()
-    return total
+    """Sum the decoded updates, or return None if there are none. The result may be read-only."""
+    return reduce(add, (parcel.as_sent() for parcel in parcels)) if parcels else None
 
 
 def finite(loss: float | None) -> float | None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from typing import Any
 
 import torch
 
@@ -30,3 +31,31 @@ def forked_rng(tensors: Iterable[torch.Tensor]) -> Iterator[None]:
         for device in accelerators(tensors):
             stack.enter_context(torch.random.fork_rng([device.index or 0], device_type=device.type))
         yield
+
+
+def upload(host: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Queue a copy on the current stream. The caller keeps `host` alive until it next waits for the device."""
+    if device.type == "cuda":
+        with torch.cuda.device(device):
+            host = host.pin_memory()  # Torch does not reuse pinned memory until its copies have finished.
+    return host.to(device, non_blocking=True)
+
+
+def deferred_download(tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
+    """Return a function with which any thread can fetch `tensor`, once the work queued so far has finished."""
+    device = tensor.device
+    if device.type in ("mps", "xpu"):  # Copies from a second thread are not known to be safe there.
+        tensor = tensor.cpu()
+    if device.type != "cuda":
+        return tensor.cpu
+    cuda: Any = torch.cuda
+    ready = cuda.current_stream(device).record_event(cuda.Event(blocking=True))
+
+    def download() -> torch.Tensor:
+        # The current device and stream are per thread. A side stream avoids queueing behind later training steps.
+        with cuda.device(device), cuda.stream(cuda.Stream(device)):
+            ready.synchronize()
+            # The copy blocks this thread, so `tensor` outlives it and needs no `record_stream`.
+            return torch.empty_like(tensor, device="cpu", pin_memory=True).copy_(tensor)
+
+    return download

@@ -74,6 +74,11 @@ class Adopter:
         self.copies = copies or Copies()
         self._on_adopt = on_adopt
 
+    @property
+    def compares(self) -> bool:
+        """Whether `put` needs the parameters' old values."""
+        return bool(self.copies) or self._on_adopt is not None
+
     @torch.no_grad()
     def put(self, parts: Iterable[tuple[str, torch.nn.Parameter, torch.Tensor]]) -> None:
         """Write each (name, parameter, value), reshaping the value to the local shard."""
@@ -81,7 +86,7 @@ class Adopter:
         for name, parameter, value in parts:
             live = local(parameter)
             new = value.view(live.shape)
-            if self.copies or self._on_adopt is not None:
+            if self.compares:
                 change = new.to(live.device).float() - live.detach().float()
                 live.copy_(new)
                 self.copies.move(parameter, change)

@@ -63,6 +63,7 @@ class TorchStore:
         self._offload_base = offload_base
         self._bases: dict[str, torch.Tensor] = {}  # by parameter name, once adopted
         self._buffer_bases = [torch.zeros(f.exact, dtype=torch.float32, device="cpu") for f in layout.fragments]
+        self._uploading: list[torch.Tensor] = []  # sources of asynchronous copies, kept until the next wait
         self.known_finite: set[int] = set()  # fragments checked by `wait`; its caller clears this before training
 
     @property
@@ -76,6 +77,7 @@ class TorchStore:
         marks = [torch.zeros((), device=device) for device in self.accelerators]
         groups = [*map(self._tensors, fragments), marks if loss is None else [*marks, local(loss)]]
         *sums, read = torch.stack([_sum(group, marks[0].device) for group in groups]).cpu().tolist()
+        self._uploading.clear()
         self.known_finite = {fragment for fragment, total in zip(fragments, sums, strict=True) if np.isfinite(total)}
         return None if loss is None else float(read)
 
@@ -143,7 +145,10 @@ class TorchStore:
         return [*(local(p) for _, p, _, _ in self._parts[fragment]), *found]
 
     def _is_finite(self, fragment: int, *, buffers: bool) -> bool:
-        return self.agree(fragment in self.known_finite or _are_finite(self._tensors(fragment, buffers=buffers)))
+        if not (finite := fragment in self.known_finite):
+            finite = _are_finite(self._tensors(fragment, buffers=buffers))
+            self._uploading.clear()
+        return self.agree(finite)
 
     def _staging(self, fragment: int) -> torch.device:
         """Choose where to assemble a fragment: on its device, or on the host if it spans several."""

@@ -64,7 +64,8 @@ def _available(kind: str) -> bool:
 
 log = logging.getLogger("anabranch.worker")
 
-BASE_BYTES = 4  # per parameter, whatever the policy: float32
+BASE_BYTES = 4  # per parameter: a float32 base, or a packed one with room for updates in flight
+PACKED_BASE_BYTES = 2
 STATE_BYTES = 8  # per parameter: two float32 averages of Adam and its relatives
 PROBE_S = 0.5  # per batch size
 LONGEST_S = 60.0  # for all of them
@@ -78,13 +79,14 @@ def memory_needed(
     optimizer: torch.optim.Optimizer | None = None,
     *,
     offload_base: bool = False,
+    packed: bool = False,
 ) -> str:
     """Summarize memory use without activations. Optimizers other than Muon are assumed to be Adam-sized."""
     trained = sum(parameter.numel() for _, parameter in trainable(model))
     model_bytes = sum(tensor.numel() * tensor.element_size() for tensor in [*model.parameters(), *model.buffers()])
     gradients = sum(parameter.numel() * parameter.element_size() for _, parameter in trainable(model))
     state = optimizer.state_bytes if isinstance(optimizer, Muon) else STATE_BYTES * trained
-    extra = 0 if offload_base else BASE_BYTES
+    extra = 0 if offload_base else PACKED_BASE_BYTES if packed else BASE_BYTES
     where = "on the host" if offload_base else "on the device"
     copies = []  # the contribution in flight, and the base for the next difference
     if settings.adoption == "rebase":
@@ -135,7 +137,7 @@ def choose_batch(task: SharedTask, model: torch.nn.Module, wish: str | None, *, 
     changed = [*((name, p) for name, p in model.named_parameters() if p.requires_grad), *model.named_buffers()]
     kept = {name: value.detach().cpu().clone() for name, value in changed}
     # Occupy the memory that the session will hold during steps. Its work between steps reuses that of the gradients.
-    each = 0 if offload_base else BASE_BYTES
+    each = 1 if offload_base else BASE_BYTES  # Updates in flight stay on the device in either case.
     reserved = [p.new_empty(each * p.numel(), dtype=torch.uint8) for _, p in trainable(model)]
     with forked_rng(model.parameters()):
         best, speed = _best(_speeds(task, model))

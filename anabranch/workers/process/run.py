@@ -79,7 +79,9 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     )
     with session as s, exposed(s.figures, options.metrics_host, options.metrics_port):
         ending.session, ending.joined = s, True
-        log.info("%s", memory_needed(model, spec.workers, optimizer, offload_base=options.offload_base))
+        log.info(
+            "%s", memory_needed(model, spec.workers, optimizer, offload_base=options.offload_base, packed=s.packed)
+        )
         if size is not None:
             s.log({DATASET_SIZE: size})
         source = _source(s, task, s.data_seed, batch, diary, own=options.own_data)

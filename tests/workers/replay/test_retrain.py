@@ -74,13 +74,14 @@ async def test_workers_that_come_go_and_die_trained_what_they_train_again(
     assert "a, incarnation 1: after " in found["difference"]
 
 
-@pytest.mark.parametrize("policy", ["rebase", "overwrite"])
+@pytest.mark.parametrize(("policy", "codec"), [("rebase", "fp32"), ("rebase", "int4"), ("overwrite", "fp32")])
 async def test_a_worker_alone_trained_what_it_trains_again(
-    run_url: str, run_name: str, tmp_path: Path, policy: str
+    run_url: str, run_name: str, tmp_path: Path, policy: str, codec: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The same in this process, with a model of a few numbers."""
+    """The same in this process, with a model of a few numbers. With int4, the worker uses the packed store."""
+    monkeypatch.setattr("anabranch.workers.model.store_choice.COMPILED_FROM", 0)
     task = {"name": "tests.support.training.tiny_task:TinyTask", "options": {}}
-    spec = make_spec(run_name, task=task, workers={"heartbeat_s": 1.0, "adoption": policy})
+    spec = make_spec(run_name, task=task, workers={"heartbeat_s": 1.0, "adoption": policy, "codec": codec})
     diaries, ending = tmp_path / "diaries", Ending()
     async with bench(run_url, spec, directory=tmp_path, archive_mb=16) as run:
         options = MemberOptions(name="w", diary=diaries)
@@ -101,7 +102,8 @@ async def test_a_worker_alone_trained_what_it_trains_again(
     assert done.contributions >= 6, "three of each fragment"
     frames = list(read_diary(path))
     assert done.steps == [what for what, *_ in frames].count("step")
-    next(frame for frame in frames if frame[0] == "step")[1] *= 1.01  # another learning rate, once
+    factor = 100 if codec == "int4" else 1.01  # int4 rounds a small change away
+    next(frame for frame in frames if frame[0] == "step")[1] *= factor  # another learning rate, once
     path.write_bytes(b"".join(map(msgpack.packb, frames)))
     assert "differs from the one it sent" in (again().difference or "")
     index.given.clear()

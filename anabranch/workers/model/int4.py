@@ -1,0 +1,61 @@
+"""The int4 codec on torch tensors. Finite results have the same bits as those of `merge/kernels/plain.py`."""
+
+from __future__ import annotations
+
+import torch
+
+from anabranch.merge.codecs import SHARING, linear_bytes
+from anabranch.merge.kernels import kernels_for
+
+
+class Int4:
+    """A payload in the wire format, as a uint8 tensor on any device. Every `span` must start at a group boundary."""
+
+    def __init__(self, raw: torch.Tensor, weights: int) -> None:
+        groups, cut = -(-weights // SHARING), linear_bytes(weights, 4)
+        self.raw = raw
+        self.buffers = raw[cut:]  # float32, but not aligned
+        self._weights = weights
+        self._scales = raw[: 2 * groups].view(torch.int16)
+        self._codes = raw[2 * groups : cut].view(groups, SHARING // 2)
+
+    def write(self, span: slice, values: torch.Tensor) -> None:
+        """Encode float32 `values`, and use their memory as scratch space."""
+        scales, codes = self._groups(span)
+        if missing := -len(values) % SHARING:
+            values = torch.nn.functional.pad(values, (0, missing))
+        values = values.view(-1, SHARING)
+        if values.is_cpu:
+            levels = torch.empty_like(values).numpy()
+            kernels_for(self._weights).encode(values.numpy(), scales.numpy().view("<u2"), codes.numpy(), levels)
+            return
+        largest = values.abs().amax(dim=1)
+        # Divide by a tensor, because a backend may replace division by a number with an inexact multiplication.
+        bits = (largest / torch.full_like(largest, 7)).view(torch.int32) & 0x7FFFFFFF
+        scales.copy_((bits.clamp_(1 << 23, 0x7FC00000) + 0xFFFF) >> 16)
+        values.mul_(_widened(scales).reciprocal_()).round_().add_(8)
+        codes.copy_(torch.add(values[:, 0::2], values[:, 1::2], alpha=16))
+
+    def read(self, span: slice) -> torch.Tensor:
+        """Decode into a new float32 vector."""
+        scales, codes = self._groups(span)
+        if codes.is_cpu:
+            values = codes.new_empty((len(codes), SHARING), dtype=torch.float32)
+            kernels_for(self._weights).decode(scales.numpy().view("<u2"), codes.numpy(), values.numpy())
+        else:
+            values = torch.stack([codes & 15, codes >> 4], dim=2).view(-1, SHARING).float()
+            values.sub_(8).mul_(_widened(scales))
+        return values.view(-1)[: span.stop - span.start]
+
+    def advance(self, span: slice, old: torch.Tensor) -> torch.Tensor:
+        """Add this difference to bfloat16 values. Ties round away from zero, unlike in torch's own cast."""
+        bits = self.read(span).add_(old).view(torch.int32)
+        return bits.add_(0x8000).bitwise_right_shift_(16).to(torch.int16).view(torch.bfloat16)
+
+    def _groups(self, span: slice) -> tuple[torch.Tensor, torch.Tensor]:
+        groups = slice(span.start // SHARING, -(-span.stop // SHARING))
+        return self._scales[groups], self._codes[groups]
+
+
+def _widened(scales: torch.Tensor) -> torch.Tensor:
+    return scales.view(torch.bfloat16).float()[:, None]

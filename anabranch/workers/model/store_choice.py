@@ -1,0 +1,70 @@
+"""Chooses between the packed and the float32 store, and checks the packed one on the worker's own device."""
+
+from __future__ import annotations
+
+import logging
+
+import numpy as np
+import torch
+
+from anabranch.merge.codecs import decode, encode
+from anabranch.merge.fragments import Layout
+from anabranch.merge.kernels import COMPILED_FROM
+from anabranch.merge.version_parts import follow
+from anabranch.spec import RunSpec, WorkersSpec
+from anabranch.workers.member.packed import PackedVersion
+from anabranch.workers.model.packed_store import PackedStore
+from anabranch.workers.model.tensors import is_sharded, layout_of, trainable
+from anabranch.workers.model.torch_store import TorchStore
+
+log = logging.getLogger("anabranch.worker")
+
+_CHECKED = 20_001  # elements, with an incomplete last group
+
+
+def store_class(model: torch.nn.Module, layout: Layout, settings: WorkersSpec) -> type[TorchStore]:
+    parameters = [parameter for _, parameter in trainable(model)]
+    device = parameters[0].device
+    if (settings.adoption, settings.codec, settings.broadcast) != ("rebase", "int4", "int4"):
+        return TorchStore
+    # float16 cannot represent every bfloat16 base.
+    if any(is_sharded(p) or p.device != device or p.dtype == torch.float16 for p in parameters):
+        return TorchStore
+    # Without the compiled kernels, quantizing is too slow for the training thread.
+    if device.type == "cpu" and max(fragment.weights for fragment in layout.fragments) < COMPILED_FROM:
+        return TorchStore
+    try:
+        verify(device)
+    except Exception as error:  # A backend may lack any operation.
+        log.warning(
+            "quantization on %s failed its check (%s: %s). This worker quantizes on the host instead, which is "
+            "slower and needs 2 more bytes per parameter", device, type(error).__name__, error,
+        )  # fmt: skip
+        return TorchStore
+    return PackedStore
+
+
+@torch.no_grad()
+def verify(device: torch.device) -> None:
+    """Synchronize a small tensor on `device`, and raise an error unless the results equal the host's."""
+    magnitudes = np.geomspace(1e-9, 1e3, _CHECKED, dtype=np.float32)
+    theta, live, step = np.random.default_rng(0).standard_normal((3, _CHECKED), np.float32) * magnitudes
+    theta[:200] = live[:200] = step[:100] = 0
+    old, difference = encode("bf16", theta), encode("int4", step)
+    new = follow(old, difference, _CHECKED)
+    before, after = decode("bf16", old, _CHECKED), decode("bf16", new, _CHECKED)
+
+    model = torch.nn.ParameterList([torch.empty(_CHECKED, dtype=torch.float32, device=device)])
+    store = PackedStore(model, layout_of(RunSpec(), model, {}))
+    store.load_packed(0, PackedVersion(old, b"old"))
+    model[0].copy_(torch.from_numpy(live))
+    update = store.quantize(0)
+    if update.data() != encode("int4", before - live):
+        raise ArithmeticError("the encoded update differs from the host's")
+    store.rebase_packed(0, PackedVersion(new, b"new", b"old", (difference,)), [update])
+    live = live - before + after + update.as_sent()
+    if not (np.array_equal(store.initial(0), live) and np.array_equal(store.delta(0), after - live)):
+        raise ArithmeticError("the adopted version differs from the host's")
+    model[0][:1].fill_(torch.nan)
+    if np.isfinite(store.quantize(0).as_sent()[0]):
+        raise ArithmeticError("a NaN was encoded as a number")
