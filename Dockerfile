@@ -11,7 +11,7 @@ ENTRYPOINT ["anabranch"]
 
 FROM orchestrator AS worker
 USER root
-# Without an index of CPU builds pip brings CUDA along: --build-arg PIP_ARGS='--index-url ...' keeps it small.
+# pip installs CUDA by default. For a smaller image, name a CPU index: --build-arg PIP_ARGS='--index-url ...'.
 ARG PIP_ARGS=""
 RUN pip install --no-cache-dir ${PIP_ARGS} torch
 USER anabranch

@@ -1,4 +1,4 @@
-# One command for each habit. Every target sets up what it needs; .ci/run calls the same ones.
+# Development commands. Every target sets up what it needs; .ci/run calls the same ones.
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
@@ -7,7 +7,7 @@ PYTEST := -q -n $(strip $(JOBS)) --maxprocesses 4 --dist loadscope --no-loadscop
 RUNS   ?= 10
 KINDS  ?= order,shuffled,one-core,busy
 INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt
-TOOLS  := $(VENV)/tools# programs that look at dependencies, apart from these
+TOOLS  := $(VENV)/tools# a separate environment for uv and pip-audit
 OLDEST := $(VENV)/oldest
 STAMP  := $(VENV)/.installed
 DEMO   := $(VENV)/.installed-demo # without linters, tests' tools and transformers
@@ -15,7 +15,7 @@ DEMO   := $(VENV)/.installed-demo # without linters, tests' tools and transforme
 # Every test starts processes: let them use cached bytecode.
 export PYTHONDONTWRITEBYTECODE :=
 
-# Programs for tests that are not the system's (tests/support/tools.py): a server for all of them among these.
+# Add the programs that tests/support/tools.py installs, including the server that the tests use.
 test test-slow test-oldest flaky: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
 .PHONY: help setup demo test test-slow test-all test-oldest audit flaky soak promises lint docs format bench bench-quality bench-peers simulate chaos serving-bench clean
@@ -70,7 +70,7 @@ flaky: $(STAMP)  ## run the suite RUNS times (10): in order, shuffled, on one co
 	$(BIN)/python -m tests.support.tools --install --slow
 	$(BIN)/python -m tests.support.flaky --runs $(RUNS) --kinds $(KINDS) -- $(PYTEST)
 
-soak: $(STAMP)  ## play a month of events in 10 to 15 minutes and report resource growth
+soak: $(STAMP)  ## simulate a month of events in 10 to 15 minutes and report resource growth
 	$(BIN)/python -m pytest -q -s -m soak -o faulthandler_timeout=0 tests/promises/test_month.py
 
 promises: $(STAMP)  ## long fault tests (15 minutes); writes docs/results, or ANABRANCH_RESULTS
@@ -84,19 +84,19 @@ lint: $(STAMP)  ## ruff and strict type checking
 bench: $(STAMP)  ## speed benchmarks; writes docs/speed.md
 	$(BIN)/python -m benchmarks
 
-bench-quality: $(STAMP)  ## model quality beside one machine, DDP and FedAvg (DATA=folder; hours, resumable); writes docs/quality.md
+bench-quality: $(STAMP)  ## model quality compared with one machine, DDP and FedAvg (DATA=folder; hours, resumable); writes docs/quality.md
 	$(BIN)/python -m benchmarks.quality $(if $(DATA),--data '$(DATA)') $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)')
 
-chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, beside barriers (15 minutes); writes docs/goodput.md
+chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, compared with barriers (15 minutes); writes docs/goodput.md
 	$(BIN)/python -m benchmarks.resilience.chaos
 
-simulate: $(STAMP)  ## goodput, bandwidth and uneven fleets beside the published figures; writes docs/goodput.md
+simulate: $(STAMP)  ## goodput, bandwidth and uneven fleets compared with the paper; writes docs/goodput.md
 	$(BIN)/python -m benchmarks.resilience.goodput
 
 serving-bench: $(STAMP)  ## compare serving policies (hours, resumable; SHORT=1: 20 minutes)
 	$(BIN)/python -m benchmarks.serving.policies $(if $(SHORT),--short)
 
-bench-peers: $(STAMP)  ## whole rounds beside torchft's and hivemind's, each installed into .peers/ first; writes docs/speed.md
+bench-peers: $(STAMP)  ## whole rounds compared with torchft's and hivemind's, each installed into .peers/ first; writes docs/speed.md
 	$(BIN)/python -m benchmarks.peers
 
 docs: $(STAMP)  ## regenerate the API, command and metric references

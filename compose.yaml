@@ -1,6 +1,6 @@
 # A run on one Docker host: Redis, the synchronizer with its page, and as many CPU workers as you like.
 #
-#   (umask 077; echo "ANABRANCH_PASSWORD=$(openssl rand -hex 24)" > .env)    # all commands of Compose need it
+#   (umask 077; echo "ANABRANCH_PASSWORD=$(openssl rand -hex 24)" > .env)    # every Compose command needs this
 #   docker compose up --build --scale worker=3
 #
 # The status page is on http://127.0.0.1:8765/. Workers on other machines need Redis' port published on an
@@ -10,7 +10,7 @@ name: anabranch
 x-url: &url
   ANABRANCH_URL: redis://:${ANABRANCH_PASSWORD:?set a long random password}@redis:6379/0?run=compose
 
-# An ordinary user, without rights, on files that cannot be changed; the cache has tokens of text.
+# Containers run unprivileged on a read-only file system. The cache holds tokenized text.
 x-confined: &confined
   read_only: true
   tmpfs: [/tmp, /home/anabranch/.cache]
@@ -26,7 +26,7 @@ services:
       - "yes"
       - --appendfsync
       - everysec
-      - --auto-aof-rewrite-min-size # payloads pass through the file: it may grow to that, however small the model
+      - --auto-aof-rewrite-min-size # avoids frequent rewrites; the file reaches this size even for small models
       - 2gb
       - --save
       - ""
@@ -41,7 +41,7 @@ services:
       interval: 5s
       timeout: 3s
       retries: 10
-      start_period: 1h # while it reads a large run's file it does not answer
+      start_period: 1h # Redis does not answer while it loads a large run
     environment:
       ANABRANCH_PASSWORD: ${ANABRANCH_PASSWORD:?set a long random password}
     restart: unless-stopped
@@ -73,7 +73,7 @@ services:
     depends_on:
       - orchestrator
     restart: on-failure
-    stop_grace_period: 30s # the step is finished, last work is sent (--drain-s, 10 s)
+    stop_grace_period: 30s # time to finish the current step and leave (--drain-s, 10 s)
 
   evaluator:
     <<: *confined
@@ -85,7 +85,7 @@ services:
     depends_on:
       - orchestrator
     restart: on-failure
-    stop_grace_period: 30s # the step is finished, last work is sent (--drain-s, 10 s)
+    stop_grace_period: 30s # time to finish the current step and leave (--drain-s, 10 s)
 
 volumes:
   redis-data:

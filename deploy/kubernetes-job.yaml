@@ -12,7 +12,7 @@ spec:
   backoffLimit: 100
   podFailurePolicy:
     rules:
-      - action: Ignore # an evicted pod comes back under its name, however often
+      - action: Ignore # an evicted pod is always replaced, under the same worker name
         onPodConditions:
           - {type: DisruptionTarget}
   template:
@@ -22,11 +22,11 @@ spec:
       restartPolicy: Never
       automountServiceAccountToken: false
       securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, seccompProfile: {type: RuntimeDefault}}
-      terminationGracePeriodSeconds: 25 # the shortest notice of a cloud is 30 s
+      terminationGracePeriodSeconds: 25 # the shortest preemption notice is 30 s
       containers:
         - name: worker
           image: anabranch-worker
-          # A worker that is asked to leave does so with status 0, which would complete its place for good: with 1 the
+          # A preempted worker exits with status 0, which would mark its index as complete. Exit with 1 so that the
           # pod is replaced.
           command:
             - sh
@@ -49,7 +49,7 @@ spec:
               value: redis://:$(ANABRANCH_PASSWORD)@anabranch-redis:6379/0?run=kubernetes
           ports:
             - containerPort: 9100
-          readinessProbe: # ready: it takes part in the run
+          readinessProbe: # ready once the worker has joined the run
             httpGet: {path: /metrics, port: 9100}
           resources:
             requests: {cpu: "1", memory: 4Gi}

@@ -1,4 +1,4 @@
-# A run in a Kubernetes cluster: Redis, the synchronizer with its page, and as many workers as there is room for.
+# A run in a Kubernetes cluster: Redis, the synchronizer with its status page, and any number of workers.
 #
 #   kubectl create namespace anabranch
 #   kubectl -n anabranch create secret generic anabranch --from-literal=password=$(openssl rand -hex 24)
@@ -6,7 +6,7 @@
 #   kubectl -n anabranch port-forward service/anabranch 8765    # then open http://127.0.0.1:8765/
 #
 # Build both images from the Dockerfile (--target orchestrator, --target worker) and put their names in below.
-# Nothing waits for a pod: workers may be evicted and scaled at any time. kubernetes-job.yaml has some for one run only.
+# Workers can be evicted and scaled at any time. kubernetes-job.yaml adds workers that exit when the run stops.
 apiVersion: v1
 kind: Service
 metadata:
@@ -39,7 +39,7 @@ spec:
             - "yes"
             - --appendfsync
             - everysec
-            - --auto-aof-rewrite-min-size # payloads pass through the file: it may grow to that, however small the model
+            - --auto-aof-rewrite-min-size # avoids frequent rewrites; the file reaches this size for any model
             - 2gb
             - --save
             - ""
@@ -53,13 +53,13 @@ spec:
                 secretKeyRef: {name: anabranch, key: password}
           ports:
             - containerPort: 6379
-          # No liveness probe: while Redis reads a large run's file it does not answer, and must not be started again.
+          # No liveness probe: Redis does not answer while it loads a large run, and must not be restarted then.
           readinessProbe:
             exec:
               command: [sh, -c, 'REDISCLI_AUTH="$ANABRANCH_PASSWORD" redis-cli ping | grep -q PONG']
             timeoutSeconds: 3
           resources:
-            requests: {cpu: "1", memory: 2Gi} # `anabranch doctor URL --parameters 7B --workers 16` says what it needs
+            requests: {cpu: "1", memory: 2Gi} # `anabranch doctor URL --parameters 7B --workers 16` estimates this
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -101,7 +101,7 @@ spec:
       containers:
         - name: synchronizer
           image: anabranch-orchestrator
-          # A folder in the volume: the volume itself is not its user's, and a run directory is closed to others.
+          # Use a subfolder: a run directory needs mode 0700, and this user does not own the volume's root.
           args:
             - orchestrator
             - --dir=/home/anabranch/runs/kubernetes
@@ -116,7 +116,7 @@ spec:
               value: redis://:$(ANABRANCH_PASSWORD)@anabranch-redis:6379/0?run=kubernetes
           ports:
             - containerPort: 8765
-          # No liveness probe: /healthz fails while Redis does not answer, and a new process would not mend that.
+          # No liveness probe: /healthz fails while Redis does not answer, and a restart would not fix that.
           readinessProbe:
             httpGet: {path: /healthz, port: 8765}
             timeoutSeconds: 3
@@ -154,7 +154,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, seccompProfile: {type: RuntimeDefault}}
-      terminationGracePeriodSeconds: 30 # the step is finished, last work is sent (--drain-s, 10 s)
+      terminationGracePeriodSeconds: 30 # time to finish the step and send the last updates (--drain-s, 10 s)
       containers:
         - name: worker
           image: anabranch-worker
@@ -170,7 +170,7 @@ spec:
               value: redis://:$(ANABRANCH_PASSWORD)@anabranch-redis:6379/0?run=kubernetes
           ports:
             - containerPort: 9100
-          readinessProbe: # ready: it takes part in the run
+          readinessProbe: # ready once the worker has joined the run
             httpGet: {path: /metrics, port: 9100}
           resources:
             requests: {cpu: "1", memory: 4Gi}

@@ -1,6 +1,6 @@
-# A worker on the cheapest spot GPU that SkyPilot finds; where one is taken back it finds another, which goes on.
+# A worker on the cheapest spot GPU that SkyPilot finds. After a preemption, it continues on another one.
 #
-#   export ANABRANCH_URL='redis://…'    # from the line that `anabranch up` or `anabranch invite` printed
+#   export ANABRANCH_URL='redis://…'    # from the join command that `anabranch up` or `anabranch invite` printed
 #   sky jobs launch --secret ANABRANCH_URL deploy/skypilot.yaml    # once for each worker
 #
 # The run's server has to be reachable from there (docs/join.md).
@@ -20,8 +20,8 @@ setup: |
   python3 -m venv ~/anabranch
   ~/anabranch/bin/pip install '.[worker]'
 
-# Before its machine is taken back the worker leaves in order, with status 0. SkyPilot would call the task done and look
-# for no other machine: so the task goes on until this one is gone.
+# On a preemption notice, the worker exits with status 0. SkyPilot would consider the task done and not replace the
+# machine, so the task keeps running until the machine is shut down.
 run: |
   notice=$(mktemp -u)
   ~/anabranch/bin/anabranch worker --label skypilot --batch auto --spot aws --on-notice "touch $notice"
