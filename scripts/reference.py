@@ -80,7 +80,8 @@ def describe(path: str) -> Iterator[str]:
 
 
 def exceptions(kind: type = errors.AnabranchError, depth: int = 0) -> Iterator[str]:
-    yield f"{'  ' * depth}- `{kind.__name__}`: {' '.join(str(kind.__doc__).split())}"
+    summary = " ".join(str(kind.__doc__).partition("Args:")[0].split())
+    yield f"{'  ' * depth}- `{kind.__name__}`: {summary}"
     for child in kind.__subclasses__():
         if child.__module__ == errors.__name__:
             yield from exceptions(child, depth + 1)
@@ -120,6 +121,7 @@ def metric_table(families: Iterable[tuple[Metric, Sequence[str]]]) -> str:
 def synchronizer_metrics() -> Iterator[tuple[Metric, Sequence[str]]]:
     for one in metrics.FIGURES:
         yield Metric(f"anabranch_{one.name.removesuffix('_total')}", one.help, one.kind), one.labels
+    yield metrics.Metrics()._last_checkpoint(), ()
     for collector in metrics.Metrics().registry._collector_to_names:
         if isinstance(collector, MetricWrapperBase):
             yield from ((family, collector._labelnames) for family in collector.describe())

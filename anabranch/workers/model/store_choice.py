@@ -9,7 +9,7 @@ import torch
 
 from anabranch.merge.codecs import decode, encode
 from anabranch.merge.fragments import Layout
-from anabranch.merge.kernels import COMPILED_FROM
+from anabranch.merge.kernels import COMPILED_FROM, kernels_for
 from anabranch.merge.version_parts import follow
 from anabranch.spec import RunSpec, WorkersSpec
 from anabranch.workers.member.packed import PackedVersion
@@ -25,13 +25,15 @@ _CHECKED = 20_001  # elements, with an incomplete last group
 def store_class(model: torch.nn.Module, layout: Layout, settings: WorkersSpec) -> type[TorchStore]:
     parameters = [parameter for _, parameter in trainable(model)]
     device = parameters[0].device
+    largest = max(fragment.weights for fragment in layout.fragments)
+    kernels_for(largest)  # Load them before training: a slow first round would raise H.
     if (settings.adoption, settings.codec, settings.broadcast) != ("rebase", "int4", "int4"):
         return TorchStore
     # float16 cannot represent every bfloat16 base.
     if any(is_sharded(p) or p.device != device or p.dtype == torch.float16 for p in parameters):
         return TorchStore
     # Without the compiled kernels, quantizing is too slow for the training thread.
-    if device.type == "cpu" and max(fragment.weights for fragment in layout.fragments) < COMPILED_FROM:
+    if device.type == "cpu" and largest < COMPILED_FROM:
         return TorchStore
     try:
         verify(device)
