@@ -28,8 +28,11 @@ ENVIRONMENT_PREFIX = "ANABRANCH_"
 #: repeated here because importing the tasks requires torch.
 TEXT_OPTIONS = {
     "gpt": frozenset({"data", "column", "encoding", "optimizer"}),
-    "hf": frozenset({"model", "data", "column", "encoding", "checksum", "optimizer", "dtype", "lora_targets"}),
-}
+    "hf": frozenset({
+        "model", "data", "data_config", "split", "eval_data", "eval_split", "column", "columns", "encoding",
+        "checksum", "optimizer", "dtype", "lora_targets",
+    }),
+}  # fmt: skip
 
 
 def load_spec(

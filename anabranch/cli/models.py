@@ -1,14 +1,19 @@
-"""Commands that use a trained model."""
+"""Commands that preview training data or use a trained model."""
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
 
-from anabranch.cli.common import app
+from anabranch._util.loops import run_async
+from anabranch.cli.common import Overrides, SpecPath, app, folder_of, running_url
 from anabranch.cli.workers import Lora, Model, TaskName, task_options
+from anabranch.errors import AnabranchError
+
+log = logging.getLogger("anabranch.export")
 
 CheckpointPath = Annotated[
     str,
@@ -17,6 +22,25 @@ CheckpointPath = Annotated[
         metavar="CHECKPOINT",
     ),
 ]
+
+
+@app.command()
+def preview(
+    model: Annotated[Path | None, typer.Option(help="Model folder, or owner/name on the hub.")] = None,
+    data: Annotated[Path | None, typer.Option(help="Data file or folder, or owner/name on the hub.")] = None,
+    examples: Annotated[int, typer.Option(help="Number of examples to print.", min=0)] = 3,
+    spec: SpecPath = None,
+    overrides: Overrides = None,
+) -> None:
+    """Show the trained tokens and the lengths of chat data."""
+    from anabranch.settings import load_spec
+    from anabranch.workers.tasks.hf import HFTask
+
+    options = load_spec(spec, overrides=["task.name=hf", *(overrides or ())]).task.options
+    if not options.get("chat", spec is None):
+        log.warning("these settings train on plain text; the preview shows the data with task.options.chat = true")
+    for line in HFTask({**options, **task_options(model, data, None), "chat": True}).preview(examples):
+        typer.echo(line)
 
 
 @app.command()
@@ -60,10 +84,27 @@ def export(
     ] = None,
     max_shard_mb: Annotated[int, typer.Option(help="Maximum size of a weights file, in 10⁶ bytes.", min=1)] = 5000,
 ) -> None:
-    """Export a checkpoint in a format that other tools load."""
+    """Export a checkpoint in a format that other tools load.
+
+    The directory of a live run first gets a checkpoint of the current model.
+    """
     from anabranch.commands.output.terminal import busy
     from anabranch.workers.export.model_folder import ExportOptions, export_checkpoint
 
+    if (folder := folder_of(where)) is not None and (folder / "url").is_file():
+        run_async(_checkpoint_if_live(where))
     with busy(f"reading {where}, checking it, writing {out}"):
         written = export_checkpoint(where, out, ExportOptions(format_, config, max_shard_mb))
     typer.echo(f"{out}: {', '.join(written)}")
+
+
+async def _checkpoint_if_live(where: str) -> None:
+    from anabranch.commands.operate import obeyed, status
+
+    try:
+        url = running_url(where)
+        shown = await status(url)
+        if shown["leader"] and shown["phase"] not in ("starting", "stopped"):
+            await obeyed(url, "checkpoint", log.info)
+    except AnabranchError as error:
+        log.info("using the newest existing checkpoint: %s", error)

@@ -69,6 +69,7 @@ SAYS = {  # the word after `anabranch`: what a command that ends has to print
     "stop": r"^stopped .*(.|\n)*^checkpoint: ",
     "checkpoint": r"step|checkpoint",
     "set": r"data\.epochs",
+    "preview": r"\[\[trained on\]\](.|\n)*^input tokens: ",
     "sample": r"\S",
     "restore": r"; timeline \d",
     "remove": r"^run NAME: stopped, (.|\n)*^run NAME is removed ",

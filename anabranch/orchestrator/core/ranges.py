@@ -23,7 +23,7 @@ from anabranch.orchestrator.core.state import DataQueue, LeasedRange, Member, St
 from anabranch.queue.protocol.messages import Farewell, Held, Lease, Leases, RangeRequest
 
 RANGES_WANTED = 512  # per epoch, unless `data.range_items` is set
-READING = 1  # incremented by each release that may read the same files differently
+READING = 2  # incremented by each release that may read the same files differently
 LEAST_ITEMS, MOST_ITEMS = 16, 65_536  # bounds of the automatic range size
 FEWEST = 16  # minimum number of ranges, so that every worker gets part of a small dataset
 

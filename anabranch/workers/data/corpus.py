@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from anabranch.errors import UsageError
 from anabranch.workers.data.records import TextColumn
+from anabranch.workers.data.tables import MARKS
 from anabranch.workers.data.text_files import HELDOUT_SHARE, Beyond, place_of, sides, text_files
 from anabranch.workers.data.text_files import is_heldout as is_heldout
 
@@ -22,11 +23,6 @@ log = logging.getLogger("anabranch.worker")
 
 Bytes = NDArray[np.uint8]
 _Item = TypeVar("_Item", bound=np.generic)
-
-_MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32", codecs.BOM_UTF32_BE: "utf-32", codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16", codecs.BOM_UTF8: "utf-8",
-}  # fmt: skip
 
 MAX_BYTES = 32 << 20
 SEPARATOR = b"\n"
@@ -77,7 +73,7 @@ class Decoder:
         self.decode(b"", final=True)
 
     def _refusal(self, place: int, byte: bytes) -> str:
-        guess = next((name for mark, name in _MARKS.items() if self._first.startswith(mark)), None)
+        guess = next((name for mark, name in MARKS.items() if self._first.startswith(mark)), None)
         looks = f"; it looks like {guess}" if guess else ""
         return (
             f"{self._path} is not {self._encoding}: byte 0x{byte.hex() or '??'} at {place:,}{looks}. Set "
@@ -135,7 +131,9 @@ class ByteCorpus:
         """Read up to `max_bytes` from `text_files`. If `encoding` is set, convert from it to UTF-8."""
         files, beyond = text_files(directory, column), Beyond()
         if column:
-            read = [_records(part, limit, column, beyond) for part, limit in sides(files, directory, max_bytes)]
+            read = [
+                _records(part, limit, column, beyond, encoding) for part, limit in sides(files, directory, max_bytes)
+            ]
         else:
             named = encodings(files, encoding) if encoding else {}
             read = [_pieces(part, limit, named, beyond) for part, limit in sides(files, directory, max_bytes)]
@@ -166,14 +164,16 @@ def load_corpus(
     return ByteCorpus.load(directory, max_bytes, encoding, column)
 
 
-def _records(files: Iterable[Path], limit_bytes: int, column: str, beyond: Beyond) -> Iterator[bytes]:
+def _records(
+    files: Iterable[Path], limit_bytes: int, column: str, beyond: Beyond, encoding: str = ""
+) -> Iterator[bytes]:
     """Yield each text in the column, followed by a separator."""
     for path in files:
         if limit_bytes <= 0:
             beyond.add(path)
             continue
         read = 0
-        for text in (records := TextColumn(path, column)):
+        for text in (records := TextColumn(path, column, encoding)):
             if limit_bytes <= 0:
                 beyond.add(path, read)  # this record, too, is left out
                 break

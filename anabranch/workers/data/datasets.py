@@ -143,7 +143,11 @@ def token_file(path: str | Path, length: int, dtype: str = "uint16") -> TokenWin
     Raises:
         UsageError: The file cannot be mapped or is too short.
     """
-    kind, place = np.dtype(dtype).newbyteorder("<"), folder(path)
+    place = folder(path)
+    try:
+        kind = np.dtype(dtype).newbyteorder("<")
+    except (TypeError, ValueError, SyntaxError):
+        raise UsageError(f"{path}: dtype = {dtype!r} is unknown; use an integer type such as uint16") from None
     try:
         if _begins_with(place, np.lib.format.MAGIC_PREFIX):
             tokens = np.load(place, mmap_mode="r").reshape(-1)

@@ -1,69 +1,108 @@
-"""Reads records from JSON lines, JSON and Parquet files."""
+"""Reads records from JSON lines, JSON, CSV, TSV and Parquet files."""
 
 from __future__ import annotations
 
-import codecs
 import itertools
 import json
 import logging
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 from unicodedata import normalize
 
 from anabranch.errors import UsageError
+from anabranch.workers.data.tables import TABLES, Lines, Row, table_rows
 
 log = logging.getLogger("anabranch.worker")
 
-RECORDS = frozenset({".json", ".jsonl", ".ndjson", ".parquet"})
-_TABLES = frozenset({".csv", ".tsv", ".xls", ".xlsx", ".ods"})
+RECORDS = frozenset({".json", ".jsonl", ".ndjson", ".parquet"}) | TABLES
+_WORKBOOKS = frozenset({".xls", ".xlsx", ".ods"})
 _LOOKED_AT = 100  # records sampled to find the columns
 _ROWS = 1000  # Parquet rows per read
-_BLANK = codecs.BOM_UTF8 + b" \t\r\n"
+_FEW, _BAD_SHARE = 3, 0.05  # bad rows are skipped up to this count or this share
+
+
+class BadRow(ValueError):
+    """A row cannot be used. It is counted by `BadRows` and never reaches the caller."""
+
+
+class BadRows:
+    """Counts unusable rows. A few are skipped, but many mean that the data is misread."""
+
+    def __init__(self) -> None:
+        self.total = self.count = 0
+        self._examples: list[str] = []
+
+    def parsed(self, found: Iterable[Row]) -> Iterator[Row]:
+        for row in found:
+            self.total += 1
+            if row.problem:
+                self.add(row, row.problem)
+            else:
+                yield row
+
+    def add(self, row: Row, problem: str) -> None:
+        self.count += 1
+        if self.count <= _FEW:
+            self._examples.append(f"{row.where}: {problem}")
+        if self.count == self.total == _ROWS:  # do not read a large file to its end in vain
+            self.check()
+
+    def check(self, share: float = _BAD_SHARE) -> list[str]:
+        """Return a warning if there are a few bad rows, and raise `UsageError` if there are many."""
+        if not self.count:
+            return []
+        counted, examples = f"{self.count:,} of {self.total:,} rows", "; ".join(self._examples)
+        if self.count > max(_FEW, share * self.total) or 2 * self.count >= self.total:
+            raise UsageError(f"{counted} are unusable, which is too many to skip; correct or remove them: {examples}")
+        return [f"skipped {counted}, such as {examples}"]
 
 
 class TextColumn:
     """Iterates over a text column, skipping records that lack it. `read` counts the bytes consumed."""
 
-    def __init__(self, path: Path, column: str) -> None:
+    def __init__(self, path: Path, column: str, encoding: str = "") -> None:
         self.read = 0
         self._path = path
+        self._encoding = encoding or "utf-8"
         self._column = spelled(column, columns_of(path)) or column
 
     def __iter__(self) -> Iterator[str]:
-        count = without = 0
-        for record, read in rows(self._path, [self._column]):
-            self.read = read
-            count += 1
-            without += not record.get(self._column)
-            value = record.get(self._column)
+        bad, without = BadRows(), 0
+        for row in bad.parsed(rows(self._path, [self._column], self._encoding)):
+            self.read = row.read
+            value = row.record.get(self._column)
+            without += not value
             if isinstance(value, str):
                 yield value.encode(errors="replace").decode()  # JSON may contain lone surrogates
             elif value is not None:
-                raise UsageError(
-                    f"{self._path}: {self._column} = {value!r:.60} is not text: name another column with "
-                    "task.options.column"
+                bad.add(
+                    row, f"{self._column} = {value!r:.60} is not text: name another column with task.options.column"
                 )
+        for warning in bad.check():
+            log.warning("%s", warning)
         if without:
-            log.warning("%s: %d of %d records have no text in %r", self._path, without, count, self._column)
+            log.warning("%s: %d of %d records have no text in %r", self._path, without, bad.total, self._column)
 
 
 def columns_of(path: Path) -> list[str]:
     if path.suffix.lower() == ".parquet":
         return list(_parquet(path).schema_arrow.names)
-    first = itertools.islice(_json(path), _LOOKED_AT)
-    return list(dict.fromkeys(name for record, _ in first for name in record))
+    bad = BadRows()
+    first = list(bad.parsed(itertools.islice(rows(path, None), _LOOKED_AT)))
+    bad.check(share=0.5)  # the sample only has to show that the format is right
+    return list(dict.fromkeys(name for row in first for name in row.record))
 
 
 def columns_of_each(files: Iterable[Path]) -> dict[Path, list[str]]:
-    """Return each file's columns. An invalid `.json` file, often a config with comments, is skipped with a warning,
-    unless no file is valid."""
+    """Return each file's columns. An invalid table or `.json` file, often a config with comments, is skipped with
+    a warning, unless no file is valid."""
     found, broken = dict[Path, list[str]](), list[UsageError]()
     for path in files:
         try:
             found[path] = columns_of(path)
         except UsageError as error:
-            if path.suffix.lower() != ".json":
+            if path.suffix.lower() not in {".json", *TABLES}:
                 raise
             broken.append(error)
     if broken and not found:
@@ -73,21 +112,47 @@ def columns_of_each(files: Iterable[Path]) -> dict[Path, list[str]]:
     return found
 
 
-def spelled(name: str, columns: Iterable[str]) -> str | None:
-    """Find a column by name, ignoring Unicode normalization."""
-    return next((column for column in columns if normalize("NFC", column) == normalize("NFC", name)), None)
+def without_copies(files: list[Path]) -> list[Path]:
+    """Skip tables beside other record files, which were usually converted from them."""
+    tables = [path for path in files if path.suffix.lower() in TABLES]
+    if len(tables) in (0, len(files)):
+        return files
+    log.warning("skipped %d tables beside JSON or Parquet data, such as %s: use one format", len(tables), tables[0])
+    return [path for path in files if path not in tables]
 
 
-def rows(path: Path, columns: list[str]) -> Iterator[tuple[dict[str, Any], int]]:
-    """Yield each record with the bytes read so far. `columns` restricts Parquet reads."""
-    if path.suffix.lower() != ".parquet":
-        yield from _json(path)
+def folded(name: str) -> str:
+    return normalize("NFC", name).strip().lower()
+
+
+def spelled(name: str, columns: list[str]) -> str | None:
+    """Find a column by name, if necessary ignoring case, padding and Unicode normalization."""
+    return name if name in columns else next((column for column in columns if folded(column) == folded(name)), None)
+
+
+def without_nulls(record: dict[str, Any]) -> dict[str, Any]:
+    """Remove the nested nulls with which Arrow gives all structures the same keys, such as all tools' arguments."""
+
+    def cleaned(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: cleaned(item) for key, item in value.items() if item is not None}
+        return [cleaned(item) for item in value] if isinstance(value, list) else value
+
+    return {name: cleaned(value) for name, value in record.items()}
+
+
+def rows(path: Path, columns: list[str] | None, encoding: str = "") -> Iterator[Row]:
+    """Yield each row, including those that cannot be parsed. `columns` restricts Parquet reads."""
+    if (suffix := path.suffix.lower()) in _WORKBOOKS:
+        raise UsageError(f"{path}: workbooks are not supported: save the sheet as CSV")
+    if suffix != ".parquet":
+        yield from (table_rows if suffix in TABLES else _json)(path, encoding)
         return
     file, size, count = _parquet(path), path.stat().st_size, 0
     for batch in file.iter_batches(batch_size=_ROWS, columns=columns):
         for record in batch.to_pylist():
             count += 1
-            yield record, size * count // file.metadata.num_rows
+            yield Row(f"{path}, row {count}", without_nulls(record), size * count // file.metadata.num_rows)
 
 
 def _parquet(path: Path) -> Any:
@@ -101,48 +166,37 @@ def _parquet(path: Path) -> Any:
         raise UsageError(f"{path}: cannot be read as Parquet: {error}") from None
 
 
-def _json(path: Path) -> Iterator[tuple[dict[str, Any], int]]:
+def _json(path: Path, encoding: str) -> Iterator[Row]:
     """Read one record per line, or a single JSON value that is a record or a list of records."""
-    if path.suffix.lower() in _TABLES:
-        raise UsageError(
-            f"{path}: only JSON lines, JSON and Parquet are supported: convert the table (with pandas: "
-            "table.to_json('data.jsonl', orient='records', lines=True))"
-        )
-    size = path.stat().st_size
-    try:
-        with path.open("rb") as file:
-            if (whole := _whole(file, path)) is not None:
-                for number, record in enumerate(whole, 1):  # report progress, so that size limits apply here too
-                    if isinstance(record, dict):
-                        yield record, size * number // len(whole)
-                return
-            read = 0
-            for number, line in enumerate(file, 1):
-                read += len(line)
-                if line.strip(_BLANK):
-                    if not isinstance(record := _value(line, f"{path}, line {number}"), dict):
-                        raise UsageError(f'{path}, line {number}: expected a record, such as {{"text": "…"}}')
-                    yield record, read
-    except OSError as error:
-        raise UsageError(f"cannot read {path}: {error}") from error
+    lines = Lines(path, encoding)
+    if _is_one_value(path):
+        text, size = "".join(lines), path.stat().st_size
+        try:
+            found = json.loads(text)
+        except ValueError as error:
+            raise UsageError(f"{path}: not JSON: {error}; it begins with {text[:40]!r}") from None
+        values = found if isinstance(found, list) else [found]
+        for number, value in enumerate(values, 1):  # report progress, so that size limits apply here too
+            yield _row(f"{path}, row {number}", value, size * number // len(values))
+        return
+    for number, line in enumerate(lines, 1):
+        if line.strip():
+            where = f"{path}, line {number}"
+            try:
+                yield _row(where, json.loads(line), lines.read)
+            except json.JSONDecodeError as error:
+                yield Row(where, {}, lines.read, f"not JSON: {error.msg}; it begins with {line[:40]!r}")
 
 
-def _whole(file: BinaryIO, path: Path) -> list[Any] | None:
-    """Parse a file that is a single JSON value. Returns None for JSON lines."""
-    first = next((line for line in file if line.strip(_BLANK)), b"")
-    file.seek(0)
+def _is_one_value(path: Path) -> bool:
+    first = next((line.strip() for line in Lines(path) if line.strip()), "{}")
     try:
-        if isinstance(json.loads(first), dict):
-            return None
+        return isinstance(json.loads(first), list)
     except ValueError:
-        if path.suffix.lower() != ".json" and not first.strip(_BLANK).startswith(b"["):
-            return None  # a mistake in its first line
-    found = _value(file.read(), str(path)) if first else []
-    return found if isinstance(found, list) else [found]
+        return path.suffix.lower() == ".json" or first.startswith("[")
 
 
-def _value(text: bytes, where: str) -> Any:
-    try:
-        return json.loads(text.decode("utf-8-sig"))
-    except ValueError as error:
-        raise UsageError(f"{where}: not JSON in UTF-8: {error}; it begins with {text[:40]!r}") from None
+def _row(where: str, value: Any, read: int) -> Row:
+    if isinstance(value, dict):
+        return Row(where, value, read)
+    return Row(where, {}, read, 'expected a record, such as {"text": "…"}')

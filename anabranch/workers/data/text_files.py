@@ -17,7 +17,7 @@ from pathlib import Path
 from unicodedata import normalize
 
 from anabranch.errors import UsageError
-from anabranch.workers.data.records import RECORDS, columns_of, columns_of_each, spelled
+from anabranch.workers.data.records import RECORDS, columns_of, columns_of_each, spelled, without_copies
 
 log = logging.getLogger("anabranch.worker")
 
@@ -214,7 +214,7 @@ def _with_column(files: list[Path], column: str) -> list[Path]:
         log.warning(
             "skipped %d of %d files, such as %s, which %s", len(columns) - len(found), len(columns), without, problem
         )
-    return found
+    return without_copies(found)
 
 
 def _ask_for_column(path: Path) -> str:

@@ -14,10 +14,11 @@ import os
 import secrets
 import shutil
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import numpy as np
 from numpy.typing import NDArray
@@ -46,6 +47,11 @@ class TokenCorpus:
     heldout: Tokens
     fingerprint: str  # hexadecimal hash of the training tokens
 
+    def unsplit(self) -> TokenCorpus:
+        """Return all tokens as training tokens, for runs with separate evaluation data."""
+        tokens = np.concatenate([self.train, self.heldout])
+        return TokenCorpus(tokens, tokens[:0], hashlib.sha256(tokens.view(np.uint8).data).hexdigest())
+
 
 def load_tokens(
     directory: Path | None, tokenizer: Any, max_bytes: int, encoding: str = "utf-8", column: str = ""
@@ -53,7 +59,7 @@ def load_tokens(
     """Tokenize up to `max_bytes` of `text_files`, or load the cached result. The end token, if any, follows each file
     or record. Raises `UsageError` if there is no text or a file is not in `encoding`."""
     files = text_files(directory, column)
-    place = _cache() / _key(files, tokenizer, max_bytes, encoding, column, directory)
+    place = cache_folder() / _key(files, tokenizer, max_bytes, encoding, column, directory)
     if (found := _kept(place)) is None:
         log.info("tokenizing %d files; cached in %s", len(files), place)
         _make(
@@ -81,12 +87,30 @@ def _kept(place: Path) -> tuple[TokenCorpus, str] | None:
     return TokenCorpus(train, heldout, meta["fingerprint"]), meta["beyond"]
 
 
-def _cache() -> Path:
+def cache_folder() -> Path:
     try:
         base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
     except RuntimeError:  # a user without a home, as containers may have
         raise UsageError("no home directory for the token cache: set XDG_CACHE_HOME to a folder") from None
     return folder(base) / "anabranch" / "tokens"
+
+
+@contextmanager
+def writing(path: Path) -> Iterator[BinaryIO]:
+    """Write a cache file that other processes see either complete or not at all."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
+    try:
+        with temporary.open("wb") as file:
+            yield file
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def vocabulary_of(tokenizer: Any) -> str:
+    backend = getattr(tokenizer, "backend_tokenizer", None)
+    return str(backend.to_str()) if backend is not None else json.dumps(sorted(tokenizer.get_vocab().items()))
 
 
 def _key(
@@ -95,9 +119,7 @@ def _key(
     """Hash the tokenizer, file sizes and times, and the held-out split, which depends on the root folder. Hashing the
     contents would cost as much time as the cache saves."""
     digest = hashlib.sha256(f"4 {max_bytes} {tokenizer.eos_token_id} {len(tokenizer)} {encoding} {column}".encode())
-    backend = getattr(tokenizer, "backend_tokenizer", None)
-    vocabulary = backend.to_str() if backend is not None else json.dumps(sorted(tokenizer.get_vocab().items()))
-    digest.update(vocabulary.encode())
+    digest.update(vocabulary_of(tokenizer).encode())
     for part, _ in sides(files, directory, max_bytes):
         for path in part:
             about = path.stat()
@@ -152,7 +174,7 @@ def _tokens(
         if limit_bytes <= 0:
             beyond.add(path)
             continue
-        texts = _records(path, column) if column else _texts(path, limit_bytes, named[path])
+        texts = _records(path, column, encoding) if column else _texts(path, limit_bytes, named[path])
         for batch, size, of_file in texts:
             limit_bytes -= size
             waiting.on("tokenizing text", f"{read / 1e6:,.0f} MB so far, now {path.name}")
@@ -168,8 +190,8 @@ def _tokens(
     return np.concatenate(parts) if parts else np.empty(0, dtype)
 
 
-def _records(path: Path, column: str) -> _Texts:
-    records = iter(found := TextColumn(path, column))
+def _records(path: Path, column: str, encoding: str) -> _Texts:
+    records = iter(found := TextColumn(path, column, encoding))
     while batch := list(itertools.islice(records, _RECORDS)):
         yield batch, sum(len(text.encode(errors="replace")) for text in batch), found.read
 

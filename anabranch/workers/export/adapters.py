@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
 import re
 from collections.abc import Mapping
@@ -11,6 +12,8 @@ from typing import Any
 
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.model import Float32
+
+log = logging.getLogger("anabranch.worker")
 
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -30,7 +33,7 @@ def is_adapter(tensors: Mapping[str, Float32]) -> bool:
 
 def check_adapters(model: Any) -> None:
     """Reject adapter initializations that modify the frozen weights, which would then differ between members and from
-    the original base model."""
+    the original base model. Warn before training about adapters that cannot become a PEFT folder."""
     configs = getattr(model, "peft_config", None)
     for name, config in configs.items() if isinstance(configs, dict) else ():
         if (init := _changes_base(getattr(config, "init_lora_weights", True))) is not None:
@@ -39,6 +42,12 @@ def check_adapters(model: Any) -> None:
                 f"weights. Allowed: {', '.join(map(repr, _INITS))}; or save the base as it changed, and give every "
                 "member that folder with a plain adapter"
             )
+    trained = model.named_parameters() if isinstance(configs, dict) else ()
+    if others := [name for name, parameter in trained if parameter.requires_grad and not _LORA.search(name)]:
+        log.warning(
+            "%s (one of %d) is not a plain LoRA weight, so this run can be exported only with --format safetensors",
+            others[0], len(others),
+        )  # fmt: skip
 
 
 def _changes_base(init: Any) -> Any | None:

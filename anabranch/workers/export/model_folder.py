@@ -28,6 +28,7 @@ from anabranch.model import unflatten
 from anabranch.workers.export.adapters import ADAPTER_CONFIG, ADAPTER_WEIGHTS, adapter_of, is_adapter
 from anabranch.workers.export.gguf_adapter import FILE, write_gguf
 from anabranch.workers.export.merged_adapter import write_merged
+from anabranch.workers.export.stop_token import add_stop_token
 
 log = logging.getLogger("anabranch.export")
 
@@ -64,6 +65,7 @@ def export_checkpoint(where: str | Path, out: Path, options: ExportOptions | Non
         raise UsageError("--config belongs to --format hf; --format safetensors writes tensors only")
     _check_empty(out)
     restored = read_checkpoint(where, momenta=False)
+    log.info("exporting %s, the model after %s tokens", restored.location, f"{restored.tokens:,}")
     tensors: Tensors = dict(unflatten(restored.layout, restored.thetas))
     for tensor in restored.layout.tensors:
         if tensor.kind == "counter":
@@ -89,6 +91,7 @@ def export_checkpoint(where: str | Path, out: Path, options: ExportOptions | Non
         for name in BESIDE_CONFIG:
             if beside is not None and (beside / name).is_file():
                 shutil.copyfile(beside / name, temporary / name)
+        add_stop_token(temporary)
     return sorted(path.name for path in out.iterdir())
 
 
@@ -109,6 +112,7 @@ def _export_adapter(restored: Restored, tensors: Tensors, out: Path, options: Ex
             architecture = restored.description.get("architecture") or {}
             write_merged(temporary, folder, base, architecture, options.max_shard_mb)
             shutil.rmtree(folder)
+            add_stop_token(temporary)
     return sorted(path.name for path in out.iterdir())
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import re
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -27,9 +27,14 @@ from torch.nn import functional
 
 from anabranch._util.values import folder
 from anabranch.errors import SpecError, UsageError
+from anabranch.workers.data.chat_formats import parse_mapping
+from anabranch.workers.data.chat_templates import stop_tokens
+from anabranch.workers.data.chat_tokens import Source
 from anabranch.workers.data.conversations import AnswerBatch, Conversations, load_conversations
 from anabranch.workers.data.corpus import check_encoding, heldout_length, windows
 from anabranch.workers.data.datasets import TokenWindows
+from anabranch.workers.data.preview import preview_lines
+from anabranch.workers.data.repositories import HUB_NAME, locate
 from anabranch.workers.data.tokens import TokenCorpus, load_tokens
 from anabranch.workers.model.devices import accelerators, forked_rng
 from anabranch.workers.tasks.base import Recipe, TokenBatch, continued, generator_of
@@ -40,7 +45,7 @@ log = logging.getLogger("anabranch.worker")
 _LOADING = threading.Lock()  # transformers patches its classes while loading, which is not thread-safe
 
 HELDOUT_WINDOWS = 64
-_ON_THE_HUB = re.compile(r"[\w.-]+/[\w.-]+")
+_TEXT_CONTEXT = 128  # packed text loses nothing to a short context
 _DTYPES = ("float32", "bfloat16")
 _HASHED = (
     "*.safetensors", "*.bin", "config.json", "tokenizer*", "vocab*", "merges.txt", "spiece.model", "*.tiktoken",
@@ -52,12 +57,18 @@ class HFConfig(Recipe):
     """The options of the task `hf`, as in `[task.options]` of run.toml. Lengths are in tokens of the tokenizer."""
 
     model: str = ""  # model and tokenizer folder, or owner/name on the hub; --model overrides it
-    data: str = ""  # folder of text, or a file, --data; empty: the Python standard library's sources
-    column: str = ""  # text column of JSON lines, JSON or Parquet (--column); empty: plain text files
+    data: str = ""  # file, folder or owner/name on the hub (--data); empty: the Python standard library's sources
+    data_config: str = ""  # config of a dataset repository
+    split: str = ""  # split of a dataset repository; empty: train
+    eval_data: str = ""  # separate evaluation data; without it or `eval_split`, 5 % of `data` is held out
+    eval_split: str = ""  # evaluation split of `eval_data`, or else of `data`
+    column: str = ""  # text column of record files (--column); empty: plain text files
+    columns: str = ""  # column mapping for `chat`, such as prompt=title,completion=body
+    template: bool = True  # false: concatenate messages even if the tokenizer has a chat template
     encoding: str = "utf-8"
     chat: bool = False  # train on the answers in conversations; `sample` then answers a question
     checksum: str = ""  # required checksum of the model folder; empty: not checked
-    context: int = 128  # inputs per window
+    context: int = 0  # inputs per sequence; 0: chosen from the conversations, or 128 for text
     batch: int = 4  # windows per step
     optimizer: str = "adamw"  # or muon
     learning_rate: float = 5e-5
@@ -76,7 +87,9 @@ class HFConfig(Recipe):
     lora_targets: str = "all-linear"  # or names of modules, with commas between them
 
     def __post_init__(self) -> None:
-        for name in ("context", "batch", "total_tokens", "max_mb", "lora_r", "lora_alpha"):
+        require(self.context >= 0, "context", self.context, "at least 1, or 0 for automatic")
+        require(not parse_mapping(self.columns) or self.chat, "columns", self.columns, "empty unless chat = true")
+        for name in ("batch", "total_tokens", "max_mb", "lora_r", "lora_alpha"):
             require(getattr(self, name) >= 1, name, getattr(self, name), "at least 1")
         super().__post_init__()
         require(0 <= self.lora_dropout < 1, "lora_dropout", self.lora_dropout, "at least 0, below 1")
@@ -84,6 +97,14 @@ class HFConfig(Recipe):
             require(False, "encoding", self.encoding, allowed)
         require(self.dtype in _DTYPES, "dtype", self.dtype, f"one of {', '.join(_DTYPES)}")
         require(bool(self.targets), "lora_targets", self.lora_targets, "all-linear, or names of modules")
+
+    @property
+    def separate_evaluation(self) -> bool:
+        return bool(self.eval_data or self.eval_split)
+
+    @property
+    def max_bytes(self) -> int:
+        return round(self.max_mb * 1e6)
 
     @property
     def targets(self) -> str | list[str]:
@@ -103,7 +124,7 @@ class HFTask:
         model = folder(self.config.model)
         if not self.config.model or not (model / "config.json").is_file():
             require(
-                bool(_ON_THE_HUB.fullmatch(self.config.model)) and not model.is_dir(),
+                bool(HUB_NAME.fullmatch(self.config.model)) and not model.is_dir(),
                 "model", self.config.model,
                 "a folder with a config.json on this machine, or owner/name on the hub; name one with --model",
             )  # fmt: skip
@@ -127,7 +148,7 @@ class HFTask:
         found = checksum_of(self._place) if isinstance(self._place, Path) else self.folder.name[:16]  # its revision
         log.info("model folder: checksum %s (set task.options.checksum to refuse any other)", found)
         require(self.config.checksum in ("", found), "checksum", self.config.checksum, f"this folder's, {found}")
-        limit = getattr(model.config, "max_position_embeddings", None)
+        limit = self._limit = getattr(model.config.get_text_config(), "max_position_embeddings", None)
         require(
             limit is None or self.config.context <= limit,
             "context", self.config.context, f"at most the model's max_position_embeddings = {limit}",
@@ -142,6 +163,23 @@ class HFTask:
         if isinstance(self._place, Path):
             return self._place
         return Path(str(import_module("transformers.utils").cached_file(self._place, "config.json"))).parent
+
+    @cached_property
+    def _limit(self) -> int | None:
+        """The longest input that the model accepts, if it declares one."""
+        try:
+            config = _needed("transformers").AutoConfig.from_pretrained(self._place)
+        except (OSError, ValueError) as error:
+            raise SpecError(f"task.options.model = {self.config.model!r} cannot be loaded: {error}") from error
+        return getattr(config.get_text_config(), "max_position_embeddings", None)
+
+    @property
+    def _window(self) -> int:
+        """Inputs per window of packed text, or of text that is continued without a template."""
+        if self.config.context:
+            return self.config.context
+        limit = self._limit or sys.maxsize
+        return limit if self.config.chat else min(limit, _TEXT_CONTEXT)
 
     def _with_adapters(self, model: Any) -> nn.Module:
         peft = _needed("peft")
@@ -191,7 +229,7 @@ class HFTask:
         """The training tokens in windows of `context`, or conversations."""
         if self.config.chat:
             return self._conversations[0]
-        return TokenWindows(self._tokens.train, self.config.context, self._tokens.fingerprint)
+        return TokenWindows(self._tokens.train, self._window, self._tokens.fingerprint)
 
     def batches(self, seed: int, worker: str) -> Iterator[TokenBatch | AnswerBatch]:
         """Random windows of the training tokens, or conversations, drawn by a generator of (seed, worker)."""
@@ -200,19 +238,20 @@ class HFTask:
             train = self._conversations[0]
             yield train.batch(rng.integers(0, len(train), size=self.config.batch), 0)
         while True:
-            last = self._last_start(self._tokens.train, self.config.context)
+            last = self._last_start(self._tokens.train, self._window)
             starts = rng.integers(0, last + 1, size=self.config.batch)
-            yield TokenBatch.of(windows(self._tokens.train, starts, self.config.context))
+            yield TokenBatch.of(windows(self._tokens.train, starts, self._window))
 
     def heldout_batches(self) -> list[TokenBatch | AnswerBatch]:
         """64 windows or conversations, or as many as there are, spread evenly over those held out."""
         if self.config.chat:
-            held = self._conversations[1]
+            held = self._heldout_conversations()
             chosen = np.unique(np.linspace(0, len(held) - 1, num=HELDOUT_WINDOWS).astype(np.int64))
             borders = range(self.config.batch, chosen.size, self.config.batch)
             return [held.batch(part, 0) for part in np.split(chosen, borders)]
-        heldout, size = self._tokens.heldout, self.config.batch
-        length = heldout_length(heldout, self.config.context)
+        separate, size = self.config.separate_evaluation, self.config.batch
+        heldout = self._load_tokens(evaluation=True).train if separate else self._tokens.heldout
+        length = heldout_length(heldout, self._window)
         last = self._last_start(heldout, length)
         starts = np.unique(np.linspace(0, last, num=HELDOUT_WINDOWS).astype(np.int64))
         parts = (starts[at : at + size] for at in range(0, starts.size, size))
@@ -223,25 +262,55 @@ class HFTask:
         if last < 0:
             raise UsageError(
                 f"task.options.data has only {tokens.size} tokens in its smaller part (training or held-out), a "
-                f"window takes {self.config.context + 1}: add text or choose a smaller task.options.context"
+                f"window takes {self._window + 1}: add text or choose a smaller task.options.context"
             )
         return last
 
+    def preview(self, examples: int) -> Iterator[str]:
+        """Describe the conversations as they are trained on, without loading the model's weights."""
+        return preview_lines(self._conversations[0], self._heldout_conversations(), self.tokenizer, examples)
+
+    def _locate(self, evaluation: bool) -> Path | None:
+        config = self.config
+        name, split = (
+            (config.eval_data or config.data, config.eval_split) if evaluation else (config.data, config.split)
+        )
+        require(bool(name) or not split, "data", "", "set with --data when a split is named")
+        return (
+            locate(name, config.data_config if name == config.data else "", split, config.max_bytes) if name else None
+        )
+
     @cached_property
     def _conversations(self) -> tuple[Conversations, Conversations]:
-        require(bool(self.config.data), "data", "", "set with --data when chat = true")
-        place, config = folder(self.config.data), self.config
-        found = load_conversations(place, self.tokenizer, config.context, round(config.max_mb * 1e6))
+        return self._load_conversations(evaluation=False)
+
+    def _heldout_conversations(self) -> Conversations:
+        if self.config.separate_evaluation:
+            return self._load_conversations(evaluation=True)[0]
+        return self._conversations[1]
+
+    def _load_conversations(self, *, evaluation: bool) -> tuple[Conversations, Conversations]:
+        config = self.config
+        if (place := self._locate(evaluation)) is None:
+            raise SpecError("task.options.data = '': it must be set with --data when chat = true")
+        source = Source(place, config.max_bytes, config.columns, config.encoding)
+        found = load_conversations(
+            source, self.tokenizer, config.context, self._limit, not config.separate_evaluation
+        )
         self._check_known(lambda: max(part.largest for part in found))
         return found
 
     @cached_property
     def _tokens(self) -> TokenCorpus:
+        return self._load_tokens(evaluation=False)
+
+    def _load_tokens(self, *, evaluation: bool) -> TokenCorpus:
         config = self.config
-        place = folder(config.data) if config.data else None
-        found = load_tokens(place, self.tokenizer, round(config.max_mb * 1e6), config.encoding, config.column)
+        found = load_tokens(
+            self._locate(evaluation), self.tokenizer, config.max_bytes, config.encoding, config.column
+        )
         self._check_known(lambda: max(int(part.max()) for part in (found.train, found.heldout)))
-        return found
+        return found.unsplit() if config.separate_evaluation else found
 
     def _check_known(self, largest: Callable[[], int]) -> None:
         """Reject token ids beyond the embedding table, which would crash training later. Unused ones are allowed."""
@@ -256,11 +325,14 @@ class HFTask:
     @cached_property
     def tokenizer(self) -> Any:
         try:
-            return _needed("transformers").AutoTokenizer.from_pretrained(self._place)
+            tokenizer = _needed("transformers").AutoTokenizer.from_pretrained(self._place)
         except (OSError, ValueError) as error:
             raise SpecError(
                 f"task.options.model = {self.config.model!r} has no tokenizer that can be loaded: {error}"
             ) from error
+        if not self.config.template:
+            tokenizer.chat_template = None
+        return tokenizer
 
     # --- generation ---------------------------------------------------------------------------------------
 
@@ -273,11 +345,14 @@ class HFTask:
         tokens: list[int] = self.tokenizer(prompt)["input_ids"] or [self.tokenizer.eos_token_id or 0]
 
         def logits(tokens: list[int]) -> torch.Tensor:
-            window = torch.tensor([tokens[-self.config.context :]], device=device)  # [1, T]
+            window = torch.tensor([tokens[-self._window :]], device=device)  # [1, T]
             last: torch.Tensor = model(input_ids=window).logits[0, -1]  # [vocabulary]
             return last
 
-        text: str = self.tokenizer.decode(continued(logits, tokens, length, temperature, seed))
+        made = continued(logits, tokens, length, temperature, seed)
+        if self.config.chat and self.tokenizer.eos_token_id in made:
+            made = made[: made.index(self.tokenizer.eos_token_id)]
+        text: str = self.tokenizer.decode(made)
         return text
 
     def _answer(self, model: Any, question: str, length: int, temperature: float, seed: int) -> str:
@@ -288,7 +363,9 @@ class HFTask:
             next(model.parameters()).device
         )
         likeliest: dict[str, Any] = {"do_sample": False, "temperature": None, "top_p": None, "top_k": None}
-        chosen = {"do_sample": True, "temperature": temperature} if temperature > 0 else likeliest
+        chosen: dict[str, Any] = {"do_sample": True, "temperature": temperature} if temperature > 0 else likeliest
+        if stops := stop_tokens(self.tokenizer, model.generation_config.eos_token_id):
+            chosen["eos_token_id"] = stops
         with forked_rng(model.parameters()):
             torch.manual_seed(seed)
             made = model.generate(**inputs, max_new_tokens=length, use_cache=True, **chosen)

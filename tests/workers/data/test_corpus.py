@@ -489,8 +489,8 @@ def test_records_that_cannot_be_read_spoil_no_text(tmp_path, caplog):
 
 
 def test_whoever_has_a_table_is_told_how_to_save_it(tmp_path: Path) -> None:
-    (path := tmp_path / "answers.csv").write_text("question,answer\na,b\n")
-    with pytest.raises(UsageError, match=r"answers\.csv: only JSON lines, JSON and Parquet are supported"):
+    (path := tmp_path / "answers.xlsx").write_text("question,answer\na,b\n")
+    with pytest.raises(UsageError, match=r"answers\.xlsx: workbooks are not supported: save the sheet as CSV"):
         ByteCorpus.load(path, column="answer")
 
 
@@ -559,12 +559,12 @@ def test_one_record_over_many_lines_or_none_is_a_file_of_records(tmp_path):
     path = tmp_path / "a.json"
     for text, found in (('{\n "text": "a"\n}', [{"text": "a"}]), ("", []), ("\n", [])):
         path.write_text(text)
-        assert [record for record, _ in rows(path, ["text"])] == found
+        assert [row.record for row in rows(path, ["text"])] == found
 
 
 def test_of_a_table_only_the_columns_asked_for_are_read(tmp_path):
     """Others may hold pictures."""
-    record, _ = next(rows(write_records(tmp_path / "a.parquet"), ["text"]))
+    _, record, *_ = next(rows(write_records(tmp_path / "a.parquet"), ["text"]))
     assert record == {"text": "Füße"}
 
 
@@ -585,7 +585,7 @@ def test_how_much_of_a_file_was_read_is_known(tmp_path, name):
         path.write_text(json.dumps(texts))
     else:
         path.write_text("".join(json.dumps(row) + "\n" for row in texts))
-    found = [read for record, read in rows(path, ["text"]) if record == texts[0]]
+    found = [read for _, record, read, _ in rows(path, ["text"]) if record == texts[0]]
     assert found == [path.stat().st_size * part // 2500 for part in range(1, 2501)]
 
 

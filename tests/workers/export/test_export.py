@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import gguf
 import numpy as np
@@ -18,13 +19,15 @@ import transformers
 from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
-from anabranch.cli import app
+from anabranch.cli import app, models
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.spec import RunSpec, parse_spec
+from anabranch.workers.export.adapters import check_adapters
 from anabranch.workers.export.model_folder import CONFIG, INDEX, WEIGHTS, ExportOptions, _as_saved, export_checkpoint
 from anabranch.workers.model.description import described
 from anabranch.workers.model.tensors import buffers_of, trainable
 from tests.support.checkpoints import entries, flip, memory_url, save_model
+from tests.support.training.tokenizer import TEMPLATE, tokenizer
 
 pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")  # by PEFT
 
@@ -238,12 +241,14 @@ async def test_a_base_model_on_another_machine_has_to_be_named(tmp_path: Path, f
         export_checkpoint(where, tmp_path / "out", ExportOptions(format_))
 
 
-async def test_adapters_of_another_kind_are_named(tmp_path: Path) -> None:
+async def test_adapters_of_another_kind_are_named(tmp_path: Path, caplog) -> None:
     """IA³, say: the advice was another --config."""
     import peft
 
     kinds = {"target_modules": ["k_proj", "down_proj"], "feedforward_modules": ["down_proj"]}
     model: Any = peft.get_peft_model(llama(), peft.IA3Config(task_type="CAUSAL_LM", **kinds))
+    check_adapters(model)
+    assert "can be exported only with --format safetensors" in caplog.text
     where = await save_model(tmp_path / "c", SPEC, parameters(model), description=described(model))
     with pytest.raises(CheckpointError, match=r"is not a plain LoRA weight: use --format safetensors"):
         export_checkpoint(where, tmp_path / "out")
@@ -491,3 +496,41 @@ def test_an_older_library_saves_tensors_under_the_names_that_it_has_in_memory(mo
     monkeypatch.setitem(sys.modules, "transformers.core_model_loading", None)
     tensors = {"model.weight": np.ones(2, np.float32)}
     assert _as_saved(tensors, None) is tensors
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning:peft")
+@pytest.mark.parametrize(
+    ("target", "whole", "added"),
+    [("lm_head", None, 0), ("embed_tokens", None, 0), ("q_proj", ["lm_head"], 0), ("q_proj", ["embed_tokens"], 0),
+     ("q_proj", ["embed_tokens", "lm_head"], 3), ("q_proj", None, 3)],
+)  # fmt: skip
+async def test_a_merged_tied_model_keeps_its_logits_and_stops_after_its_turn(tmp_path, target, whole, added):
+    import peft
+
+    load, reads = transformers.AutoModelForCausalLM.from_pretrained, tokenizer(TEMPLATE)
+    for part in (llama(tie_word_embeddings=True), reads):
+        part.save_pretrained(tmp_path / "base")
+    (base := load(tmp_path / "base")).resize_token_embeddings(4096 + added, mean_resizing=False)
+    model = peft.get_peft_model(base, peft.LoraConfig(target_modules=[target, "v_proj"], modules_to_save=whole))
+    for _, parameter in trainable(model):
+        torch.nn.init.normal_(parameter, std=0.1)
+    where = await save_model(tmp_path / "c", SPEC, parameters(model), description=described(model))
+    if added and not whole:
+        with pytest.raises(UsageError, match="lacks its new rows: save the resized base model"):
+            export_checkpoint(where, tmp_path / "out", ExportOptions("merged"))
+        return
+    export_checkpoint(where, tmp_path / "out", ExportOptions("merged"))
+    merged, ids = load(tmp_path / "out"), torch.arange(4090, 4096 + added)[None]
+    torch.testing.assert_close(merged(ids).logits, model(ids).logits, rtol=1e-3, atol=1e-4)
+    assert merged.generation_config.eos_token_id == [1, reads.eos_token_id]
+
+
+@pytest.mark.parametrize("leader", [True, False])
+async def test_only_a_live_run_is_asked_for_a_checkpoint(tmp_path, monkeypatch, leader):
+    monkeypatch.setattr(models, "running_url", str)
+    monkeypatch.setattr(
+        "anabranch.commands.operate.status", AsyncMock(return_value={"leader": leader, "phase": "training"})
+    )
+    monkeypatch.setattr("anabranch.commands.operate.obeyed", obeyed := AsyncMock())
+    await models._checkpoint_if_live(str(tmp_path))
+    assert [call.args[1] for call in obeyed.await_args_list] == ["checkpoint"] * leader

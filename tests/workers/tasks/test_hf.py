@@ -88,7 +88,7 @@ def task_of(folder: Path, text: Path, **options: Any) -> HFTask:
     [
         ({"modle": "x"}, r"task\.options\.modle = 'x' is unknown: the task hf accepts batch, .*model"),
         ({"lora": 1}, r"task\.options\.lora = 1 is not of type bool"),
-        ({"context": 0}, r"task\.options\.context = 0: it must be at least 1"),
+        ({"context": -1}, r"task\.options\.context = -1: it must be at least 1"),
         ({"lora_dropout": 1.0}, r"task\.options\.lora_dropout = 1\.0: it must be at least 0, below 1"),
         ({"dtype": "int8"}, r"task\.options\.dtype = 'int8': it must be one of float32, bfloat16"),
         ({"lora_targets": " , "}, r"task\.options\.lora_targets = ' , ': it must be all-linear, or names of modules"),
@@ -319,10 +319,12 @@ def test_data_is_read_as_the_options_say(monkeypatch: pytest.MonkeyPatch, chat: 
         monkeypatch.setattr(hf, name, lambda *given: given)
     options = {"data": "~/text", "max_mb": 2, "context": 9, "encoding": "latin-1", "column": "" if chat else "said"}
     task: Any = HFTask({"model": "a/b", "chat": chat, **options})
-    task.tokenizer = "reads"
+    task.tokenizer, task._limit = "reads", 64
     place = Path.home() / "text"
     assert (task._conversations if chat else task._tokens) == (
-        (place, "reads", 9, 2_000_000) if chat else (place, "reads", 2_000_000, "latin-1", "said")
+        (hf.Source(place, 2_000_000, "", "latin-1"), "reads", 9, 64, True)
+        if chat
+        else (place, "reads", 2_000_000, "latin-1", "said")
     )
 
 
@@ -358,6 +360,7 @@ class Next(torch.nn.Module):
         super().__init__()
         self.weight = torch.nn.Parameter(torch.ones(1))
         self.given = []
+        self.generation_config = SimpleNamespace(eos_token_id=7)
 
     def forward(self, input_ids):
         self.given.append((input_ids.tolist(), torch.is_autocast_enabled("cpu")))
@@ -392,7 +395,7 @@ def test_a_prompt_is_continued_by_what_fits_into_the_context():
 
 def test_a_model_for_conversations_answers_below_the_question():
     """With its template; where it has none the question is continued."""
-    task, model = HFTask({"model": "a/b", "chat": True}), Next()
+    task, model = HFTask({"model": "a/b", "chat": True, "context": 9}), Next()
     task.tokenizer = reads = spelling()
     state = torch.get_rng_state()
     likeliest, again, other = (task.sample(model, "So?", 5, *how) for how in ((0.0, 1), (0.5, 1), (0.5, 2)))
@@ -402,7 +405,7 @@ def test_a_model_for_conversations_answers_below_the_question():
     asked = [reads("<user>So?</s><assistant>", add_special_tokens=False)["input_ids"]]
     how = [{name: value for name, value in given.items() if name != "attention_mask"} for _, given in model.given]
     assert [given for given, _ in model.given] == [asked] * 3
-    always = {"max_new_tokens": 5, "use_cache": True}
+    always = {"max_new_tokens": 5, "use_cache": True, "eos_token_id": [7, reads.eos_token_id]}
     assert how == [
         {**always, "do_sample": False, "temperature": None, "top_p": None, "top_k": None},
         *[{**always, "do_sample": True, "temperature": 0.5}] * 2,

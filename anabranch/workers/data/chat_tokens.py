@@ -1,0 +1,181 @@
+"""Tokenizes conversation files in batches, and caches the untruncated result together with its warnings."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import json
+import logging
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+from zipfile import BadZipFile
+
+import numpy as np
+from numpy.typing import NDArray
+from rich.console import Console
+from rich.progress import Progress
+
+from anabranch._version import VERSION
+from anabranch.errors import UsageError
+from anabranch.workers.data.chat_formats import EXPECTED, example_of, layout_of, parse_mapping, renamed
+from anabranch.workers.data.chat_templates import Rendered, Renderer
+from anabranch.workers.data.records import BadRow, BadRows, columns_of_each, folded, rows, without_copies
+from anabranch.workers.data.tables import Row
+from anabranch.workers.data.text_files import is_heldout, record_files
+from anabranch.workers.data.tokens import cache_folder, vocabulary_of, writing
+from anabranch.workers.member.log_lines import Waiting
+
+log = logging.getLogger("anabranch.worker")
+
+_BATCH = 500  # sequences per tokenizer call
+_TEST_FILE = re.compile(r"(?<![a-z])(test|valid|validation|eval|dev)(?![a-z])")
+
+
+@dataclass(frozen=True)
+class Source:
+    """A file or folder of conversations, and the task options that say how to read it."""
+
+    place: Path
+    max_bytes: int
+    columns: str = ""
+    encoding: str = "utf-8"
+
+
+class Tokenized(NamedTuple):
+    ids: NDArray[np.int32]  # [tokens], all sequences end to end
+    trained: NDArray[np.bool_]  # [tokens]
+    lengths: NDArray[np.int64]  # [sequences]
+    heldout: NDArray[np.bool_]  # [sequences]
+    warnings: NDArray[np.str_]
+
+
+def tokenize(source: Source, tokenizer: Any) -> Tokenized:
+    """Return the source's tokens, and log what was skipped even if they come from the cache."""
+    files, renderer = _files(source), Renderer(tokenizer)
+    name, found = f"{_key(source, files, renderer, tokenizer)}.npz", None
+    with (
+        suppress(OSError, ValueError, EOFError, BadZipFile, UsageError),  # a missing or damaged entry is rebuilt
+        (cache_folder() / name).open("rb") as cached,
+    ):
+        found = Tokenized(**np.load(cached))
+    if found is None:
+        found = _tokenize(source, files, renderer, tokenizer)
+        try:
+            with writing(cache_folder() / name) as file:
+                np.savez(file, **found._asdict())
+        except (OSError, UsageError) as error:
+            log.warning("the tokens are not cached (%s); set XDG_CACHE_HOME to a writable folder", error)
+    for warning in found.warnings:
+        log.warning("%s", warning)
+    return found
+
+
+def _key(source: Source, files: list[Path], renderer: Renderer, tokenizer: Any) -> str:
+    settings = VERSION, source, files, renderer.templates, renderer.special, _leading(tokenizer)
+    digest = hashlib.sha256(f"{settings!a}{vocabulary_of(tokenizer)}".encode())
+    for path in files:
+        about = path.stat()
+        digest.update(f"{about.st_ino}:{about.st_size}:{about.st_mtime_ns}:{about.st_ctime_ns}\n".encode())
+    return digest.hexdigest()[:32]
+
+
+def _files(source: Source) -> list[Path]:
+    """List the conversation files, skipping others such as `dataset_infos.json`."""
+    there, mapping = columns_of_each(record_files(source.place)), parse_mapping(source.columns)
+    layouts = {
+        path: layout_of(renamed(dict.fromkeys(names), mapping), mapping)
+        for path, names in there.items()
+        if mapping.keys() <= set(map(folded, names))
+    }
+    found = [path for path, layout in layouts.items() if layout not in ((), ("text",))]
+    found = found or [path for path, layout in layouts.items() if layout]
+    if others := [path for path in there if path not in found]:
+        mapped = f" (it is now {source.columns!r})" if mapping else ""
+        message = f"{others[0]} has the columns {', '.join(there[others[0]]) or 'none'}; {EXPECTED}{mapped}"
+        if not found:
+            raise UsageError(message)
+        log.warning("skipped %d of %d files; for example, %s", len(others), len(there), message)
+    if 0 < len(tests := [path for path in found if _TEST_FILE.search(path.stem)]) < len(found):
+        log.warning("%s is read with the training data; set task.options.split = train to exclude it", tests[0])
+    return without_copies(found)
+
+
+def _tokenize(source: Source, files: list[Path], renderer: Renderer, tokenizer: Any) -> Tokenized:
+    warnings: list[str] = []
+    ids, trained, heldout, leading = [], [], [], _leading(tokenizer)
+    sequences = _sequences(source, files, renderer, warnings)
+    while batch := list(itertools.islice(sequences, _BATCH)):
+        texts = [one.text for one, _ in batch]
+        encoded = tokenizer(texts, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
+        for (one, held), tokens, offsets in zip(batch, encoded["input_ids"], encoded["offset_mapping"], strict=True):
+            if one.plain and leading and tokens[:1] != leading:
+                tokens, offsets = leading + tokens, [(0, 0), *offsets]
+            starts, ends = np.fromiter(itertools.chain.from_iterable(offsets), np.int64).reshape(-1, 2).T
+            ids.append(np.asarray(tokens, np.int32))
+            # Any overlap counts, because an answer's first token can include the prompt's last space.
+            trained.append(np.any([(ends > begin) & (starts < end) for begin, end in one.answers], axis=0))
+            heldout.append(held)
+    if not ids:
+        raise UsageError("; ".join([f"{source.place} has no conversations to train on", *warnings]))
+    lengths = np.array([part.size for part in ids])
+    return Tokenized(
+        np.concatenate(ids), np.concatenate(trained), lengths, np.array(heldout), np.array(warnings, str)
+    )
+
+
+def _leading(tokenizer: Any) -> list[int]:
+    """Return the BOS token if the tokenizer puts one before each prompt."""
+    return [token for token in tokenizer("a")["input_ids"][:1] if token == tokenizer.bos_token_id]
+
+
+def _sequences(
+    source: Source, files: list[Path], renderer: Renderer, warnings: list[str]
+) -> Iterator[tuple[Rendered, bool]]:
+    """Yield each sequence and whether it is held out, and append to `warnings`."""
+    mapping, bad = parse_mapping(source.columns), BadRows()
+    notes, first = Counter[str](), dict[str, str]()
+    for row in bad.parsed(_rows(source, files, warnings)):
+        try:
+            example = example_of(row.record, mapping)
+            rendered = renderer.render(example) if example.messages else []
+        except BadRow as error:
+            bad.add(row, str(error))
+            continue
+        # Only roles and contents decide, so that the split is the same as in earlier releases.
+        turns = [{"content": message["content"], "role": message["role"]} for message in example.messages]
+        for one in rendered:
+            if (text := one.text.encode(errors="replace").decode()) != one.text:
+                example.notes.append("half of a character (a lone surrogate) is replaced with '?'")
+            yield one._replace(text=text), is_heldout(json.dumps(turns))
+        for note in dict.fromkeys(example.notes):
+            notes[note] += 1
+            first.setdefault(note, row.where)
+    warnings += bad.check()
+    warnings += [f"in {n:,} of {bad.total:,} rows, {note} (first in {first[note]})" for note, n in notes.items()]
+
+
+def _rows(source: Source, files: list[Path], warnings: list[str]) -> Iterator[Row]:
+    """Yield rows up to the size limit, with a progress bar on a terminal and periodic log lines elsewhere."""
+    total, done, waiting = min(source.max_bytes, sum(path.stat().st_size for path in files)), 0, Waiting()
+    shown = sys.stderr.isatty()
+    with Progress(console=Console(stderr=True, quiet=not shown), transient=True, disable=not shown) as progress:
+        bar = progress.add_task("tokenizing conversations", total=total)
+        for path in files:
+            for row in rows(path, None, source.encoding):
+                yield row
+                if shown:
+                    progress.update(bar, completed=done + row.read)
+                else:
+                    waiting.on("tokenizing conversations", f"{(done + row.read) / total:.0%}")
+                if done + row.read >= source.max_bytes:
+                    warnings.append(
+                        f"{path}: skipping data after {source.max_bytes / 1e6:.0f} MB (task.options.max_mb)"
+                    )
+                    return
+            done += path.stat().st_size
