@@ -23,7 +23,6 @@ from anabranch.orchestrator.core.state import DataQueue, LeasedRange, Member, St
 from anabranch.queue.protocol.messages import Farewell, Held, Lease, Leases, RangeRequest
 
 RANGES_WANTED = 512  # per epoch, unless `data.range_items` is set
-READING = 2  # incremented by each release that may read the same files differently
 LEAST_ITEMS, MOST_ITEMS = 16, 65_536  # bounds of the automatic range size
 FEWEST = 16  # minimum number of ranges, so that every worker gets part of a small dataset
 
@@ -43,7 +42,7 @@ def asked(state: State, event: Heard, request: RangeRequest) -> Iterator[Instruc
             "data",
             {"items": request.items, "ranges": state.data.ranges},
         )
-    may_change = _is_another(state.data, request) and state.data.reading < READING
+    may_change = _is_another(state.data, request) and state.data.reading < _reading(state)
     if may_change and not any(other.leases for other in state.members.values()):
         yield from _switch_dataset(state, state.data, request)
     data = state.data
@@ -64,6 +63,11 @@ def asked(state: State, event: Heard, request: RangeRequest) -> Iterator[Instruc
     yield from _grant(state, member, unheard, answer=True)
 
 
+def _reading(state: State) -> int:
+    """Return a number that rises with each release that may read the same files differently."""
+    return 2 if state.revision >= 3 else 1
+
+
 def _is_another(data: DataQueue, message: RangeRequest) -> bool:
     return (data.items, data.fingerprint) != (message.items, message.fingerprint)
 
@@ -82,7 +86,7 @@ def _cut(state: State, message: RangeRequest) -> DataQueue:
     if length is None:
         least = min(LEAST_ITEMS, max(1, message.items // FEWEST))
         length = min(MOST_ITEMS, max(least, message.items // RANGES_WANTED))
-    return DataQueue(message.items, message.fingerprint, length, reading=READING)
+    return DataQueue(message.items, message.fingerprint, length, reading=_reading(state))
 
 
 def _switch_dataset(state: State, before: DataQueue, message: RangeRequest) -> Iterator[Instruction]:

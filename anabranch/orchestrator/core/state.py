@@ -26,8 +26,8 @@ COMMANDS_KEPT = 64
 DROPPED_KEPT = 1000
 
 #: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
-#: recorded it. Revision 1 is every release before 0.3.0.
-REVISION = 2
+#: recorded it. Revision 1 is every release before 0.3.0, and revision 2 is 0.3.0.
+REVISION = 3
 
 Closed = Literal["all arrived", "grace expired"]
 Huge = Annotated[int, PlainSerializer(str)]  # may pass msgpack's 64 bits
@@ -66,7 +66,7 @@ class DataQueue:
     next_lease: int = 1
     done: int = 0  # ranges settled to their end, over all epochs
     redone: int = 0  # items
-    reading: int = 0  # `ranges.READING` of the release that created the queue; 0 if it had none
+    reading: int = 0  # `ranges._reading` of the release that created the queue; 0 if it had none
     left: dict[int, int] = field(default_factory=dict)  # epoch begun and not done: ranges not settled
     returned: list[tuple[int, int, int]] = field(default_factory=list)  # epoch, range, resume position
 
