@@ -48,6 +48,7 @@ NOT_RUN = {  # the beginning of a line: why it is not run here
 }
 GRANTED = {  # document, beginning of a line: what is typed before it, since the text takes it for granted
     ("operating.md", "anabranch stop"): [
+        "anabranch stop runs/mine",
         "anabranch orchestrator redis://host/0?run=NAME --spec run.toml --dir runs/name --no-page",
         "anabranch worker redis://host/0?run=NAME",
     ],
@@ -291,7 +292,7 @@ class Story:
         elif verb == "merger":
             one = self.start(line, verb)
             self.running.append(one)
-            wait_until_sync(lambda: one.lives() and "takes part in" in one.said(), "it takes part", LONG_S)
+            wait_until_sync(lambda: one.lives() and "joined run" in one.said(), "it takes part", LONG_S)
         elif verb in (*TRAINERS, "evaluator"):
             before = self.alive(*TRAINERS) if verb in TRAINERS else []
             self.take_part(line, verb)

@@ -28,6 +28,7 @@ from anabranch.queue.client.scripts import Holder, WriteRefused, Written
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunRecord
+from anabranch.spec import MergeSpec
 from tests.support.core.bench import Bench, claim
 from tests.support.core.bench import make_spec as make_core_spec
 from tests.support.harness import make_spec
@@ -55,6 +56,7 @@ async def test_a_term_is_given_everything_that_outlives_it(tmp_path, monkeypatch
         "replicas", "stopped", "changed",
     )}  # fmt: skip
     told |= {**own, "payloads_told": "7002", "fresh": False, "saw_model": True, "lost": True}
+    told |= {"pinned": frozenset(), "write_budget": 0.0}
     assert (mine.payloads, mine.init) == ("7001", Path("w"))
     assert None not in (mine.journal, mine.archive, mine.checkpoints)
     found = {field.name: getattr(context, field.name) for field in fields(Context) if field.name != "tasks"}
@@ -217,7 +219,11 @@ def test_what_follows_from_a_batch_once_it_is_stored():
         return lambda *given, **named: done.append((what, *given, *named.items()))
 
     term = SimpleNamespace(
-        global_model=SimpleNamespace(install=note("install"), install_initial=note("install initial")),
+        global_model=SimpleNamespace(
+            install=note("install"), install_initial=note("install initial"),
+            prepared={7: SimpleNamespace(merge_s=2.0, upload_s=0.5)},
+        ),
+        _bottleneck=SimpleNamespace(committed=note("timed")),
         _inbox=SimpleNamespace(inboxes=SimpleNamespace(forget=note("forget"), follow=note("follow"))),
         _checkpoints=SimpleNamespace(begin=note("checkpoint")), _context=SimpleNamespace(stopped=stopped),
         _members=lambda: {"a"},
@@ -228,13 +234,14 @@ def test_what_follows_from_a_batch_once_it_is_stored():
         do.CloseBooks("", 2, "b", 0, (), last_of_name=True), do.ForgetInbox("", "c"), do.Tell("", welcome),
         do.Tell("", messages.Pause()), do.Checkpoint("", "ab", last=True),
     ]  # fmt: skip
-    Term._follow_up(term, SimpleNamespace(instructions=decided))
+    Term._follow_up(term, SimpleNamespace(instructions=decided), 0.25)
     assert done == [
-        ("install initial",), ("install", 1, 7, 2), ("forget", "b"), ("forget", "c"), ("follow", "d", {"a"}),
+        ("install initial",), ("timed", 1, 2.0, 0.75),
+        ("install", 1, 7, 2), ("forget", "b"), ("forget", "c"), ("follow", "d", {"a"}),
         ("checkpoint", "ab", ("last", True)),
     ]  # fmt: skip
     assert not stopped.is_set()
-    Term._follow_up(term, SimpleNamespace(instructions=[do.Ended("")]))
+    Term._follow_up(term, SimpleNamespace(instructions=[do.Ended("")]), 0.25)
     assert stopped.is_set()
 
 
@@ -250,6 +257,7 @@ async def test_a_term_that_ends_at_once_opens_nothing_and_one_with_time_saves_wh
         _events=SimpleNamespace(put_nowait=lambda event: done.append(type(event).__name__)), _drained=drained,
         _checkpoints=SimpleNamespace(begin=lambda: done.append("it is being saved"), finish=finish),
     )  # fmt: skip
+    term.checkpoint = lambda: Term.checkpoint(term)
     await Term.drain(term, 0.0)
     assert done == []
     await Term.drain(term, 60.0)
@@ -355,8 +363,10 @@ async def test_what_is_decided_is_stored_before_anything_follows_from_it(decided
         _begin=note("begin"), _broadcast=3, _loaded=SimpleNamespace(restored=restored), _store=store,
         _batch_writer=SimpleNamespace(describe=note("describe", ("all of it", ["event"])), shown="picture"),
         _context=SimpleNamespace(tape=tape, metrics=SimpleNamespace(stored=note("measure"))), _record=note("record"),
-        _follow_up=note("follow up"),
+        _follow_up=lambda batch, write_s: done.append(("follow up", batch)), global_model=SimpleNamespace(),
+        _bottleneck=SimpleNamespace(finding={"state": "slow merging"}.get),
     )  # fmt: skip
+    term.core.state = "state"
     await Term._carry_out(term, everything=True, begun=begun, untold=["before"])
     assert done == [
         ("take", True), *(("begin", one, 5.0) for one in decided), ("describe", batch, 5.0, begun, ["before"]),
@@ -364,6 +374,7 @@ async def test_what_is_decided_is_stored_before_anything_follows_from_it(decided
         ("stored", batch, 9, 5.0),
     ]  # fmt: skip
     assert tape.unstored == []
+    assert term.global_model.bottleneck == "slow merging"
     done.clear()
     batch.writes = False
     await Term._carry_out(term)
@@ -374,7 +385,8 @@ async def test_what_is_decided_is_stored_before_anything_follows_from_it(decided
 
 
 async def test_a_copy_takes_the_place_of_what_the_server_holds():
-    bench, claims = Bench(make_core_spec(), sizes=(10, 10)), [claim("_", bytes(32)), claim("_", b"n" * 32)]
+    spec = make_core_spec().model_copy(update={"merge": MergeSpec(outer_momentum=0.9)})
+    bench, claims = Bench(spec, sizes=(10, 10)), [claim("_", bytes(32)), claim("_", b"n" * 32)]
     bench.worker("a")
     history = History()
     held = pack_stored(bench.state, 12, bench.now, history)

@@ -149,7 +149,7 @@ async def test_a_second_ctrl_c_stops_at_once(server_factory: ServerFactory, run_
             os.kill(server.pid, signal.SIGSTOP)
             try:
                 worker.send_signal(signal.SIGINT)
-                await says(worker, b"SIGINT: finishing what is in flight, in at most 600 s")
+                await says(worker, b"SIGINT: finishing in-flight work within 600 s")
                 assert worker.poll() is None
                 worker.send_signal(signal.SIGINT)
                 await ends_with(worker, 128 + signal.SIGINT)

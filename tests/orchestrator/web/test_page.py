@@ -158,14 +158,14 @@ async def test_curves_are_read_by_pointer_and_by_keys(browser: Browser, run_url:
             assert (await shown.rows(f"#{curve} .values li"))[: len(words)] == list(words)
 
         await shown.until("#workers .values", "after 10 min")
-        await says("workers", "after 10 min", "taking part 3", "live 4")
+        await says("workers", "after 10 min", "participating 3", "live 4")
         await says("losses", "tokens merged 60.0 k", "held out 3.500", "workers' own 1.000")
         plot = page.get_by_role("slider", name="Workers")
         await plot.press("ArrowLeft")
-        assert await plot.get_attribute("aria-valuetext") == "after 9 min: taking part 3, live 4", "known before"
+        assert await plot.get_attribute("aria-valuetext") == "after 9 min: participating 3, live 4", "known before"
         await plot.press("Home")
         await plot.press("ArrowRight")
-        await says("workers", "after 60.0 s", "taking part 1", "live 4")
+        await says("workers", "after 60.0 s", "participating 1", "live 4")
         await says("speed", "after 60.0 s", "merged 100", "trained 200")
         await says("losses", "tokens merged 60.0 k")
         await plot.blur()

@@ -172,7 +172,7 @@ def test_only_served_machines_and_a_quorum_of_two() -> None:
     [
         pytest.param({"settings": {"policy": "always"}}, 'serving.policy is "always"', marks=pytest.mark.slow),
         ({"adoption": "overwrite"}, "would discard a deferred worker's work"),
-        pytest.param({"pressure": lambda now: None}, "is not known", marks=pytest.mark.slow),
+        pytest.param({"pressure": lambda now: None}, "is unknown", marks=pytest.mark.slow),
         pytest.param({"pressure": lambda now: 0.0}, "is serving no requests", marks=pytest.mark.slow),
     ],
 )
