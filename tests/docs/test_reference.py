@@ -7,8 +7,7 @@ from scripts import reference
 
 
 @pytest.mark.slow
-def test_the_reference_matches_the_code(monkeypatch):
-    monkeypatch.setenv("KMP_DUPLICATE_LIB_OK", "True")  # importing accelerate sets it
+def test_the_reference_matches_the_code():
     stale = [block for page, block, text in reference.sections() if text not in (reference.DOCS / page).read_text()]
     assert not stale, "run `make docs`"
 

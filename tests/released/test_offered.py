@@ -29,12 +29,6 @@ def command(path):
     return found
 
 
-@pytest.fixture(autouse=True)
-def of_accelerate(monkeypatch):
-    """It sets this for itself when it is imported."""
-    monkeypatch.setenv("KMP_DUPLICATE_LIB_OK", "True")
-
-
 @pytest.mark.parametrize(("path", "options"), offered("commands"))
 def test_every_command_has_its_options(path, options):
     parameters = command(path).params

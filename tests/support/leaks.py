@@ -11,7 +11,8 @@ from typing import Any
 
 from anabranch._util import faults
 
-_OWN = {"PYTEST_CURRENT_TEST", "TORCHINDUCTOR_CACHE_DIR"}  # of pytest and torch, who set them when they like
+# pytest, torch, accelerate and Lightning set these themselves, the last two in whichever test imports them first.
+_OWN = {"PYTEST_CURRENT_TEST", "TORCHINDUCTOR_CACHE_DIR", "KMP_DUPLICATE_LIB_OK", "PYTORCH_NVML_BASED_CUDA_CHECK"}
 _LOGGERS = ("", "anabranch", "asyncio")
 
 Look = dict[str, Any]
