@@ -47,6 +47,7 @@ REMARKS = {
     ("queue/client/url.py", "ends"),  # when an invitation ends, as people read it; the server's clock ends it
     ("serving/observer.py", "read"),  # whether a file was written again; compared with itself only
     ("workers/data/tokens.py", "_key"),  # whether a file is still the one that was tokenized, on this machine
+    ("workers/data/chat_tokens.py", "_key"),  # the same, for conversations
 }
 WALL_CLOCKS = {
     "time": {"time", "time_ns", "localtime", "gmtime", "ctime", "asctime", "strftime", "clock_gettime"},
