@@ -9,7 +9,8 @@ import hashlib
 import json
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, Literal, Self, get_args
@@ -48,6 +49,9 @@ MUTABLE = frozenset(
         "limits.speed_factor",
         "limits.quarantine",
         "data.epochs",
+        "evaluation.by",
+        "evaluation.patience",
+        "evaluation.prompt",
         "serving.policy",
         "serving.every_s",
         "serving.max_bytes_per_s",
@@ -61,6 +65,13 @@ MUTABLE = frozenset(
     }
 )
 
+#: Task options that `anabranch set` can change too.
+SCHEDULE = frozenset(
+    f"task.options.{name}" for name in ("learning_rate", "final_learning_rate", "warmup_tokens", "total_tokens")
+)
+#: Settings that a restart of `up` applies when they differ from its previous start.
+JOB = SCHEDULE | {"data.epochs", "evaluation.patience", "evaluation.prompt"}
+
 #: The message schema that introduced each setting. Runs on an older schema store these settings separately
 #: (`RunSpec.newer_than`).
 _SINCE: dict[str, int] = {
@@ -68,6 +79,9 @@ _SINCE: dict[str, int] = {
     "limits.speed_factor": 2,
     "limits.quarantine": 3,
     "merge.weighting": 3,
+    "evaluation.by": 4,
+    "evaluation.patience": 4,
+    "evaluation.prompt": 4,
 }
 _NEWEST = max(_SINCE.values())
 
@@ -78,6 +92,7 @@ FORMER_DEFAULTS: dict[str, Any] = {"workers.codec": "bf16", "workers.broadcast":
 ELASTIC = ("checkpoint.every_s", "limits.superseded_ttl_s")
 
 AUTO = "auto"
+PROMPT_LIMIT = 1000  # characters
 
 Positive = Annotated[float, Field(gt=0)]
 LONGEST_S = 9e15  # the longest TTL that the server accepts
@@ -251,6 +266,14 @@ class DataSpec(Section):
     epochs: Annotated[int, Field(ge=1)] | None = None  # None: unlimited
 
 
+class EvaluationSpec(Section):
+    """How checkpoints are evaluated (`core/evaluations.py`)."""
+
+    by: Literal["any", "evaluators"] = "any"  # "any": a worker evaluates while there is no evaluator
+    patience: Annotated[int, Field(ge=1)] | None = None  # stop after this many evaluations without a new best
+    prompt: Annotated[str, Field(max_length=PROMPT_LIMIT)] | None = None  # for sample generations
+
+
 class ServingSpec(Section):
     """When workers whose machines also serve requests synchronize (`orchestrator/core/members/deferral.py`)."""
 
@@ -298,6 +321,7 @@ class RunSpec(Section):
     leader: LeaderSpec = LeaderSpec()
     checkpoint: CheckpointSpec = CheckpointSpec()
     data: DataSpec = DataSpec()
+    evaluation: EvaluationSpec = EvaluationSpec()
     serving: ServingSpec = ServingSpec()
     task: TaskSpec = TaskSpec()
 
@@ -316,10 +340,32 @@ class RunSpec(Section):
         for key in MUTABLE:
             section, field = key.split(".")
             data[section].pop(field)
+        del data["evaluation"]
+        for key in SCHEDULE:
+            data["task"]["options"].pop(key.rpartition(".")[2], None)
         return hashlib.sha256(json.dumps(data, sort_keys=True).encode()).hexdigest()
+
+    def flat(self, *, exclude_unset: bool = False) -> dict[str, Any]:
+        """Return the settings by dotted key, including each task option."""
+        data = self.model_dump(mode="json", exclude_unset=exclude_unset)
+        data["task.options"] = data.get("task", {}).pop("options", {})
+        found: dict[str, Any] = {}
+        for name, value in data.items():
+            found |= {f"{name}.{k}": v for k, v in value.items()} if isinstance(value, dict) else {name: value}
+        return found
+
+    def explicit(self) -> dict[str, Any]:
+        return self.flat(exclude_unset=True)
+
+    @property
+    def only_adjusts(self) -> bool:
+        """Whether only `JOB` settings were given. They adjust an existing run instead of defining it."""
+        return set() < self.explicit().keys() - {"name"} <= JOB
 
     def as_before(self, stored: RunSpec) -> RunSpec:
         """Fill unspecified settings with the defaults that applied when the run `stored` was created."""
+        if self.only_adjusts:
+            return stored
         data = _as_spelled(self.model_dump(), stored.model_dump())
         for key, former in FORMER_DEFAULTS.items():
             section, field = key.split(".")
@@ -339,20 +385,20 @@ class RunSpec(Section):
                 found.add(key)
         return frozenset(found)
 
-    def overruled(self, stored: RunSpec) -> list[str]:
-        """List explicit mutable settings whose values differ from those in the running run `stored`."""
-        found = []
-        for key in sorted(MUTABLE - {"rounds.adaptive"}):  # derived from other settings
-            section, _, field = key.partition(".")
-            ours, theirs = getattr(self, section), getattr(stored, section)
-            if field in ours.model_fields_set and (mine := getattr(ours, field)) != (now := getattr(theirs, field)):
-                found.append(f"{key} = {mine!r} (the run has {now!r})")
-        return found
+    def overruled(self, stored: RunSpec, applied: Collection[str] = ()) -> list[str]:
+        """List explicit mutable settings that differ from the running run `stored` and will not be `applied`."""
+        keys = (MUTABLE | SCHEDULE) - {"rounds.adaptive", *applied}  # `adaptive` is derived from other settings
+        ours, theirs = self.explicit(), stored.flat()
+        different = [key for key in sorted(keys & ours.keys()) if ours[key] != theirs.get(key)]
+        return [f"{key} = {ours[key]!r} (the run has {theirs.get(key)!r})" for key in different]
 
     def changed(self, key: str, value: object) -> RunSpec:
         """A copy with one mutable setting changed; `SpecError` for any other key or a bad value."""
         check_mutable(key, value)
         data = self.model_dump()
+        if key in SCHEDULE:
+            data["task"]["options"][key.rpartition(".")[2]] = self._schedule_value(key, value)
+            return parse_spec(data)
         section, field = key.split(".")
         if key == "rounds.inner_steps" or (key == "rounds.later_inner_steps" and value is not None):
             data[section]["adaptive"] = value == AUTO  # an explicit number fixes H
@@ -360,14 +406,29 @@ class RunSpec(Section):
         data[section][field] = value
         return parse_spec(data)
 
+    def _schedule_value(self, key: str, value: object) -> float:
+        """Validate a schedule option here, because a value that the task refuses would end every worker."""
+        if self.task.name not in ("gpt", "hf") and key not in self.flat():
+            raise SpecError(
+                f"{key} = {value!r}: the run of the task {self.task.name} was started without this option"
+            )
+        number: Any = None
+        with suppress(ValueError):
+            number = values.with_unit(key.rpartition(".")[2], value)
+        is_rate = key.endswith("rate")
+        if type(number) in (int, float) and (0 < number <= 1 if is_rate else number >= 0 and number % 1 == 0):
+            return float(number) if is_rate else int(number)
+        raise SpecError(
+            f"{key} = {value!r}: expected {'above 0, at most 1' if is_rate else 'a whole number of tokens'}"
+        )
+
     def paced(self, inner_steps: int) -> RunSpec:
         """A copy in which `rounds.adaptive` has chosen another H."""
         return self.model_copy(update={"rounds": self.rounds.model_copy(update={"inner_steps": inner_steps})})
 
     def mutable(self) -> dict[str, Any]:
         """Return the current values of the mutable settings."""
-        data = self.model_dump(mode="json")
-        return {key: data[key.partition(".")[0]][key.partition(".")[2]] for key in sorted(MUTABLE)}
+        return {key: value for key, value in sorted(self.flat().items()) if key in MUTABLE or key in SCHEDULE}
 
     def to_wire(self, schema: int) -> dict[str, Any]:
         """Serialize for a message schema. Older readers reject keys that they do not know."""
@@ -376,6 +437,8 @@ class RunSpec(Section):
             if schema < since:
                 section, _, field = key.partition(".")
                 del data[section][field]
+        if schema < 4:
+            del data["evaluation"]
         if schema < 2 and self.workers.broadcast == "int4":
             data["workers"]["broadcast"] = "bf16"  # schema 1 has no differences, only full versions
         return data
@@ -452,12 +515,14 @@ def _is_plain(value: object) -> bool:
 
 def check_mutable(key: str, value: object, schema: int = _NEWEST) -> None:
     """Raise `SpecError` unless `key` is mutable in a release with this message schema."""
-    mutable = {name for name in MUTABLE if _SINCE.get(name, 1) <= schema}
+    mutable = {name for name in MUTABLE if _SINCE.get(name, 1) <= schema} | (SCHEDULE if schema >= 4 else set())
     if key in mutable:
         return
     node: Any = RunSpec().to_wire(schema)
     for part in key.split("."):
         node = node.get(part, key) if isinstance(node, dict) else key
+    if schema >= 4 and key.startswith("task.options."):  # Only the task knows its options.
+        node = None
     near = get_close_matches(key, mutable, 1)
     if node == key and near:
         raise SpecError(f"{key} = {value!r}: unknown key; did you mean {near[0]}?")

@@ -124,6 +124,15 @@ class Folder:
         """Whether the incomplete checkpoint `name` has no living writer. `newest` is a later, complete one."""
         return True  # Checkpoints appear complete, so this one was damaged later.
 
+    def attach(self, name: str, file: str, data: bytes) -> None:
+        """Add a small file to a complete checkpoint, or replace it."""
+        new = self._path / name / f".{file}"
+        new.unlink(missing_ok=True)
+        with _created(new) as opened:
+            opened.write(data)
+        new.replace(new.with_name(file))
+        _sync_folder(new.parent)
+
     def remove(self, name: str) -> None:
         folder = self._path / name
         with suppress(FileNotFoundError):
@@ -234,6 +243,10 @@ class ObjectStore:
                 self._fs.rm_file(self._key(name, MANIFEST))  # first: half removed is not complete
             with suppress(FileNotFoundError):
                 self._fs.rm(self._key(name), recursive=True)
+
+    def attach(self, name: str, file: str, data: bytes) -> None:
+        with self._created(name, file) as opened:
+            opened.write(data)
 
     def _check_bucket(self) -> None:
         """Raise OSError for a missing bucket. Clients would create a mistyped one, and the run would start over."""

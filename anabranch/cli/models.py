@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from pathlib import Path
 from typing import Annotated, Literal
@@ -9,7 +10,7 @@ from typing import Annotated, Literal
 import typer
 
 from anabranch._util.loops import run_async
-from anabranch.cli.common import Overrides, SpecPath, app, folder_of, running_url
+from anabranch.cli.common import HOME, AsJson, Overrides, SpecPath, app, folder_of, running_url
 from anabranch.cli.workers import Lora, Model, TaskName, task_options
 from anabranch.errors import AnabranchError
 
@@ -22,6 +23,35 @@ CheckpointPath = Annotated[
         metavar="CHECKPOINT",
     ),
 ]
+
+
+Best = Annotated[bool, typer.Option("--best", help="Use the checkpoint with the lowest held-out loss.")]
+
+
+@app.command()
+def checkpoints(
+    where: Annotated[str, typer.Argument(help="Run directory or folder of checkpoints.", metavar="DIR")] = str(HOME),
+    as_json: AsJson = False,
+) -> None:
+    """List a run's checkpoints with their held-out losses."""
+    from anabranch.checkpoints.listing import list_checkpoints
+
+    found = list_checkpoints(where)
+    if as_json:
+        typer.echo(json.dumps([one._asdict() for one in found]))
+        return
+    typer.echo(f"{'checkpoint':<22}{'tokens':>18}{'held-out loss':>16}")
+    for one in found:
+        loss = "-" if one.loss is None else f"{one.loss:.4f}"
+        typer.echo(f"{one.name:<22}{one.tokens:>18,}{loss:>16}{'  best' * one.best}")
+
+
+def _best(where: str) -> str:
+    from anabranch.checkpoints.listing import best_checkpoint
+
+    best = best_checkpoint(where)
+    log.info("the best checkpoint has a held-out loss of %.4f, at %s tokens", best.loss, f"{best.tokens:,}")
+    return best.location
 
 
 @app.command()
@@ -55,12 +85,13 @@ def sample(
     task: TaskName = None,
     model: Model = None,
     lora: Lora = None,
+    best: Best = False,
 ) -> None:
     """Generate text from a checkpoint."""
     from anabranch.commands.output.terminal import busy
     from anabranch.workers.export.sample import sample_checkpoint
 
-    options = task_options(model, None, lora)
+    where, options = _best(where) if best else where, task_options(model, None, lora)
     with busy(f"reading {where}, generating text"):
         text = sample_checkpoint(where, prompt, length, temperature, seed, task=task, options=options)
     typer.echo(text)
@@ -83,6 +114,7 @@ def export(
         typer.Option(help="config.json, or a folder with it and a tokenizer. Default: the config stored in the run."),
     ] = None,
     max_shard_mb: Annotated[int, typer.Option(help="Maximum size of a weights file, in 10⁶ bytes.", min=1)] = 5000,
+    best: Best = False,
 ) -> None:
     """Export a checkpoint in a format that other tools load.
 
@@ -91,7 +123,9 @@ def export(
     from anabranch.commands.output.terminal import busy
     from anabranch.workers.export.model_folder import ExportOptions, export_checkpoint
 
-    if (folder := folder_of(where)) is not None and (folder / "url").is_file():
+    if best:
+        where = _best(where)
+    elif (folder := folder_of(where)) is not None and (folder / "url").is_file():
         run_async(_checkpoint_if_live(where))
     with busy(f"reading {where}, checking it, writing {out}"):
         written = export_checkpoint(where, out, ExportOptions(format_, config, max_shard_mb))

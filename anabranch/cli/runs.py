@@ -16,7 +16,7 @@ import typer
 
 from anabranch._util.loops import run_async
 from anabranch._util.values import folder
-from anabranch.cli import logs
+from anabranch.cli import job_flags, logs
 from anabranch.cli.common import HOME, AsJson, Overrides, SpecPath, Url, app, join_line, run_url, stored_url
 from anabranch.cli.errors import require
 from anabranch.cli.lead_flags import LeadFlags, PagePort, leads
@@ -122,12 +122,21 @@ def up(
         ),
     ] = None,
     print_config: PrintConfig = False,
+    model: job_flags.Model = None,
+    data: job_flags.Data = None,
+    lora: job_flags.Lora = None,
+    epochs: job_flags.Epochs = None,
+    learning_rate: job_flags.LearningRate = None,
+    patience: job_flags.Patience = None,
+    prompt: job_flags.Prompt = None,
 ) -> None:
     """Start or resume a run: embedded server, synchronizer and status page."""
     from anabranch.commands.definition import named, run_in, warn_ignored
+    from anabranch.commands.job import Job, changes
     from anabranch.commands.run_directory import has_begun
 
-    settings = _settings(spec, overrides)
+    job = Job(model, data, lora, epochs, learning_rate, patience, prompt)
+    settings = job.settings(spec, overrides or (), new=not has_begun(directory))
     if (run := name or run_in(directory)) is not None:
         settings = named(settings, run, "" if name else f"as stored in {directory}; use --name to start another run")
     elif "name" not in settings.model_fields_set and re.fullmatch(ID_PATTERN, directory.name):
@@ -136,10 +145,12 @@ def up(
         typer.echo(settings.to_toml(), nl=False)
         return
     logs.about(run=settings.name)
-    goes_on = has_begun(directory) and spec is None and not overrides
+    goes_on = has_begun(directory) and spec is None and not overrides and job == Job()
     if goes_on:
         warn_ignored(settings.name)
-    options = replace(flags.options(), write_budget_gb=write_budget_gb)
+    options = replace(
+        flags.options(), write_budget_gb=write_budget_gb, applied=frozenset(changes(directory, settings))
+    )
     run_async(_keep_up(directory, None if goes_on else settings, settings.name, options, host, port, tls))
 
 
@@ -153,6 +164,7 @@ async def _keep_up(
     tls: bool | None,
 ) -> None:
     """Run until a signal arrives or the run stops. Raises `ServerError` if the embedded server exits."""
+    from anabranch.commands import job
     from anabranch.commands.up import bring_up, members_left
 
     ending = asyncio.Event()
@@ -162,9 +174,12 @@ async def _keep_up(
             await _first_of(ending, running.synchronizer.known, running.task, running.supervisor)
             typer.echo(f"run directory: {directory}\nstatus page:   {running.page}")
             typer.echo(f"join with:     {join_line(stored_url(directory))}")
-            await _first_of(ending, running.synchronizer.stopped, running.task, running.supervisor)
+            async with job.applying(directory, running.synchronizer, running.url, settings):
+                await _first_of(ending, running.synchronizer.stopped, running.task, running.supervisor)
             if running.synchronizer.stopped.is_set():
                 await members_left(running.synchronizer)
+                for line in job.closing_lines(running.synchronizer):
+                    typer.echo(line)
             if running.supervisor.done():
                 running.supervisor.result()
                 raise ServerError(f"the embedded server exited unexpectedly; its log:\n{running.server.log_tail()}")

@@ -81,7 +81,7 @@ async def bring_up(
         given, host = host, host or _host_of_last_time(directory)
         encrypted = directory.encrypts(host, tls)
         budget_gb = write_budget_gb(directory.path, options.write_budget_gb)
-        pinned = pinned_settings(directory.path) if spec is None else spec.pinned()
+        pinned = pinned_settings(directory.path) if spec is None or spec.only_adjusts else spec.pinned()
         options = replace(options, write_budget_gb=budget_gb, pinned=pinned)
         directory.write("write-budget-gb", str(budget_gb))
         directory.write("pinned", " ".join(sorted(pinned)))

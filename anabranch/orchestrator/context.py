@@ -66,6 +66,7 @@ class Context:
     writer: FencedWriter
     stack: AsyncExitStack  # closes the term's resources
     tasks: asyncio.TaskGroup
+    applied: frozenset[str] = frozenset()  # see `LeadOptions.applied`
 
     @property
     def keys(self) -> Keys:

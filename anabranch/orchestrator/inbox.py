@@ -33,6 +33,7 @@ ALLOWED: dict[str, tuple[type[messages.Message], ...]] = {
     "inbox": (
         messages.Contribution,
         messages.Decline,
+        messages.Evaluated,
         messages.Farewell,
         messages.Init,
         messages.RangeRequest,

@@ -40,3 +40,4 @@ class LeadOptions:
     sinks: tuple[str, ...] = ()  # experiment trackers, as `trackers.parse_sink` takes them
     write_budget_gb: float | None = None  # disk writes per day; 0: unlimited; None: `up` uses the directory's
     pinned: frozenset[str] = frozenset()  # `RunSpec.pinned` of the definition that an earlier start was given
+    applied: frozenset[str] = frozenset()  # mutable settings that the caller applies to an existing run

@@ -107,12 +107,14 @@ class Synchronizer:
         self.standby_for: str | None = None
         self.stopped = asyncio.Event()  # the run was stopped by an operator and everything is stored
         self.known = asyncio.Event()  # set once the run has a leader or this process has reported why not
+        self.loaded = asyncio.Event()  # a term has begun
         self.changed = asyncio.Event()  # something happened: pages refresh
         self.outages = Outages(log)
         self.metrics = Metrics()
         self.replicas = Replicas()
         self.spec = spec
         self._write_budget = (options.write_budget_gb or 0.0) * GB
+        self._applied = options.applied
         self._pinned = options.pinned | (spec or RunSpec()).pinned()
         self.init = options.init
         keep = (spec or RunSpec()).checkpoint.keep
@@ -256,6 +258,7 @@ class Synchronizer:
                     payloads_told=self._payloads_told,
                     write_budget=self._write_budget,
                     pinned=self._pinned,
+                    applied=self._applied,
                     clock=self.clock,
                     tape=self.tape,
                     journal=self.journal,
@@ -279,6 +282,7 @@ class Synchronizer:
                 context.spawn(self._keep_lease(context, lease_s), "keep lease")  # loading a large model outlasts it
                 self.term = Term(context, await load_run(context, self._memory))
                 self.term.begin()
+                self.loaded.set()
                 self._memory, self._lost = None, False
         except BaseExceptionGroup as group:
             if not isinstance(leaf(group), _Ended):

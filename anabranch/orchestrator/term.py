@@ -19,7 +19,16 @@ from anabranch._util.faults import fail_at
 from anabranch.errors import LeadershipLost, ServerChanged, ServerError
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core import instructions as do
-from anabranch.orchestrator.core.events import Draining, Event, Heard, Redefined, Returned, Saved, Started
+from anabranch.orchestrator.core.events import (
+    Draining,
+    Event,
+    Heard,
+    Redefined,
+    Returned,
+    Saved,
+    Snapshotted,
+    Started,
+)
 from anabranch.orchestrator.core.port import Batch, Core
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.timers import Timers
@@ -146,6 +155,8 @@ class Term:
         return take_snapshot(state, global_model.layout, versions, stored, global_model.description, self._bring())
 
     def _single_use_snapshot(self) -> Snapshot | None:
+        if self.core.state.born:
+            self._events.put_nowait(Snapshotted(self.core.state.tokens))
         return snapshot.single_use() if (snapshot := self.snapshot()) is not None else None
 
     def memory(self) -> Restored | None:
@@ -287,6 +298,8 @@ class Term:
                     self._inbox.inboxes.follow(name, self._members())
                 case do.Checkpoint(command=command, last=last):
                     self._checkpoints.begin(command, last=last)
+                case do.Note(what="evaluated", details=details):
+                    self._checkpoints.score(details["tokens"], details["loss"])
                 case do.Ended():
                     self._context.stopped.set()
 

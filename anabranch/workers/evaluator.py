@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, cast
 
 import torch
@@ -14,12 +14,15 @@ import torch.distributed as dist
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.arguments import real, whole
+from anabranch.workers.checkpoint_evaluation import Measures
 from anabranch.workers.distributed.island import Island
+from anabranch.workers.export.sample import continue_text
 from anabranch.workers.model.tensors import is_sharded, trainable
 from anabranch.workers.session import Session
 from anabranch.workers.tasks.base import Batch, Task
 
 POLL_S = 0.1
+SAMPLE_TOKENS = 64
 
 
 @torch.no_grad()
@@ -30,14 +33,21 @@ def heldout_loss(task: Task, model: torch.nn.Module, batches: Sequence[Batch]) -
     model.eval()
     where = next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
     total, tokens = 0.0, 0
-    for batch in batches:
-        if where.type != "cpu":
-            batch = batch.to(where)
-        count = whole("tokens of a held-out batch", batch.tokens)
-        total += float(task.loss(model, batch)) * count
-        tokens += count
-    model.train()
+    try:
+        for batch in batches:
+            count = whole("tokens of a held-out batch", batch.tokens)
+            total += float(task.loss(model, batch if where.type == "cpu" else batch.to(where))) * count
+            tokens += count
+    finally:
+        model.train()
     return total / tokens
+
+
+def measures_of(task: Task, model: torch.nn.Module) -> Measures:
+    """Evaluate checkpoints with a task. Its held-out data is loaded on first use."""
+    batches = cache(lambda: task.heldout_batches())
+    sample = partial(continue_text, task, model, length=SAMPLE_TOKENS, temperature=0.0)
+    return Measures(lambda: heldout_loss(task, model, batches()), sample)
 
 
 def evaluate(
@@ -104,7 +114,9 @@ def evaluator(
         with island, island.notice.heeded():
             _measure(island, island.follow(models), model, loss)
     else:
-        session = Session(url, model, **options)
+        session = Session(
+            url, model, measures=Measures(torch.no_grad()(lambda: float(loss(model.eval())))), **options
+        )
         with session, session.notice.heeded():
             _measure(session, models(session), model, loss)
 

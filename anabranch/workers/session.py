@@ -26,8 +26,10 @@ from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.queue.protocol.messages import LABEL_LIMIT, MOST_LOGGED, MOST_TOKENS
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.serving.readings import Source
+from anabranch.spec import RunSpec
 from anabranch.workers.arguments import STEP_TOKENS, one_value, real, whole
 from anabranch.workers.background import EXTRA_S, Background
+from anabranch.workers.checkpoint_evaluation import Measures, answer_request
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data_order import derive_seed
 from anabranch.workers.export.adapters import check_adapters
@@ -73,6 +75,7 @@ class Session(Participation):
         task: The task's name, if `anabranch worker` built the model.
         companion: Internal hooks for other ranks, called in the training thread.
         diary: Records a training trace for `anabranch replay train`.
+        measures: Internal functions with which this member evaluates the run's checkpoints.
 
     Raises:
         UsageError: An argument is invalid.
@@ -100,6 +103,7 @@ class Session(Participation):
         companion: Companion | None = None,
         diary: Diary | None = None,
         serving: Source | None = None,
+        measures: Measures | None = None,
     ) -> None:
         if warm_start and optimizer is None:
             raise UsageError("warm_start=True requires the optimizer argument")
@@ -112,7 +116,7 @@ class Session(Participation):
         where = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
         self._client = Client(
             where,
-            Identity(name_for(where, name, role), label, role, device, can_init, task),
+            Identity(name_for(where, name, role), label, role, device, can_init, task, measures is not None),
             on_change=self._wake.set,
             warm_start=warm_start,
             serving=serving,
@@ -126,6 +130,7 @@ class Session(Participation):
         self._store: TorchStore | None = None
         self._companion = companion or Companion()
         self._diary = diary
+        self._measures = measures
         self._noted: Incarnation | None = None
         self._on_adopt = on_adopt
         self._adopter = Adopter()
@@ -322,6 +327,7 @@ class Session(Participation):
                 return
             client.vitals.idle, client.vitals.waiting_for_data = feed.idle, True
             self._boundary(self._trained_s)  # waiting for data is a step boundary
+            self._evaluate()
             self._last = time.monotonic()  # and does not count as training time
             self._background.call_soon(client.progressed)
 
@@ -338,6 +344,9 @@ class Session(Participation):
         if self._watch is not None:
             self._watch.look()
         self._note_loss(loss, now)
+        rates = [group.get("lr") for group in getattr(self.optimizer, "param_groups", ())]
+        # Reading a tensor would wait for its device.
+        vitals.learning_rate = max((float(rate) for rate in rates if isinstance(rate, float)), default=None)
         self._trained_s = trained_s
         self._boundary(trained_s)
         self._rests.rest(trained_s, first=self._steps == 1)
@@ -346,6 +355,13 @@ class Session(Participation):
         vitals.life_s = done - self._began
         self._last = done
         self._background.call_soon(self._client.progressed)
+        self._evaluate()
+
+    def _evaluate(self) -> None:
+        if self._measures is None or self._store is None or self.stopped or self._rests.hurried or not self._began:
+            return
+        if answer_request(self._measures, self._client, self._background, self._store):
+            self._last = time.monotonic()
 
     def _await_device(self, loss: torch.Tensor | float | None) -> torch.Tensor | float | None:
         """Wait once for an accelerator if this boundary needs its results or the step's duration. Return the loss.
@@ -413,6 +429,11 @@ class Session(Participation):
         return self._life().record
 
     @property
+    def settings(self) -> RunSpec:
+        """The run's settings, including later changes of its epochs and learning-rate schedule."""
+        return self._life().settings
+
+    @property
     def packed(self) -> bool:
         """Whether updates are quantized and applied on the model's device, with a bfloat16 base."""
         return isinstance(self._store, PackedParameters)
@@ -436,7 +457,9 @@ class Session(Participation):
         self._wake.wait(real("timeout_s", timeout_s, least=0))
         self._wake.clear()
         self._background.check()
-        return self._boundary()
+        adopted = self._boundary()
+        self._evaluate()
+        return adopted
 
     def versions(self) -> list[int]:
         report: list[int] = self._life().ledger.report()["adopted"]

@@ -59,7 +59,6 @@ GRANTED = {  # document, beginning of a line: what is typed before it, since the
         "anabranch orchestrator redis://host/0?run=NAME --spec run.toml --dir runs/old --no-page",
         "anabranch worker redis://host/0?run=NAME",
     ],
-    ("fine-tuning.md", "anabranch sample runs/ft"): ["anabranch checkpoint URL"],
     ("fine-tuning.md", "anabranch sample runs/own"): ["anabranch checkpoint URL"],
     ("examples/README.md", "anabranch sample"): ["anabranch checkpoint URL"],
     ("examples/README.md", "anabranch export"): ["anabranch checkpoint URL"],
@@ -69,6 +68,7 @@ SAYS = {  # the word after `anabranch`: what a command that ends has to print
     "status": r"\bmerged\b|\bmembers\b",
     "stop": r"^stopped .*(.|\n)*^checkpoint: ",
     "checkpoint": r"step|checkpoint",
+    "checkpoints": r"\d\.\d{4}  best$",
     "set": r"data\.epochs",
     "preview": r"\[\[trained on\]\](.|\n)*^input tokens: ",
     "sample": r"\S",
@@ -260,6 +260,9 @@ class Story:
 
     def take_part(self, line: str, verb: str) -> None:
         """Start a member and wait until it did what it is there for."""
+        if "--epochs" in self.leader and "--prompt" in self.leader:  # This run may end before it can be asked.
+            self.running.append(self.start(line, verb))
+            return
         contributors, measured = self.contributors(), self.measured()
         one = self.start(line, verb)
         self.running.append(one)
@@ -300,6 +303,8 @@ class Story:
                 one.end()
         else:
             assert verb in SAYS, f"nobody said what to expect of: {line}"
+            if verb == "checkpoints":
+                wait_until_sync(lambda: not any(one.lives() for one in self.running), "the job ends itself", LONG_S)
             shutil.rmtree(self.folder / "weights", ignore_errors=True)
             said = self.finish(line)
             assert re.search(SAYS[verb], said, re.MULTILINE), f"{line}\n{said}"

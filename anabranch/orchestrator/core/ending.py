@@ -12,7 +12,7 @@ from anabranch.queue.protocol.messages import Stop
 
 def stop(state: State, reason: str, command: str = "") -> Iterator[Instruction]:
     """The run is over once a last checkpoint is written."""
-    state.stopped = True
+    state.stopped, state.finishing = True, False
     yield Tell(reason, Stop(reason=reason), "announced", {"what": "stop", "command": command})
     yield Checkpoint(reason, command, last=True)
 

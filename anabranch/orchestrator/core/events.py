@@ -152,6 +152,13 @@ class Saved:
 
 
 @dataclass(frozen=True)
+class Snapshotted:
+    """A checkpoint of the model after `tokens` has begun."""
+
+    tokens: int
+
+
+@dataclass(frozen=True)
 class Troubled:
     """The driver hit a non-fatal error."""
 
@@ -183,6 +190,7 @@ Event = (
     | InitFailed
     | TimerFired
     | Saved
+    | Snapshotted
     | Troubled
     | MemorySeen
     | Draining

@@ -11,8 +11,9 @@ from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instru
 from anabranch.orchestrator.core.members import agreement, joining
 from anabranch.orchestrator.core.rounds import closing, judgement
 from anabranch.orchestrator.core.state import COMMANDS_KEPT, DROPPED_KEPT, State, keep
+from anabranch.orchestrator.core.status.findings import several
 from anabranch.queue.protocol.messages import Command, Leave, Pause, Resume, Setting
-from anabranch.spec import check_mutable
+from anabranch.spec import SCHEDULE, check_mutable
 
 NAMED = 12  # members listed in an error message
 
@@ -47,8 +48,8 @@ def commanded(state: State, event: Heard, message: Command, now: float) -> Itera
 
 def _set(state: State, message: Command, by: str, now: float) -> Iterator[Instruction]:
     try:
-        if state.revision < 2:  # The journal's release knew fewer settings.
-            check_mutable(message.key, message.value, schema=2)
+        if state.revision < 3:  # The journal's release knew fewer settings.
+            check_mutable(message.key, message.value, schema=state.revision + 1)
         state.spec = state.spec.changed(message.key, message.value)
     except SpecError as error:
         yield Note(f"setting refused{by}: {error}", "refused", {"key": message.key, "command": message.id})
@@ -57,10 +58,16 @@ def _set(state: State, message: Command, by: str, now: float) -> Iterator[Instru
     quorum, live = state.spec.rounds.quorum, sum(m.live and m.is_worker for m in state.members.values())
     if message.key == "rounds.quorum" and quorum != "all" and quorum > live:
         reason += f"; only {live} live worker{'s' * (live != 1)}: no round opens until there are {quorum}"
+    if message.key in SCHEDULE and (deaf := _own_schedule(state)):
+        reason += f"; no effect on {several(deaf)}: custom training loops and older releases keep their own schedule"
     yield Tell(reason, Setting(key=message.key, value=message.value), "set", {"command": message.id})
     if message.key.startswith("rounds.grace"):
         yield from closing.change_grace(state, now)
     yield from closing.review_all(state, now)  # quorum and grace act at once
+
+
+def _own_schedule(state: State) -> list[str]:
+    return [m.name for m in state.members.values() if m.live and m.is_worker and not m.register.evaluates]
 
 
 def _drain(state: State, request: Command, by: str) -> Iterator[Instruction]:

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from anabranch.orchestrator.core import ending, operators, ranges, timelines
+from anabranch.orchestrator.core import ending, evaluations, operators, ranges, timelines
 from anabranch.orchestrator.core.events import (
     Draining,
     Event,
@@ -35,6 +35,7 @@ from anabranch.orchestrator.core.events import (
     Redefined,
     Returned,
     Saved,
+    Snapshotted,
     Started,
     TimerFired,
     Troubled,
@@ -143,6 +144,8 @@ class Core:
                 yield from opening.memory_seen(state, event.share, now)
             case Saved():
                 yield from ending.saved(state, event)
+            case Snapshotted():
+                yield from evaluations.request(state, event.tokens, now)
             case Troubled():
                 state.count("troubles")
                 yield Note(event.reason, "trouble")
@@ -175,6 +178,8 @@ class Core:
                 yield from warm_start.asked(state, event, message, now)
             case messages.StateOffer():
                 yield from warm_start.given(state, event, message)
+            case messages.Evaluated():
+                yield from evaluations.answered(state, event, message)
             case messages.Init():
                 yield from initial_model.offered(state, event, message)
             case messages.Command() if not event.sender:
@@ -219,6 +224,7 @@ class Core:
             yield from closing.review_all(state, now)
             yield from leaving.close_finished(state)
             yield from ranges.serve_waiting(state)
+            yield from evaluations.review(state, now)
             standstill.watch(state, now)
             yield SetTimer("sweep", "sweep", self._sweep_s)
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 
 from anabranch._util.shuffle import Indices, range_order
-from anabranch.orchestrator.core import ending
+from anabranch.orchestrator.core import evaluations
 from anabranch.orchestrator.core.events import Heard
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note, Tell
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
@@ -231,9 +231,7 @@ def _done(state: State, data: DataQueue, epoch: int) -> Iterator[Instruction]:
         return
     del data.left[epoch]
     yield Note(f"epoch {epoch + 1} is done: {data.items:,} items", "epoch", {"epoch": epoch})
-    epochs = state.spec.data.epochs
-    if epochs is not None and data.epoch >= epochs and not data.left and not state.stopped:
-        yield from ending.stop(state, f"stopped: {epochs} of {epochs} epochs are done")
+    yield from evaluations.epoch_done(state)
 
 
 def _name(lease: LeasedRange) -> str:

@@ -154,6 +154,7 @@ class Member:
     lately: Lately = field(default_factory=Lately)  # recent token outcomes
     leases: dict[int, LeasedRange] = field(default_factory=dict)  # by number
     shares_data: bool = False  # A range request of this incarnation was accepted.
+    evaluation_failed: bool = False
     wants: int = 0  # ranges requested but not yet granted
     state_from: int = 0  # incarnation that was asked for its optimizer state on this one's behalf
     serving: Serving | None = None  # None: its machine serves nothing
@@ -191,6 +192,10 @@ class Member:
     @property
     def diverged(self) -> bool:
         return self.report is not None and self.report.diverged
+
+    @property
+    def evaluating(self) -> bool:
+        return self.report is not None and self.report.evaluating
 
     @property
     def idle(self) -> bool:
@@ -390,6 +395,32 @@ def _lowered(rounds: RoundsSpec, fragments: int) -> RoundsSpec:
 
 
 @dataclass
+class EvaluationRequest:
+    since: float
+    incarnation: int = 0  # 0 until the checkpoint has begun
+    tokens: int = 0
+
+
+@dataclass
+class Sample:
+    tokens: int
+    prompt: str
+    text: str
+
+
+@dataclass
+class Scores:
+    """The results of checkpoint evaluations so far."""
+
+    best: float | None = None  # held-out loss
+    since_best: int = 0  # evaluations
+    tokens: int | None = None  # of the last evaluated checkpoint
+    by: str = ""  # the member that evaluated it
+    ranges: int | None = None  # data ranges that were done at the last milestone
+    samples: list[Sample] = field(default_factory=list)
+
+
+@dataclass
 class State:
     spec: RunSpec
     nonce: str  # identifies this leader and names the timelines that it starts
@@ -424,6 +455,9 @@ class State:
     applied_parameter_tokens: Huge = 0  # Σ tokens applied × parameters of the fragment
     counts: dict[str, int] = field(default_factory=dict)  # rounds by how they closed, and mismatches
     heldout: list[tuple[int, float]] = field(default_factory=list)  # global tokens, nats/token
+    scores: Scores = field(default_factory=Scores)
+    evaluating: EvaluationRequest | None = None
+    finishing: bool = False  # An epoch is done. If it was the last, the run stops after the evaluation.
     departed_books: list[list[int]] = field(default_factory=list)  # applied, rejected, lost per fragment
     departed: list[Departed] = field(default_factory=list)
     earlier: dict[str, Earlier] = field(default_factory=dict)  # by name: workers that left before these

@@ -30,6 +30,7 @@ MEMBERS_A_SECOND = 50  # Larger runs sample each member less often.
 NAMES_KEPT = 1024  # the most recently seen
 WRITE_EVERY_S = 10.0  # history that a crash can lose
 LATELY_S = 30.0  # window for rates
+ADVANCES = 32  # window for the time remaining: with slow steps, a data range takes longer than `LATELY_S`
 COUNTED = ("trained", "bytes", "worker_s")  # counted here; the other values come from the core
 _RUN_FIELD, _MEMBER_PREFIX, _NEW_PREFIX, _NEWEST_FIELD = "run", "member:", "new:", "newest"
 _NEW_SHARE = 4  # The series is rewritten once more than 1/4 of its capacity is new.
@@ -114,6 +115,7 @@ class History:
         self._counted_written = dict[str, float]()
         self._known: dict[int, tuple[float, float]] = {}  # incarnation: tokens trained and bytes sent, last seen
         self._lately: deque[tuple[float, Row]] = deque()  # with monotonic timestamps
+        self._advances: deque[tuple[float, float]] = deque(maxlen=ADVANCES)  # (time, share done) at each change
         self._written_at: float | None = None
         self._now: float | None = None  # the caller's last monotonic time
 
@@ -152,6 +154,7 @@ class History:
         self._lately.append((at, row))
         while at - self._lately[0][0] > LATELY_S:
             self._lately.popleft()
+        self._note_advance(at, row[RUN.index("done")], idle=not shown["live"] or shown.get("phase") == "paused")
         self.run.offer(row)
         if self.began is None:
             self.began = time
@@ -161,6 +164,18 @@ class History:
             series = self.members.setdefault(name, Series(MEMBER_ROWS, MEMBER_EVERY_S))
             series.every_s = max(series.every_s, patience_s)
             series.offer(_of_member(member, time))
+
+    def _note_advance(self, at: float, done: float | None, *, idle: bool) -> None:
+        if idle or done is None or (self._advances and done < self._advances[-1][1]):
+            self._advances.clear()
+        elif not self._advances or done > self._advances[-1][1]:
+            self._advances.append((at, done))
+
+    def _left_s(self, now: float) -> float | None:
+        if len(self._advances) < 2:
+            return None
+        (since, before), (_, done) = self._advances[0], self._advances[-1]
+        return max(0.0, 1 - done) * (now - since) / (done - before)
 
     def _passed_s(self, time: float, now: float | None) -> float:
         """Return the time since the last snapshot, or 0 for the first."""
@@ -210,7 +225,6 @@ class History:
         def rate(key: str) -> float | None:
             return max(0.0, last[key] - first[key]) / seconds if seconds >= 1.0 else None
 
-        done_a_second = rate("done") if None not in (first["done"], last["done"]) else None
         rounds = rate("merged_rounds")
         return {
             "merged_per_s": rate("tokens"),
@@ -220,7 +234,7 @@ class History:
             "trained": last["trained"],
             "worker_hours": last["worker_s"] / 3600,
             "elapsed_s": last["time"] - self.run.rows[0][0],
-            "left_s": (1 - last["done"]) / done_a_second if done_a_second else None,
+            "left_s": self._left_s(until),
         }
 
     def pack(self) -> dict[str, bytes]:

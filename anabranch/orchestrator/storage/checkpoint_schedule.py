@@ -55,7 +55,13 @@ class CheckpointSchedule:
         needed: AbstractAsyncContextManager[None] = nullcontext()
         if snapshot is not None and self._context.checkpoints is not None:
             needed = self._global_model.store.reading(snapshot.versions)
-        task = self._context.spawn(self._save(snapshot, needed, command, last), "checkpoint")
+        self._track(self._context.spawn(self._save(snapshot, needed, command, last), "checkpoint"))
+
+    def score(self, tokens: int, loss: float) -> None:
+        if (checkpoints := self._context.checkpoints) is not None:
+            self._track(self._context.spawn(checkpoints.score(tokens, loss), "store a checkpoint's loss"))
+
+    def _track(self, task: asyncio.Task[None]) -> None:
         self._running.add(task)
         task.add_done_callback(self._running.discard)
 
@@ -68,6 +74,8 @@ class CheckpointSchedule:
             await asyncio.wait(self._running)
 
     async def _keep(self, every_s: Callable[[], float | None]) -> None:
+        if self._context.checkpoints is not None:
+            await self._context.checkpoints.refresh()
         while (wait_s := every_s()) is not None:
             await asyncio.sleep(wait_s)
             if (next_s := every_s()) != wait_s:

@@ -9,7 +9,7 @@ import asyncio
 import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ import numpy as np
 from anabranch._util.faults import fail_at
 from anabranch._util.loops import in_daemon_thread
 from anabranch._version import VERSION
-from anabranch.checkpoints import reading
+from anabranch.checkpoints import listing, reading
 from anabranch.checkpoints.place import FOLDER, MANIFEST, Create, Folder, log, number_of, open_place
 from anabranch.checkpoints.reading import FORMAT, MOMENTUM, STATE, THETA, Restored
 from anabranch.checkpoints.tensors import HashedSink, begin_fragments, write_array
@@ -99,9 +99,9 @@ def complete_checkpoints(directory: Path) -> list[Path]:
 class Checkpoints:
     """The checkpoints of one run in a folder or an object store: written off the event loop, the last few kept.
 
-    Pruning after each save keeps the newest `keep` complete checkpoints. It removes older complete ones and older
-    abandoned ones, and never touches anything newer. It checks only the manifest and file sizes, because reading all
-    digests would cost more than the save.
+    Pruning after each save keeps the newest `keep` complete checkpoints, and the one with the lowest held-out loss.
+    It removes older complete ones and older abandoned ones, and never touches anything newer. It checks only the
+    manifest and file sizes, because reading all digests would cost more than the save.
     """
 
     def __init__(self, where: str | Path, keep: int) -> None:
@@ -111,6 +111,7 @@ class Checkpoints:
         self._lock = asyncio.Lock()
         self._known: str | None = None  # complete: written or verified by us
         self.latest: str | None = None
+        self.listed: list[listing.Listed] = []
 
     async def write(self, snapshot: Snapshot) -> str:
         """Write a checkpoint in a thread and return its location. Reuse the newest if nothing was merged since.
@@ -122,6 +123,24 @@ class Checkpoints:
         async with self._lock:
             self.latest = await in_daemon_thread(lambda: self._write(snapshot))
         return self.latest
+
+    async def score(self, tokens: int, loss: float) -> None:
+        """Store the held-out loss of the newest checkpoint with these tokens, once that is written."""
+        async with self._lock:
+            await in_daemon_thread(lambda: self._score(tokens, loss))
+
+    async def refresh(self) -> None:
+        async with self._lock:
+            with suppress(OSError):  # The next checkpoint reports it.
+                self.listed = await in_daemon_thread(lambda: listing.listed(self._place))
+
+    def _score(self, tokens: int, loss: float) -> None:
+        try:
+            if names := [one.name for one in listing.listed(self._place) if one.tokens == tokens]:
+                listing.write_loss(self._place, names[-1], loss)
+                self._prune()
+        except OSError as error:
+            log.warning("a held-out loss could not be stored in %s: %s", self._place.where, error)
 
     async def newest(self) -> Restored | None:
         """The newest complete checkpoint; None if there is none at all. Damaged ones are skipped with a warning.
@@ -170,7 +189,9 @@ class Checkpoints:
             complete = [name for name in names if reading.is_complete(place, name)]
             if not complete:  # another process removed even ours
                 return
-            kept, newest = self._best(complete), complete[-1]
+            listed, newest = listing.listed(place), complete[-1]
+            kept = {*self._latest(complete), *(one.name for one in listed if one.best)}
+            self.listed = [one for one in listed if one.name in kept]
             for name in names:
                 if name in kept or number_of(name) >= number_of(newest):
                     continue
@@ -179,7 +200,7 @@ class Checkpoints:
         except OSError as error:  # The save succeeded, and the next one retries the pruning.
             log.warning("old checkpoints in %s could not be removed: %s", place.where, error)
 
-    def _best(self, complete: list[str]) -> list[str]:
+    def _latest(self, complete: list[str]) -> list[str]:
         """Return the newest `keep` checkpoints by training progress."""
 
         def rank(name: str) -> tuple[int, ...]:

@@ -29,7 +29,7 @@ from anabranch.queue.protocol.keys import (
 )
 from anabranch.queue.protocol.record_changes import latest
 from anabranch.queue.protocol.records import RunRecord, read_run
-from anabranch.spec import MUTABLE, RunSpec
+from anabranch.spec import MUTABLE, SCHEDULE, RunSpec
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -60,14 +60,14 @@ async def read_stored(
     and there is no model yet. Mutable settings keep their stored values. Unreadable data is reported as `damage`."""
     found = await _read_stored(redis, keys, spec, nonce, now)
     stored, state = found.record.spec, found.state
-    if spec is None or (spec := spec.as_before(stored)).hash == stored.hash:
+    if spec is None or (meant := spec.as_before(stored)).hash == stored.hash:
         return found
     if not may_change or found.record.layout is not None or state.born or state.orphaned or found.damage is not None:
         check_same(keys.run, spec, stored)
-    state.spec = spec
+    state.spec = meant
     difference = _first_difference(spec, stored, "now", "before")
     why = f"the run's definition was changed before it had a model: {difference}"
-    return replace(found, record=replace(found.record, spec=spec), redefined=why)
+    return replace(found, record=replace(found.record, spec=meant), redefined=why)
 
 
 async def _read_stored(redis: Redis, keys: Keys, spec: RunSpec | None, nonce: str, now: float) -> Stored:
@@ -185,8 +185,8 @@ def _claims(fields: dict[bytes, bytes], run: str) -> Iterator[messages.Claim]:
 
 def check_same(run: str, spec: RunSpec | None, stored: RunSpec) -> None:
     """`SpecError` if a given definition is not the run's."""
-    if spec is not None and (meant := spec.as_before(stored)).hash != stored.hash:
-        raise SpecError(f"run {run!r} exists with another definition: {_first_difference(meant, stored)}")
+    if spec is not None and spec.as_before(stored).hash != stored.hash:
+        raise SpecError(f"run {run!r} exists with another definition: {_first_difference(spec, stored)}")
 
 
 async def load_tensors(redis: Redis, keys: Keys, global_model: GlobalModel, layout: Layout, state: State) -> None:
@@ -227,14 +227,10 @@ def _departed(fields: dict[bytes, bytes], fragments: int) -> list[list[int]]:
     return rows if any(map(any, rows)) else []
 
 
-def _first_difference(new: RunSpec, stored: RunSpec, here: str = "here", there: str = "in the run") -> str:
-    ours, theirs = new.model_dump(mode="json"), stored.model_dump(mode="json")
-    for section, value in ours.items():
-        if not isinstance(value, dict):
-            if value != theirs[section]:
-                return f"{section} = {value!r} {here}, {theirs[section]!r} {there}"
-            continue
-        for key, item in value.items():
-            if item != theirs[section].get(key) and f"{section}.{key}" not in MUTABLE:
-                return f"{section}.{key} = {item!r} {here}, {theirs[section].get(key)!r} {there}"
+def _first_difference(given: RunSpec, stored: RunSpec, here: str = "here", there: str = "in the run") -> str:
+    """Name an immutable setting that differs, preferring one that was given to one that was left out."""
+    ours, theirs = given.as_before(stored).flat(), stored.flat()
+    for key in [*given.explicit(), *ours, *theirs]:
+        if ours.get(key) != theirs.get(key) and key not in MUTABLE | SCHEDULE:
+            return f"{key} = {ours.get(key)!r} {here}, {theirs.get(key)!r} {there}"
     return "its hash differs"

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from anabranch._version import VERSION
+from anabranch.checkpoints.place import FOLDER
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.status import diagnosis, findings
 from anabranch.orchestrator.core.status.view import ledger_rows, needs_attention
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 MEMBERS_SHOWN = 50  # at a time; those that need attention come first
 EVENTS_SHOWN = 100
+CHECKPOINTS_SHOWN = 8  # and the best
 MOST = 1000  # members or events in one answer
 
 
@@ -51,6 +53,9 @@ def picture(synchronizer: Synchronizer) -> dict[str, Any]:
     if trouble is not None:
         findings.first(shown, trouble)
     checkpoint = synchronizer.checkpoints.latest if synchronizer.checkpoints is not None else None
+    listed = synchronizer.checkpoints.listed if synchronizer.checkpoints is not None else []
+    shared["export"] = export_command(synchronizer)
+    shared["checkpoints"] = [one._asdict() for one in listed if one.best or one in listed[-CHECKPOINTS_SHOWN:]]
     shown = findings.addressed(shown, address(synchronizer))
     return {**shared, **shown, "epoch": term.epoch, "ledger": ledger_rows(shown), "checkpoint": checkpoint}
 
@@ -63,6 +68,16 @@ def address(synchronizer: Synchronizer) -> str:
             folder = folder.relative_to(Path.cwd())
         return shlex.quote(str(folder))
     return synchronizer.url.pasteable
+
+
+def export_command(synchronizer: Synchronizer) -> str | None:
+    """Return the command that exports the best checkpoint, or else the newest."""
+    if synchronizer.checkpoints is None or not (listed := synchronizer.checkpoints.listed):
+        return None
+    place, directory = listed[-1].location.rpartition("/")[0], synchronizer.directory
+    inside = directory is not None and Path(place) == directory.absolute() / FOLDER
+    where = address(synchronizer) if inside else shlex.quote(place)
+    return f"anabranch export {where} weights{' --best' * any(one.best for one in listed)}"
 
 
 def health(synchronizer: Synchronizer) -> dict[str, Any]:

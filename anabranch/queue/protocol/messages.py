@@ -21,9 +21,9 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from anabranch._version import VERSION
 from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
-from anabranch.spec import ID_PATTERN
+from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 3
+SCHEMA = 4
 OLDEST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -53,6 +53,8 @@ Loss = Annotated[float, Field(allow_inf_nan=False)] | None
 Role = Literal["worker", "evaluator"]
 V = TypeVar("V")
 Later = Annotated[V, Field(exclude_if=lambda value: not value)]  # omitted when empty, for older schemas
+SAMPLE_LIMIT = 1000  # characters of generated text
+Prompt = Annotated[str, Field(max_length=PROMPT_LIMIT)]
 MOST_LOGGED = 16  # custom metrics per member
 DATASET_SIZE = "dataset_size"  # the custom metric that `merge.weighting = "dataset"` reads
 
@@ -132,7 +134,7 @@ Holding = Annotated[list[Held], Field(max_length=256)]
 class Register(Message):
     """Asks for an incarnation. `nonce` tells two processes with one name apart."""
 
-    since: ClassVar[dict[str, int]] = {"task": 2}
+    since: ClassVar[dict[str, int]] = {"task": 2, "evaluates": 4}
 
     nonce: Nonce
     name: Name
@@ -143,6 +145,7 @@ class Register(Message):
     device: Label = ""
     release: Label = ""
     task: Label = ""  # "" for a custom loop
+    evaluates: bool = False  # answers `Evaluate`
 
 
 class Contribution(Message):
@@ -222,6 +225,19 @@ class StateOffer(Message):
     reason: Text = ""
 
 
+class Evaluated(Message):
+    """The answer to `Evaluate`: a held-out loss, or the `reason` why there is none."""
+
+    introduced = 4
+
+    incarnation: Count
+    tokens: Count  # as in the request
+    loss: Loss = None
+    reason: Text = ""
+    prompt: Prompt = ""  # "" without a sample
+    sample: Annotated[str, Field(max_length=SAMPLE_LIMIT)] = ""
+
+
 class Farewell(Message):
     """The member leaves; nothing follows."""
 
@@ -237,7 +253,7 @@ class Farewell(Message):
 class Progress(Message):
     """A heartbeat with metrics, sent 1 to 10 times per second. Lists have one item per fragment."""
 
-    since: ClassVar[dict[str, int]] = {"transfer_s": 2, "diverged": 2}
+    since: ClassVar[dict[str, int]] = {"transfer_s": 2, "diverged": 2, "evaluating": 4, "learning_rate": 4}
 
     incarnation: Count
     steps: Count
@@ -264,6 +280,8 @@ class Progress(Message):
     logged: Annotated[dict[Label, Loss], Field(max_length=MOST_LOGGED)] = {}  # custom metrics
     transfer_s: Seconds = 0.0  # transfer time of a fragment in the slower direction; 0 if unknown
     diverged: bool = False  # its loss, left out here, is not a number
+    evaluating: bool = False  # makes no steps because it evaluates a checkpoint
+    learning_rate: Loss = None  # the largest of its optimizer's groups
 
 
 # --- `broadcast` ------------------------------------------------------------------------------------------
@@ -400,6 +418,17 @@ class Leave(Message):
 
     incarnation: Count
     reason: Text
+
+
+class Evaluate(Message):
+    """Asks one member to evaluate the global model, once it holds at least a new checkpoint's `versions`."""
+
+    introduced = 4
+
+    incarnation: Count
+    tokens: Count  # of the checkpoint
+    versions: list[Count]
+    prompt: Prompt = ""
 
 
 class Leases(Message):

@@ -139,6 +139,8 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
     ) -> None:
         if logs and isinstance(loss := logs.get("loss"), float):
             self._logged_loss = loss
+        evaluated = {name: value for name, value in (logs or {}).items() if name.startswith("eval_")}
+        self._report_metrics({k: v for k, v in evaluated.items() if not k.endswith(("time", "_per_second"))})
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any

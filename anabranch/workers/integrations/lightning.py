@@ -121,6 +121,9 @@ class AnabranchCallback(Membership, Callback):
         if self.session.stopped:
             trainer.should_stop = True
 
+    def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
+        self._report_metrics(trainer.callback_metrics)
+
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Leave with a last contribution, and load the latest global model."""
         self._end()

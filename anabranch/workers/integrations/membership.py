@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import logging
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
+from numbers import Real
 from types import TracebackType
 from typing import Any, Self
 
 import torch
 
+from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import DATASET_SIZE
 from anabranch.workers.arguments import real
@@ -16,6 +19,8 @@ from anabranch.workers.joining import join
 from anabranch.workers.member.final_model import FINAL_S
 from anabranch.workers.model.optimizer_copies import OnAdopt
 from anabranch.workers.participation import Participation
+
+log = logging.getLogger("anabranch.worker")
 
 
 class Membership:
@@ -42,6 +47,7 @@ class Membership:
         self._final_s = real("final_s", final_s, least=0)
         self.session: Participation | None = None
         self._url = url
+        self._unshown: set[str] = set()
         duty = real("duty", duty, above=0, most=1)
         self._options: dict[str, Any] = {
             "name": name, "label": label, "duty": duty, "warm_start": warm_start, "on_adopt": on_adopt,
@@ -61,6 +67,17 @@ class Membership:
             size = sum(len(loader.dataset) for loader in loaders)
         if size and self.session is not None:
             self.session.log({DATASET_SIZE: size})
+
+    def _report_metrics(self, metrics: Mapping[str, Any]) -> None:
+        """Show the trainer's scalar evaluation metrics on the status page."""
+        for name, value in metrics.items():
+            scalar = isinstance(value, Real) or (isinstance(value, torch.Tensor) and value.numel() == 1)
+            if scalar and self.session is not None and name not in self._unshown:
+                try:
+                    self.session.log({name: value})
+                except UsageError as error:
+                    self._unshown.add(name)
+                    log.warning("the metric %s is not shown on the status page: %s", name, error)
 
     def close(self, reason: str = "done") -> None:
         """Leave the run without contributing, if training did not end normally. Safe to call twice."""

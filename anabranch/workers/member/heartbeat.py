@@ -39,6 +39,8 @@ class Vitals:
     life_s: float = 0.0
     idle: bool = False  # no data is left for us
     waiting_for_data: bool = False
+    evaluating: bool = False
+    learning_rate: float | None = None
     heldout_loss: float | None = None
     measured_tokens: int = 0
     load: Load | None = None  # inference load on this machine
@@ -53,7 +55,7 @@ class Vitals:
         """Build a heartbeat with the process's additional `figures`. Runs in the I/O thread."""
         losses = {"loss": finite(self.loss), "heldout_loss": finite(self.heldout_loss)}
         diverged = any(known is None and getattr(self, name) is not None for name, known in losses.items())
-        fields = vars(self) | losses | {"diverged": diverged}
+        fields = vars(self) | losses | {"diverged": diverged, "learning_rate": finite(self.learning_rate)}
         del fields["yielded_s"], fields["waiting_for_data"]  # used only in the local log
         return Progress(
             incarnation=incarnation, timeline=learner.timeline, **fields, **learner.ledger.report(), **figures

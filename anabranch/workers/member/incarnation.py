@@ -21,6 +21,7 @@ from anabranch.merge.codecs import encode
 from anabranch.merge.fragments import Layout
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import FragmentRecord, RunRecord, RunView, read_view
+from anabranch.spec import JOB
 from anabranch.workers.member.adoption import ParameterStore, adoption_of
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.data_ranges import RangeRequests
@@ -91,7 +92,8 @@ class Incarnation:
         self.number = admission.number
         self.nonce = admission.nonce
         self.record = admission.record
-        spec = self.record.spec
+        self.settings = spec = self.record.spec  # follows changes of the `JOB` settings
+        self.evaluation: messages.Evaluate | None = None  # a request for the training thread
         self.ledger = Ledger(len(layout.fragments))
         exact = [fragment.exact for fragment in layout.fragments]
         self.learner = Learner(store, adoption_of(spec.workers), self.ledger, spec.workers.codec, exact=exact)
@@ -138,6 +140,10 @@ class Incarnation:
     async def post(self, message: messages.Message) -> None:
         await self._connection.post(message, self.record.schema)
 
+    def send_result(self, result: messages.Evaluated) -> None:
+        if not self._sending.done() and not self._sending.cancelling():  # otherwise the incarnation has ended
+            self._do_aside("send an evaluation", self.post(result))
+
     # --- following the broadcast --------------------------------------------------------------------------
 
     async def follow(self) -> None:
@@ -157,8 +163,8 @@ class Incarnation:
                     log.debug("broadcast went from %d to %d: reading the state again", read, number)
                     await self._start_over()
                     break
-                if number > read or isinstance(message, messages.Call):
-                    await self._take(message)  # `state` already covers older entries, except calls
+                if number > read or isinstance(message, messages.Call | messages.Setting | messages.Evaluate):
+                    await self._take(message)  # `state` already covers the other older entries
                 self.ledger.read(number)
 
     def _begin_aside(self) -> None:
@@ -178,6 +184,9 @@ class Incarnation:
         """Resynchronize from `state`, which covers all earlier broadcast entries."""
         await self._broadcast.to_end()
         await self._catch_up()
+        with suppress(MessageError):  # A changed setting may be among the missed entries.
+            if (record := await self._connection.read_run()) is not None:
+                self.settings = record.spec
 
     async def _take(self, message: messages.Message) -> None:
         process = self._process
@@ -201,6 +210,11 @@ class Incarnation:
                 process.dismiss(message.reason)
             case messages.Leases() if message.incarnation == self.number:
                 process.range_requests.answered(message)
+            case messages.Evaluate() if message.incarnation == self.number:
+                self.evaluation = message
+                process.on_change()
+            case messages.Setting() if message.key in JOB:
+                self.settings = self.settings.changed(message.key, message.value)
             case messages.SendState() | messages.PeerState():
                 self.warm_start.heard(message)
             case messages.SendInit() if message.incarnation == self.number:

@@ -48,6 +48,7 @@ class Identity:
     device: str = ""
     can_init: bool = True  # whether its model may become version 0
     task: str = ""  # as in `task.name`; "" for a custom loop
+    evaluates: bool = False  # whether it can evaluate checkpoints
 
     def __post_init__(self) -> None:
         if not re.fullmatch(ID_PATTERN, self.name) or self.name.startswith(SYNCHRONIZER):
@@ -103,6 +104,7 @@ class Registration:
             device=identity.device,
             release=VERSION,
             task=identity.task[:LABEL_LIMIT],
+            evaluates=identity.evaluates,
         )
         self._broadcast = Broadcast(connection)
         self._heartbeat_s = record.spec.workers.heartbeat_s

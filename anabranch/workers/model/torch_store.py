@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 
 import numpy as np
@@ -12,7 +13,7 @@ from numpy.typing import NDArray
 
 from anabranch.merge.fragments import Fragment, Layout, TensorSpec
 from anabranch.workers.member.adoption import Float32
-from anabranch.workers.model.devices import accelerators
+from anabranch.workers.model.devices import accelerators, forked_rng
 from anabranch.workers.model.optimizer_copies import Adopter
 from anabranch.workers.model.tensors import Buffer, local, reshard, trainable
 
@@ -139,6 +140,23 @@ class TorchStore:
         for buffer, place in self._buffers[fragment]:
             tail[place] = self._buffer_bases[fragment][place] if buffer.value is None else flattened(buffer.value)
         return _to_numpy(result)
+
+    @contextmanager
+    def global_weights(self) -> Iterator[None]:
+        """Give an unsharded model its bases during the block, while its own weights wait on the host."""
+        live = [tensor.detach() for fragment in self._fragments for tensor in self._tensors(fragment.index)]
+        own = [tensor.to("cpu", copy=True) for tensor in live]
+        try:
+            for parts, buffers, bases in zip(self._parts, self._buffers, self._buffer_bases, strict=True):
+                for name, parameter, _, _ in parts:
+                    parameter.detach().copy_(self._bases[name].view(parameter.shape))
+                for buffer, place in buffers:
+                    buffer.put(bases[place])
+            with forked_rng(live):
+                yield
+        finally:
+            for tensor, values in zip(live, own, strict=True):
+                tensor.copy_(values)
 
     def _tensors(self, fragment: int, *, buffers: bool = True) -> list[torch.Tensor]:
         found = [there for buffer, _ in self._buffers[fragment] if buffers and (there := buffer.value) is not None]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -31,8 +31,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("anabranch.worker")
 
-SAMPLE_LENGTH = 64  # tokens that an evaluator generates for `--prompt`
-
 _NICENESS = 5  # an evaluator gives way to workers on the same machine
 
 
@@ -52,7 +50,9 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     if SYNTHETIC in (options.task, spec.task.name):
         _run_synthetic(url, options, ending, can_init=other is None)
         return
+    from anabranch.workers.evaluator import measures_of
     from anabranch.workers.process.fit import memory_needed
+    from anabranch.workers.process.schedule import Schedule
     from anabranch.workers.session import Session
 
     task, model, device = build(spec, options)
@@ -61,7 +61,7 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
         task, options = _with_own_batches(spec, options, task, batch)
     size = _dataset_size(task) if options.own_data else None
     optimizer = task.build_optimizer(model)
-    diary = _diary(spec, options, device)
+    diary, schedule = _diary(spec, options, device), Schedule(task, spec, options)
     session = Session(
         url,
         model,
@@ -76,6 +76,7 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
         task=options.task or spec.task.name,
         diary=diary,
         serving=options.serving,
+        measures=measures_of(task, model),
     )
     with session as s, exposed(s.figures, options.metrics_host, options.metrics_port):
         ending.session, ending.joined = s, True
@@ -85,7 +86,7 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
         if size is not None:
             s.log({DATASET_SIZE: size})
         source = _source(s, task, s.data_seed, batch, diary, own=options.own_data)
-        _train(s, task, model, optimizer, source, ending, diary)
+        _train(s, task, model, optimizer, source, ending, diary, lambda: schedule.rate(s.settings, s.tokens))
         s.close(ending.reason or s.stopped or "done", drain_s=ending.left_s)
     if diary is not None:
         diary.close()
@@ -145,13 +146,14 @@ def _train(
     batches: Iterator[Any],
     ending: Ending,
     diary: Diary | None,
+    learning_rate: Callable[[], float],
 ) -> None:
     from anabranch.workers.process.fit import Speedometer
 
     speed = Speedometer()
     model.train()
     while not ending() and (batch := next(batches, None)) is not None:
-        rate = task.learning_rate(session.tokens) * session.warmup_factor
+        rate = learning_rate() * session.warmup_factor
         if diary is not None:
             diary.note("step", rate)
         loss = train_step(task, model, optimizer, batch, rate)
@@ -174,7 +176,7 @@ def train_step(
 
 def run_evaluator(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     """Measure held-out loss of the global model until the run stops or `ending` is set."""
-    from anabranch.workers.evaluator import evaluate
+    from anabranch.workers.evaluator import evaluate, measures_of
     from anabranch.workers.session import Session
 
     name = name_for(url, options.name, "evaluator")
@@ -183,7 +185,9 @@ def run_evaluator(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     if hasattr(os, "nice"):
         os.nice(_NICENESS)
     task, model, device = build(spec, options)
-    with Session(url, model, name=name, label=options.label, role="evaluator", device=device) as session:
+    measures = measures_of(task, model)
+    session = Session(url, model, name=name, label=options.label, role="evaluator", device=device, measures=measures)
+    with session:
         ending.session, ending.joined = session, True
         show = None if options.prompt is None else partial(_show_sample, task, model, options)
         evaluate(session, task, model, every_s=options.every_s, ending=ending, on_measured=show)
@@ -191,11 +195,12 @@ def run_evaluator(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
 
 
 def _show_sample(task: Task, model: torch.nn.Module, options: MemberOptions, tokens: int) -> None:
+    from anabranch.workers.evaluator import SAMPLE_TOKENS
     from anabranch.workers.export.sample import continue_text
 
     prompt = options.prompt or ""
     try:
-        text = continue_text(task, model, prompt, SAMPLE_LENGTH, options.temperature)
+        text = continue_text(task, model, prompt, SAMPLE_TOKENS, options.temperature)
     except RuntimeError as error:  # the logits overflowed; a later version may recover
         log.warning("the global model cannot generate text after %s tokens: %s", f"{tokens:,}", error)
         return

@@ -102,7 +102,7 @@ class Recipe:
     learning_rate: float
     final_learning_rate: float
     warmup_tokens: int
-    total_tokens: int  # the schedule ends when the run has merged this many
+    total_tokens: int  # the schedule ends when the run has merged this many; 0: with `data.epochs`
     beta1: float
     beta2: float
     weight_decay: float
@@ -113,12 +113,13 @@ class Recipe:
             require(0 < getattr(self, name) <= 1, name, getattr(self, name), "above 0, at most 1")
         for name in ("beta1", "beta2"):
             require(0 <= getattr(self, name) < 1, name, getattr(self, name), "at least 0, below 1")
-        for name in ("warmup_tokens", "weight_decay"):
+        for name in ("warmup_tokens", "total_tokens", "weight_decay"):
             require(getattr(self, name) >= 0, name, getattr(self, name), "at least 0")
 
     def rate(self, global_tokens: int) -> float:
-        lengths = self.warmup_tokens, self.total_tokens
-        return CosineSchedule(self.learning_rate, self.final_learning_rate, *lengths).at(global_tokens)
+        peak = self.learning_rate
+        floor = min(peak, self.final_learning_rate) if self.total_tokens else peak  # no decay without a known end
+        return CosineSchedule(peak, floor, self.warmup_tokens, self.total_tokens).at(global_tokens)
 
     def build_optimizer(self, model: torch.nn.Module, *, fused: bool | None = None) -> torch.optim.Optimizer:
         """Build the configured optimizer, without decay on biases and norm gains. `fused` applies to AdamW."""

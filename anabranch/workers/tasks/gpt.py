@@ -56,7 +56,7 @@ class GPTConfig(Recipe):
     max_mb: float = MAX_BYTES / 1e6  # 10⁶ bytes of text that are read at most
 
     def __post_init__(self) -> None:
-        for name in ("context", "layers", "heads", "width", "lookback", "batch", "total_tokens"):
+        for name in ("context", "layers", "heads", "width", "lookback", "batch"):
             require(getattr(self, name) >= 1, name, getattr(self, name), "at least 1")
         super().__post_init__()
         require(self.max_mb > 0, "max_mb", self.max_mb, "above 0")

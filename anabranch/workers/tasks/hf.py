@@ -89,7 +89,7 @@ class HFConfig(Recipe):
     def __post_init__(self) -> None:
         require(self.context >= 0, "context", self.context, "at least 1, or 0 for automatic")
         require(not parse_mapping(self.columns) or self.chat, "columns", self.columns, "empty unless chat = true")
-        for name in ("batch", "total_tokens", "max_mb", "lora_r", "lora_alpha"):
+        for name in ("batch", "max_mb", "lora_r", "lora_alpha"):
             require(getattr(self, name) >= 1, name, getattr(self, name), "at least 1")
         super().__post_init__()
         require(0 <= self.lora_dropout < 1, "lora_dropout", self.lora_dropout, "at least 0, below 1")

@@ -17,6 +17,7 @@ from playwright.async_api import Browser
 from anabranch.errors import MemberRefused
 from anabranch.model import Float32
 from anabranch.orchestrator.core.rounds.grace import Averages
+from anabranch.orchestrator.core.state import Sample
 from anabranch.orchestrator.core.status import diagnosis, goodput
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.reporting import history
@@ -34,6 +35,7 @@ from tests.support.wait import wait_until
 
 pytestmark = [pytest.mark.browser, pytest.mark.asyncio(loop_scope="module")]  # one loop, so one browser for all
 
+ROUNDS = "#synchronization"
 LONG = "a-worker-with-a-long-name-that-goes-on-and-on-42.example.org"
 
 
@@ -87,9 +89,9 @@ async def test_rounds_members_and_heldout_loss_move(browser: Browser, run_url: s
         opened(browser, address) as shown,
     ):
         await shown.until("#phase", "waiting for a first worker")
-        assert not await shown.page.locator("#data-card").is_visible()
+        assert await shown.ask("document.getElementById('data-card').hidden")
         await shown.until("#hint", f"anabranch worker '{run.url}'")
-        await shown.until("#losses-empty", "No loss yet")
+        await shown.until("#losses-empty", "No loss has been reported")
         assert await shown.page.locator("#members-empty").is_visible()
 
         run.add("quick", Pace(step_s=0.01), data=data)
@@ -195,7 +197,7 @@ async def test_the_tape_can_be_filtered_and_held(browser: Browser, run_url: str,
     async with bench(run_url, small(run_name)) as run:
         run.add("only", Pace(step_s=0.01))
         await run.reach(1)
-        async with serve_page(run.synchronizer, PageOptions()) as address, opened(browser, address) as shown:
+        async with serve_page(run.synchronizer, PageOptions()) as address, opened(browser, address + ROUNDS) as shown:
             await shown.until("#kinds li", "merged")
             assert all("merged" not in line for line in await shown.rows("#events li")), (
                 "what is routine is asked for"
@@ -229,7 +231,7 @@ async def test_older_events_can_be_asked_for_after_an_outage(browser: Browser, r
     async with (
         bench(run_url, small(run_name)) as run,
         serve_page(run.synchronizer, PageOptions()) as address,
-        opened(browser, address) as shown,
+        opened(browser, address + ROUNDS) as shown,
     ):
         asked, older = "**/api/events?rare=1*", shown.page.locator("#older")
         await shown.page.route(asked, lambda route: route.fulfill(status=503))
@@ -253,7 +255,7 @@ async def test_what_is_wrong_stands_out(
         mallory = Attacker(run, "mallory")
         await mallory.join()
         await mallory.contribute(np.full(run.state.fragments[0].size, np.nan))
-        async with serve_page(run.synchronizer, PageOptions()) as address, opened(browser, address) as shown:
+        async with serve_page(run.synchronizer, PageOptions()) as address, opened(browser, address + ROUNDS) as shown:
             await shown.until("#events li[data-level=warn]", "non-finite")
             await shown.until("#refused li", "contributions refused")
             await send_command(run.redis, run.keys, "set", key="rounds.quorum", value=2)
@@ -383,7 +385,7 @@ async def test_the_countdown_of_a_round_runs(browser: Browser, run_url: str, run
         run.add("answers", Pace(step_s=0.01))
         silent = run.add("silent", Pace(step_s=0.01))
         each_life(silent.client, lambda life: setattr(life.outbox, "submit", lambda _: None))
-        async with opened(browser, address) as shown:
+        async with opened(browser, address + ROUNDS) as shown:
             await shown.until(".slot .words", "quorum 1/2")
             left = "parseFloat(document.querySelector('.slot .deadline .left').textContent)"
             before = await shown.ask(left)
@@ -431,7 +433,7 @@ async def test_no_two_texts_overlap_on_a_narrow_phone(browser: Browser, run_url:
             run.add(name, Pace(step_s=0.01))
         await run.reach(2)
         measure(add_judge(run), 3.0, 1000)
-        for path in ("", f"member/{LONG}"):
+        for path in ("", ROUNDS, f"member/{LONG}"):
             async with opened(browser, address + path, (320, 700)) as shown:
                 await shown.until("#events li", "joined")
                 wide = "all => all.filter((one) => one.getBoundingClientRect().right > 321).map((one) => one.id)"
@@ -462,7 +464,7 @@ async def test_what_members_write_stays_text_and_fits_a_phone(browser: Browser, 
         evil.client.identity = Identity("evil", label=EVIL, device="<b>")
         await run.reach(1)
         await evil.client.leave(EVIL)
-        async with serve_page(run.synchronizer, PageOptions()) as address, opened(browser, address) as shown:
+        async with serve_page(run.synchronizer, PageOptions()) as address, opened(browser, address + ROUNDS) as shown:
             await shown.until("#events .reason", f"evil joined ({EVIL})")
             await shown.until("#events .reason", f"evil left: {EVIL}")
             await shown.page.click("#gone summary")
@@ -546,3 +548,27 @@ async def test_more_windows_than_a_browser_has_connections(browser: Browser, run
             await wait_until(partial(goes_on, shown), "every window shows what is new")
             assert not await shown.ask("window.lost"), "none says that it has no connection"
         assert first.complaints == []
+
+
+async def test_the_first_view_shows_the_job_and_the_second_the_rounds(browser, run_url, run_name) -> None:
+    async with (
+        bench(run_url, small(run_name).changed("data.epochs", 2)) as run,
+        serve_page(run.synchronizer, PageOptions()) as address,
+        opened(browser, address, PHONE) as shown,
+    ):
+        for name, accuracy in (("a", 0.5), ("b", 0.75)):
+            vitals = run.add(name, data=SharedItems(100_000, 4, lambda epoch, indices: None)).client.vitals
+            vitals.learning_rate, vitals.logged = 2e-4, {"accuracy": accuracy}
+        await run.reach(1)
+        run.state.scores.samples = [Sample(10, EVIL, "x" * 900 + EVIL)]
+        for words in ("epoch 1 of 2", "2.00e-4", "0.625"):
+            await shown.until("#job", words)
+        await shown.until("#samples", EVIL)
+        assert await shown.ask("document.documentElement.scrollWidth") <= PHONE[0]
+        assert await shown.page.locator("#ledger").is_hidden()
+        await shown.page.get_by_role("link", name="Synchronization").click()
+        await shown.page.locator("#ledger").wait_for()
+        assert await shown.page.locator("#job").is_hidden()
+        bursts = "import('./static/charts.js').then((m) => m.smoothed([0, 1, 2, 3, 4], [null, 0, 8, 0, 8], 2))"
+        assert await shown.ask(bursts) == [None, 0, 4, 4, 4]
+        assert not shown.complaints

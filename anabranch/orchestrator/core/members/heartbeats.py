@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from anabranch.orchestrator.core import ranges, timelines
+from anabranch.orchestrator.core import evaluations, ranges, timelines
 from anabranch.orchestrator.core.instructions import Instruction, Note
 from anabranch.orchestrator.core.ledger import imbalance
 from anabranch.orchestrator.core.members import deferral, joining, leaving
 from anabranch.orchestrator.core.rounds import credit, eligibility, opening, outcomes
 from anabranch.orchestrator.core.rounds.grace import average
-from anabranch.orchestrator.core.state import HELDOUT_KEPT, Member, State
+from anabranch.orchestrator.core.state import Member, State
 from anabranch.orchestrator.core.status import goodput
 from anabranch.queue.protocol.messages import Progress
 
@@ -43,7 +43,7 @@ def progressed(state: State, sender: str, message: Progress, now: float) -> Iter
         if fetched and not joining.is_fetching(member, now):
             yield from joining.let_in_the_next(state, now)
     if message.heldout_loss is not None and not member.is_worker:
-        _take_heldout(state, message.heldout_loss, message.measured_tokens)
+        evaluations.add_to_curve(state, message.heldout_loss, message.measured_tokens)
 
 
 def _able(member: Member, state: State, now: float) -> tuple[bool, list[int], list[bool]]:
@@ -96,6 +96,8 @@ def _take_steps(state: State, member: Member, message: Progress, before: float, 
             if began < member.marked_at:
                 member.mark += gained * (member.marked_at - began) / (now - began)
         member.stepped_at = now
+    elif member.evaluating and member.stepped_at is not None:
+        member.stepped_at = now  # An evaluation is neither a long step nor a sign of being stuck.
     member.step_s = message.step_s if member.observed_s is None else _credible(message.step_s, member.observed_s)
 
 
@@ -109,15 +111,6 @@ def _observe(member: Member, sample: float) -> None:
     if sample > 0:
         old = member.observed_s
         member.observed_s = average(old, sample if old is None else min(sample, 10 * old))
-
-
-def _take_heldout(state: State, loss: float, tokens: int) -> None:
-    if (tokens, loss) in state.heldout:  # heartbeats repeat it, and there may be several evaluators
-        return
-    state.heldout.append((tokens, loss))
-    if len(state.heldout) > HELDOUT_KEPT:  # keep the first and thin the older half
-        half = HELDOUT_KEPT // 2
-        state.heldout[1:half] = state.heldout[1:half:2]
 
 
 def check_books(state: State, member: Member) -> Iterator[Instruction]:

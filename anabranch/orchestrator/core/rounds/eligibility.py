@@ -20,7 +20,7 @@ MOST_HELD = 256  # leases per worker: as many as a heartbeat may list (`messages
 #: Released values of the JSON API and metric labels. "set aside" means quarantined.
 Condition = Literal[
     "live", "deferred", "waits for a merge", "out of data", "joining", "stuck", "step too long for H", "set aside",
-    "leaving", "gone", "left",
+    "leaving", "gone", "left", "evaluating",
 ]  # fmt: skip
 
 #: Idle workers are always at a step boundary, so they can answer.
@@ -35,6 +35,8 @@ def condition(member: Member, state: State, now: float, longest_s: float) -> Con
         return "leaving"
     if not member.is_worker:
         return "live"
+    if member.evaluating:
+        return "evaluating"
     if member.idle:
         return "waits for a merge" if waits_for_merge(member) else "out of data"
     if member.stepped_at is None:
@@ -54,7 +56,7 @@ def is_expired(member: Member, state: State, now: float) -> bool:
 
 def advances(member: Member, state: State, now: float) -> bool:
     """A live worker whose step counter moves."""
-    if not member.live or not member.is_worker or member.stepped_at is None or member.idle:
+    if not member.live or not member.is_worker or member.stepped_at is None or member.idle or member.evaluating:
         return False
     return now - member.stepped_at <= stuck_after_s(member, state)
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 
 from anabranch._util.values import brief
 from anabranch.merge.names import COARSE
+from anabranch.orchestrator.core import evaluations
 from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.rounds import eligibility, standstill
 from anabranch.orchestrator.core.state import Departed, Member, State
@@ -86,13 +87,16 @@ def _lacks_workers(state: State, now: float) -> Finding | None:
     advancing = sum(
         eligibility.advances(member, state, now) or eligibility.waits_for_merge(member) for member in workers
     )
+    quorum = state.spec.rounds.quorum
+    busy = state.finishing or any(member.evaluating for member in workers)
+    if busy and advancing < (len(workers) if quorum == "all" else quorum):
+        return Finding("short pause", "evaluating a checkpoint", "the run continues automatically")
     if not advancing and all(member.idle for member in workers):
         return Finding(
             "no data left",
             "no data left: data.epochs is reached",
             "to continue training: anabranch set URL data.epochs=…",
         )
-    quorum = state.spec.rounds.quorum
     new = [member for member in workers if _may_yet_step(member, state, now)]
     if new and (not advancing or (quorum != "all" and advancing < quorum <= advancing + len(new))):
         names, one = several([member.name for member in new]), len(new) == 1
@@ -422,6 +426,10 @@ def _no_checkpoint(state: State, now: float) -> Finding | None:
 
 def _no_evaluator(state: State, now: float) -> Finding | None:
     if state.heldout or state.merges < EVALUATED or state.spec.task.name == SYNTHETIC:
+        return None
+    if any(member.live and not member.is_worker for member in state.members.values()):
+        return None  # Its first evaluation may take a while.
+    if state.spec.checkpoint.every_s is not None and evaluations.choose(state) is not None:
         return None
     known = any(member.register.task for member in _live(state))
     by = (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from statistics import median_high
 from typing import Any
 
 from anabranch.orchestrator.core.ledger import weighted
@@ -10,12 +11,13 @@ from anabranch.orchestrator.core.members import deferral, distance
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.state import Departed, Earlier, Member, Round, State
 from anabranch.orchestrator.core.status import diagnosis, goodput
+from anabranch.queue.protocol.messages import DATASET_SIZE, MOST_LOGGED
 
 _PHASES = {"overtime": "grace", "short": "collecting"}  # simplified round stages
 
 LEDGER = ("processed", "applied", "rejected", "discarded", "lost", "pending")
 CLOSED = ("all arrived", "grace expired", "abandoned")
-_FINE = ("live", "deferred", "waits for a merge", "out of data", "joining", "leaving", "left")
+_FINE = ("live", "deferred", "waits for a merge", "out of data", "joining", "leaving", "left", "evaluating")
 
 
 def view(state: State, now: float) -> dict[str, Any]:
@@ -42,6 +44,8 @@ def view(state: State, now: float) -> dict[str, Any]:
         "live": sum(m.live and m.is_worker for m in members),
         "participating": len(diagnosis.participating(state)),
         "heldout": [list(point) for point in state.heldout],
+        "samples": [dict(vars(sample)) for sample in state.scores.samples],
+        **_reported(members),
         "data": _data(state),
         "goodput": goodput.goodput(state),
         "memory": state.memory,
@@ -63,6 +67,19 @@ def _trains(state: State) -> str:
         return ""
     named = [str(value) for key in ("model", "data") if (value := task.options.get(key)) is not None]
     return ", ".join([task.name, *named])
+
+
+def _reported(members: Sequence[Member]) -> dict[str, Any]:
+    """Summarize live members' reports: the median learning rate, and the mean of each custom metric."""
+    reports = [member.report for member in members if member.live and member.report is not None]
+    rates = [report.learning_rate for report in reports if report.learning_rate is not None]
+    logged: dict[str, list[float]] = {}
+    for report in reports:
+        for name, value in report.logged.items():
+            if value is not None and name != DATASET_SIZE:
+                logged.setdefault(name, []).append(value)
+    means = {name: sum(v / len(values) for v in values) for name, values in list(logged.items())[:MOST_LOGGED]}
+    return {"learning_rate": median_high(rates) if rates else None, "logged": means}
 
 
 def _settings(state: State) -> dict[str, Any]:

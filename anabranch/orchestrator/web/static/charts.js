@@ -161,3 +161,14 @@ export function rates(times, counter) {
   }
   return found;
 }
+
+/** The time-weighted mean of `values` over the last `span` before each time. */
+export function smoothed(times, values, span) {
+  return values.map((value, at) => {
+    let [sum, from] = [0, at];
+    for (; from > 0 && values[from] !== null && times[at] - times[from] < span; from -= 1) {
+      sum += values[from] * (times[from] - times[from - 1]);
+    }
+    return from === at ? value : sum / (times[at] - times[from]);
+  });
+}

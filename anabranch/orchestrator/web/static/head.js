@@ -36,11 +36,10 @@ function drawFigures(s) {
   text($("live-note"), `${whole(s.participating)} participating${gone ? `, ${whole(gone)} gone` : ""}`);
   text($("loss"), loss(heldout.at(-1)?.[1] ?? s.loss));
   text($("loss-name"), heldout.length || s.loss === null ? "Held-out loss" : "Workers' loss");
-  text($("loss-note"), heldout.length ? `nats/token, from ${loss(heldout[0][1])}` : s.loss === null ? "not measured yet" : "no evaluator measures held-out text");
+  text($("loss-note"), heldout.length ? `nats/token, from ${loss(heldout[0][1])}` : s.loss === null ? "not measured yet" : "no held-out loss yet");
   text($("speed-now"), known(pace.merged_per_s, (rate) => count(Math.round(rate))) || "–");
   text($("speed-note"), known(pace.trained_per_s, (rate) => `${count(Math.round(rate))} trained`));
   text($("tokens"), count(s.tokens));
-  text($("tokens-note"), known(pace.left_s, (seconds) => `${duration(seconds)} left`));
   text($("merged"), whole(s.rounds["all arrived"] + s.rounds["grace expired"]));
   text($("merged-note"), [known(pace.rounds_per_min, (rate) => `${count(Math.round(rate))} per minute`),
     s.rounds.abandoned ? `${whole(s.rounds.abandoned)} abandoned` : ""].filter(Boolean).join(", "));

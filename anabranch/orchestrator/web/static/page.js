@@ -5,9 +5,11 @@ import "./control.js";
 import { drawClosed, drawData, drawSettings } from "./counts.js";
 import { followHistory } from "./curves.js";
 import { drawHead } from "./head.js";
+import { drawJob } from "./job.js";
 import { enter, record, remember, rename } from "./known.js";
 import { drawSlots, forgetSlots } from "./rounds.js";
 import { drawFragments, drawLedger, drawMembers, drawServing } from "./tables.js";
+import "./tabs.js";
 import { drawEvents, readOlder } from "./tape.js";
 import { drawTimeline } from "./timeline.js";
 
@@ -20,6 +22,7 @@ follow({
     begin(from);
     remember(picture);
     drawHead(picture);
+    drawJob(picture);
     drawSlots(picture);
     drawTimeline(picture);
     drawFragments(picture);

@@ -1,0 +1,128 @@
+"""Evaluation of checkpoints, early stopping, and the end of a run's last epoch.
+
+When a checkpoint begins, one member is asked to evaluate the global model. At most one request is open, and training
+never waits for it. The end of the run does wait, but only while that member is live and within its time limit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from anabranch.orchestrator.core import ending
+from anabranch.orchestrator.core.events import Heard
+from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instruction, Note, Tell
+from anabranch.orchestrator.core.rounds import outcomes
+from anabranch.orchestrator.core.state import HELDOUT_KEPT, EvaluationRequest, Member, Sample, State
+from anabranch.queue.protocol.messages import Evaluate, Evaluated
+
+MILESTONES = 10  # checkpoints over a run with `data.epochs`, in addition to the first and the timed ones
+LIMIT_S = 600.0
+SAMPLES_KEPT = 3  # the first and the newest ones
+
+
+def choose(state: State) -> Member | None:
+    """Prefer an evaluator, and then the fastest worker that has a current model."""
+
+    def is_able(member: Member) -> bool:
+        if not member.register.evaluates or not member.live or member.leave or member.evaluation_failed:
+            return False
+        if not member.is_worker:
+            return True
+        # Losses on different private datasets cannot be compared.
+        comparable = member.shares_data or (state.data is None and state.scores.by in ("", member.name))
+        return comparable and state.spec.evaluation.by == "any" and member.load is None and not member.standing.aside
+
+    able = filter(is_able, state.members.values())
+    return min(able, key=lambda m: (m.is_worker, m.distant, not m.steps, m.step_s), default=None)
+
+
+def request(state: State, tokens: int, now: float) -> Iterator[Instruction]:
+    """Ask for the loss of the checkpoint that has just begun."""
+    if state.evaluating is not None and state.evaluating.incarnation:
+        return
+    state.evaluating = None
+    if state.stopped or state.draining or tokens == state.scores.tokens or (member := choose(state)) is None:
+        return
+    state.evaluating = EvaluationRequest(now, member.incarnation, tokens)
+    versions, prompt = [fragment.version for fragment in state.fragments], state.spec.evaluation.prompt
+    message = Evaluate(incarnation=member.incarnation, tokens=tokens, versions=versions, prompt=prompt or "")
+    yield Tell(f"{member.name} is asked to evaluate the checkpoint at {tokens:,} tokens", message)
+
+
+def answered(state: State, event: Heard, result: Evaluated) -> Iterator[Instruction]:
+    yield Consume("evaluation read", event.sender, (event.entry,))
+    member = yield from outcomes.speaker(state, result.incarnation, event.sender)
+    asked = state.evaluating
+    if member is None or asked is None or (asked.incarnation, asked.tokens) != (result.incarnation, result.tokens):
+        return
+    if result.loss is None:
+        yield _give_up(state, member, result.reason)
+        return
+    state.evaluating, scores = None, state.scores
+    improved = scores.best is None or result.loss < scores.best
+    scores.best, scores.since_best = (result.loss, 0) if improved else (scores.best, scores.since_best + 1)
+    scores.tokens, scores.by = result.tokens, member.name
+    if member.is_worker:  # An evaluator's heartbeats already draw the curve.
+        add_to_curve(state, result.loss, result.tokens)
+    if result.prompt:
+        scores.samples.append(Sample(result.tokens, result.prompt, result.sample))
+        del scores.samples[1 : 1 - SAMPLES_KEPT]
+    reason = f"held-out loss {result.loss:.4f} at {result.tokens:,} tokens{', the best so far' * improved}"
+    yield Note(reason, "evaluated", {"name": member.name, "tokens": result.tokens, "loss": result.loss})
+    if (patience := state.spec.evaluation.patience) and scores.since_best >= patience and not state.stopped:
+        scores.since_best = 0  # A resumed run gets its full patience again.
+        yield from ending.stop(state, f"stopped early: no better held-out loss (evaluation.patience = {patience})")
+
+
+def _give_up(state: State, member: Member, reason: str) -> Note:
+    state.evaluating, member.evaluation_failed = None, True
+    state.count("troubles")
+    return Note(f"{member.name} no longer evaluates checkpoints: {reason}", "trouble", {"name": member.name})
+
+
+def review(state: State, now: float) -> Iterator[Instruction]:
+    """Drop a request that will not be answered, begin a checkpoint at a milestone, or end a finished run."""
+    if (asked := state.evaluating) is not None and asked.incarnation:
+        member = state.members.get(asked.incarnation)
+        if member is None or not member.live:
+            state.evaluating, state.scores.ranges = None, None  # Another member takes over.
+        elif now - asked.since > LIMIT_S:
+            yield _give_up(state, member, f"it gave no result within {LIMIT_S:.0f} s")
+    if state.evaluating is not None or state.stopped or state.draining or state.data is None:
+        return
+    if _is_milestone(state) and choose(state) is not None:
+        state.evaluating, state.scores.ranges = EvaluationRequest(now), state.data.done
+        yield Checkpoint("a milestone of data.epochs")
+    elif state.finishing:
+        yield from _stop_if_done(state)
+
+
+def _is_milestone(state: State) -> bool:
+    data, epochs, before = state.data, state.spec.data.epochs, state.scores.ranges
+    if data is None or epochs is None or state.spec.checkpoint.every_s is None:
+        return False
+    planned = data.ranges * epochs
+    return before is None or data.done * MILESTONES // planned > before * MILESTONES // planned
+
+
+def epoch_done(state: State) -> Iterator[Instruction]:
+    """Stop after the last epoch. If the final model can be evaluated, `review` does that first."""
+    if choose(state) is None:
+        yield from _stop_if_done(state)
+    else:
+        state.finishing = True
+
+
+def _stop_if_done(state: State) -> Iterator[Instruction]:
+    data, epochs, state.finishing = state.data, state.spec.data.epochs, False
+    if data is not None and epochs is not None and data.epoch >= epochs and not data.left and not state.stopped:
+        yield from ending.stop(state, f"stopped: {epochs} of {epochs} epochs are done")
+
+
+def add_to_curve(state: State, loss: float, tokens: int) -> None:
+    if (tokens, loss) in state.heldout:  # heartbeats repeat it, and there may be several evaluators
+        return
+    state.heldout.append((tokens, loss))
+    if len(state.heldout) > HELDOUT_KEPT:  # keep the first and thin the older half
+        half = HELDOUT_KEPT // 2
+        state.heldout[1:half] = state.heldout[1:half:2]

@@ -1,0 +1,50 @@
+// The training job: progress, the user's metrics, sample generations and checkpoints.
+
+import { $, keyed, make, text } from "./dom.js";
+import { count, duration, loss, percent, whole } from "./format.js";
+
+export function drawJob(s) {
+  if (!s.members) return;
+  drawFigures(s);
+  drawSamples(s.samples ?? []);
+  drawCheckpoints(s.checkpoints ?? [], s.export);
+}
+
+function drawFigures({ data, pace, phase, tokens, learning_rate: rate, logged }) {
+  const done = data?.epochs ? Math.min(1, data.done / (data.ranges * data.epochs)) : null;
+  const epoch = data && Math.min(Math.floor(data.done / data.ranges) + 1, data.epochs ?? Infinity);
+  const left = phase === "stopped" || !pace.left_s ? "–" : duration(pace.left_s);
+  const figures = [
+    done === null ? ["Progress", count(tokens), `tokens${data ? `, epoch ${whole(epoch)}` : ""}`]
+      : ["Progress", percent(done), `epoch ${whole(epoch)} of ${whole(data.epochs)}`],
+    ["Time remaining", left, done === null ? "no end is set" : "at the recent pace"],
+    ["Learning rate", rate ? rate.toExponential(2) : "–", ""],
+    ...Object.entries(logged ?? {}).map(([name, value]) => [name, loss(value), "mean over members"]),
+  ];
+  keyed($("job"), figures, (_, index) => index,
+    () => make("div", {}, make("dt", { class: "isolate" }), make("dd"), make("dd", { class: "note" })), fill);
+  $("progress").hidden = done === null;
+  $("progress").value = done ?? 0;
+}
+
+function drawSamples(samples) {
+  $("samples-empty").hidden = samples.length > 0;
+  const rows = [...samples].reverse().map((one, at, all) =>
+    [one.prompt === all[at - 1]?.prompt ? "" : one.prompt, `after ${count(one.tokens)} tokens`, one.text.trim()]);
+  keyed($("samples"), rows, (_, index) => index,
+    () => make("li", {}, make("strong", { class: "isolate" }), make("p", { class: "muted" }), make("p", { class: "isolate" })), fill);
+}
+
+function drawCheckpoints(checkpoints, command) {
+  $("checkpoints-empty").hidden = checkpoints.length > 0;
+  $("checkpoints").parentNode.hidden = $("export").hidden = !checkpoints.length;
+  text($("export"), command ?? "");
+  const rows = [...checkpoints].reverse().map((one) =>
+    [`${parseInt(one.name, 10)}${one.best ? " (best)" : ""}`, count(one.tokens), loss(one.loss)]);
+  keyed($("checkpoints"), rows, (_, index) => index,
+    () => make("tr", {}, make("td"), make("td", { class: "number" }), make("td", { class: "number" })), fill);
+}
+
+function fill(node, values) {
+  values.forEach((value, at) => text(node.children[at], value));
+}
