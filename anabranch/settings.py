@@ -30,7 +30,7 @@ TEXT_OPTIONS = {
     "gpt": frozenset({"data", "column", "encoding", "optimizer"}),
     "hf": frozenset({
         "model", "data", "data_config", "split", "eval_data", "eval_split", "column", "columns", "encoding",
-        "checksum", "optimizer", "dtype", "lora_targets",
+        "checksum", "optimizer", "dtype", "lora_targets", "revision",
     }),
 }  # fmt: skip
 

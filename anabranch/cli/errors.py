@@ -38,6 +38,8 @@ def one_line(error: BaseException) -> str | None:
         where = ", ".join(str(path) for path in (error.filename, error.filename2) if path is not None)
         what = f"{where}: {error.strerror}" if where and error.strerror else str(error) or type(error).__name__
         return f"{what}; {_REMEDIES.get(error.errno or 0, '`anabranch --debug …` shows the traceback')}"
+    if isinstance(error, RuntimeError) and "no kernel image is available" in str(error):
+        return "this build of torch does not support this GPU: install another from pytorch.org, or use --device cpu"
     return _out_of_memory(error) if sys.modules.get("torch") else None
 
 
@@ -49,7 +51,8 @@ def _out_of_memory(error: BaseException) -> str | None:
     detail = str(error).partition("\n")[0] or type(error).__name__
     return (
         f"there is not enough memory ({detail:.200}); free some or choose another device. "
-        "A worker needs less with a smaller --batch, --batch auto or --offload-base"
+        "A worker needs less with a smaller --batch, --batch auto or --offload-base, and in the hf task with --4bit "
+        "or a smaller --micro-batch-tokens"
     )
 
 

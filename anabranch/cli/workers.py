@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from pathlib import Path, PurePath
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -17,11 +17,15 @@ if TYPE_CHECKING:
 
 #: Section titles in `--help`.
 TRAINED, MACHINE, WATCHED = "Task", "This machine", "Monitoring"
+MEMORY = "Memory of the hf task"
 SERVING = "Training alongside inference"
 
 Name = Annotated[str | None, typer.Option(help="Member name in the run. Default: generated.")]
 Label = Annotated[str, typer.Option(help="Free text for the status page.")]
 Device = Annotated[str, typer.Option(help="Torch device: auto, cpu, cuda, cuda:1, mps or xpu.")]
+Devices = Annotated[
+    str, typer.Option(help="Torch device: auto, cpu, cuda, cuda:1, mps or xpu. all uses every GPU of this machine.")
+]
 Threads = Annotated[
     int | None, typer.Option(help="Number of torch threads. Default on CPU: 1.", min=1, rich_help_panel=MACHINE)
 ]
@@ -51,6 +55,19 @@ Lora = Annotated[
         help="Train LoRA adapters or the full model (hf task). Overrides task.options.lora.",
         rich_help_panel=TRAINED,
     ),
+]
+Dtype = Annotated[
+    Literal["auto", "float32", "bfloat16", "float16"] | None,
+    typer.Option(help="Precision of computation and frozen weights. Default: by device.", rich_help_panel=MEMORY),
+]
+FourBit = Annotated[
+    bool | None, typer.Option("--4bit/--no-4bit", help="Quantize frozen weights (QLoRA).", rich_help_panel=MEMORY)
+]
+Checkpointing = Annotated[
+    bool | None, typer.Option(help="Recompute activations. Default: on GPUs.", rich_help_panel=MEMORY)
+]
+MicroBatchTokens = Annotated[
+    int | None, typer.Option(help="Most tokens per forward pass. Default: 2048.", min=1, rich_help_panel=MEMORY)
 ]
 DrainS = Annotated[
     float,
@@ -146,7 +163,7 @@ def worker(
     url: Url = "",
     name: Name = None,
     label: Label = "",
-    device: Device = "auto",
+    device: Devices = "auto",
     threads: Threads = None,
     duty: Duty = 1.0,
     task: TrainedTask = None,
@@ -160,6 +177,10 @@ def worker(
     data: Data = None,
     column: Column = None,
     lora: Lora = None,
+    dtype: Dtype = None,
+    load_in_4bit: FourBit = None,
+    gradient_checkpointing: Checkpointing = None,
+    micro_batch_tokens: MicroBatchTokens = None,
     drain_s: DrainS = 10.0,
     spot: Spot = None,
     on_notice: OnNotice = None,
@@ -178,9 +199,13 @@ def worker(
     from anabranch.workers.spot import watch
 
     source = _source(serving, pressure_file, serving_metrics, slo_s, yields)
+    local = task_options(
+        model, data, lora, column, dtype=dtype, load_in_4bit=load_in_4bit,
+        gradient_checkpointing=gradient_checkpointing, micro_batch_tokens=micro_batch_tokens,
+    )  # fmt: skip
     options = MemberOptions(
         name, label, device, threads, duty, task=task, batch=batch, offload_base=offload_base, own_data=own_data,
-        warm_start=warm_start, task_options=task_options(model, data, lora, column), diary=diary, serving=source,
+        warm_start=warm_start, task_options=local, diary=diary, serving=source,
         metrics_host=metrics_host, metrics_port=metrics_port,
     )  # fmt: skip
     where, ending = run_url(url).limited(max_upload, max_download), _ending(drain_s, on_notice)
@@ -202,6 +227,8 @@ def evaluator(
     data: Data = None,
     column: Column = None,
     lora: Lora = None,
+    dtype: Dtype = None,
+    load_in_4bit: FourBit = None,
     prompt: Annotated[
         str | None, typer.Option(help="Log the global model's continuation of this text at each evaluation.")
     ] = None,
@@ -215,9 +242,12 @@ def evaluator(
     from anabranch.workers.process.member_options import MemberOptions
     from anabranch.workers.process.run import run_evaluator
 
+    if device == "all":
+        raise UsageError("--device all is for workers; an evaluator uses one device, such as auto or cuda:1")
+    local = task_options(model, data, lora, column, dtype=dtype, load_in_4bit=load_in_4bit)
     options = MemberOptions(
         name, label, device, threads, every_s=every_s, task=task, prompt=prompt, samples=samples,
-        temperature=temperature, task_options=task_options(model, data, lora, column),
+        temperature=temperature, task_options=local,
     )  # fmt: skip
     run_evaluator(run_url(url), options, _ending(drain_s))
 
@@ -236,12 +266,15 @@ def _source(url: str | None, file: Path | None, metrics: str, slo_s: float, yiel
 
 
 def task_options(
-    model: Path | None, data: Path | None, lora: bool | None, column: str | None = None
+    model: Path | None, data: Path | None, lora: bool | None, column: str | None = None, **more: object
 ) -> dict[str, Any]:
     """Collect the local options that override the run's task options."""
-    given = {"model": model, "data": data, "column": column, "lora": lora}
+    given = {"model": model, "data": data, "column": column, "lora": lora, **more}
+    # Forward slashes keep owner/name a hub name on Windows, and work in its paths too.
     return {
-        key: str(value) if isinstance(value, Path) else value for key, value in given.items() if value is not None
+        key: value.as_posix() if isinstance(value, PurePath) else value
+        for key, value in given.items()
+        if value is not None
     }
 
 

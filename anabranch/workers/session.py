@@ -32,6 +32,7 @@ from anabranch.workers.background import EXTRA_S, Background
 from anabranch.workers.checkpoint_evaluation import Measures, answer_request
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data_order import derive_seed
+from anabranch.workers.export.adapter_checks import check_exportable
 from anabranch.workers.export.adapters import check_adapters
 from anabranch.workers.member.adoption import ParameterStore
 from anabranch.workers.member.client import LEAVE_S, Client, farewell_s
@@ -43,10 +44,10 @@ from anabranch.workers.member.outgoing import DeclinedCall, Outgoing
 from anabranch.workers.member.packed import PackedParameters
 from anabranch.workers.member.registration import Identity, name_for
 from anabranch.workers.member.warm_start import WAIT_S, StateStore, WarmStart
-from anabranch.workers.model.description import described, other_scale
+from anabranch.workers.model.description import described, other_revision, other_scale
 from anabranch.workers.model.optimizer_copies import Adopter, OnAdopt, adopter_for
 from anabranch.workers.model.store_choice import store_class
-from anabranch.workers.model.tensors import Buffer, buffers_of, layout_of, names_in, trainable
+from anabranch.workers.model.tensors import Buffer, buffers_of, layout_of, names_in, trainable, unwrapped
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.model.unsynchronized import Watch
 from anabranch.workers.notice import Notice
@@ -121,7 +122,7 @@ class Session(Participation):
             warm_start=warm_start,
             serving=serving,
             description=described(model) if can_init else None,
-            on_birth=self._compare_scale,
+            on_birth=self._compare_description,
         )
         self._background = Background(self._client, self._prepare, self._wake)
         yields = serving is not None and serving.yields
@@ -490,8 +491,9 @@ class Session(Participation):
         layout = layout_of(record.spec, self._model, self._buffers)
         if record.layout is not None and (difference := layout.first_difference(record.layout)) is not None:
             raise LayoutMismatch(f"this model differs from the run's: {difference}")
+        check_exportable(unwrapped(self._model), new_run=record.layout is None)
         self.layout = layout
-        self._compare_scale(record)
+        self._compare_description(record)
         if self._buffers:
             size_mb = sum(4 * buffer.shape.numel() for buffer in self._buffers.values()) / 1e6
             log.info("%d buffers are synchronized (%.3g MB; merge.buffers)", len(self._buffers), size_mb)
@@ -506,8 +508,10 @@ class Session(Participation):
         )
         return self._companion.store(own, layout), layout
 
-    def _compare_scale(self, record: RunRecord) -> None:
-        """Warn about a LoRA scaling mismatch, which the layout does not reveal. Runs in the background thread."""
+    def _compare_description(self, record: RunRecord) -> None:
+        """Warn about mismatches that the layout does not reveal. Runs in the background thread."""
+        if revision := other_revision(self._model, record.description):
+            log.warning("the base model's revision is %s: restart this worker with the run's revision", revision)
         if scale := other_scale(self._model, record.description):
             log.warning(
                 "LoRA scaling differs from the run's: %s. Updates will be mis-scaled; use the same scaling on "

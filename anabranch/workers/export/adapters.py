@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import json
-import logging
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.model import Float32
 
-log = logging.getLogger("anabranch.worker")
-
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
-_PREFIX = "base_model.model."  # added to every name by PEFT's wrapper
+PREFIX = "base_model.model."  # added to every name by PEFT's wrapper
 _LORA = re.compile(
-    re.escape(_PREFIX) + r"(?P<module>.+)\.(?:lora_(?P<part>A|B|magnitude_vector)\.(?P<adapter>[^.]+)\.weight"
+    re.escape(PREFIX) + r"(?P<module>.+)\.(?:lora_(?P<part>A|B|magnitude_vector)\.(?P<adapter>[^.]+)\.weight"
     r"|lora_(?P<embedding>embedding_[AB])\.(?P<adapter_of_embedding>[^.]+)"
     r"|modules_to_save\.(?P<adapter_of_whole>[^.]+)\.(?P<whole>.+))"
 )
@@ -31,9 +28,19 @@ def is_adapter(tensors: Mapping[str, Float32]) -> bool:
     return any(_LORA.fullmatch(name) for name in tensors)
 
 
+def is_plain_lora(names: Iterable[str]) -> bool:
+    """Whether these are the tensors of one LoRA adapter, which is exported without loading its base model."""
+    matches = [_LORA.fullmatch(name) for name in names]
+    return all(matches) and len({_adapter_name(match.groupdict()) for match in matches if match}) == 1
+
+
+def _adapter_name(match: Mapping[str, str]) -> str:
+    return match["adapter"] or match["adapter_of_embedding"] or match["adapter_of_whole"]
+
+
 def check_adapters(model: Any) -> None:
     """Reject adapter initializations that modify the frozen weights, which would then differ between members and from
-    the original base model. Warn before training about adapters that cannot become a PEFT folder."""
+    the original base model."""
     configs = getattr(model, "peft_config", None)
     for name, config in configs.items() if isinstance(configs, dict) else ():
         if (init := _changes_base(getattr(config, "init_lora_weights", True))) is not None:
@@ -42,12 +49,6 @@ def check_adapters(model: Any) -> None:
                 f"weights. Allowed: {', '.join(map(repr, _INITS))}; or save the base as it changed, and give every "
                 "member that folder with a plain adapter"
             )
-    trained = model.named_parameters() if isinstance(configs, dict) else ()
-    if others := [name for name, parameter in trained if parameter.requires_grad and not _LORA.search(name)]:
-        log.warning(
-            "%s (one of %d) is not a plain LoRA weight, so this run can be exported only with --format safetensors",
-            others[0], len(others),
-        )  # fmt: skip
 
 
 def _changes_base(init: Any) -> Any | None:
@@ -69,7 +70,7 @@ def adapter_of(
     found = {name: _LORA.fullmatch(name) for name in tensors}
     matches = {name: match.groupdict() for name, match in found.items() if match is not None}
     for match in matches.values():
-        match["adapter"] = match["adapter"] or match["adapter_of_embedding"] or match["adapter_of_whole"]
+        match["adapter"] = _adapter_name(match)
     if others := sorted(found.keys() - matches.keys()):
         raise CheckpointError(
             f"{others[0]!r} (one of {len(others)}) is not a plain LoRA weight: use "
@@ -106,7 +107,7 @@ def adapter_of(
     renamed = {}
     for name, match in matches.items():
         plain_name = match["whole"] or f"lora_{part_of[name]}" + (".weight" if match["part"] in ("A", "B") else "")
-        renamed[f"{_PREFIX}{match['module']}.{plain_name}"] = tensors[name]
+        renamed[f"{PREFIX}{match['module']}.{plain_name}"] = tensors[name]
     return renamed, described
 
 
@@ -167,11 +168,16 @@ def scale_of(described: Mapping[str, Any], module: str, rank: int) -> float:
     return float(alpha / (math.sqrt(rank) if described.get("use_rslora") else rank))
 
 
-def _scale_and_base(task: Mapping[str, Any], config: Path | None, told: Mapping[str, Any]) -> dict[str, Any]:
-    options = task.get("options", {})
-    base = told.get("base_model_name_or_path") or options.get("model")
+def base_of(task: Mapping[str, Any], config: Path | None, told: Mapping[str, Any]) -> str | None:
+    """Return the base model that `--config` names, or else the adapter's config or the task."""
     if config is not None and _adapter_config(config) is None:
-        base = str(config if config.is_dir() else config.parent)
+        return str(config if config.is_dir() else config.parent)
+    base: str | None = _told(config, told).get("base_model_name_or_path") or task.get("options", {}).get("model")
+    return base
+
+
+def _scale_and_base(task: Mapping[str, Any], config: Path | None, told: Mapping[str, Any]) -> dict[str, Any]:
+    options, base = task.get("options", {}), base_of(task, config, told)
     if not told and task.get("name") == "hf":
         told = {"lora_alpha": options.get("lora_alpha", 16)}
     if "lora_alpha" not in told:
@@ -184,7 +190,7 @@ def _scale_and_base(task: Mapping[str, Any], config: Path | None, told: Mapping[
 
 def _read(path: Path) -> dict[str, Any]:
     try:
-        read: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
+        read: dict[str, Any] = json.loads(path.read_bytes())
     except (OSError, ValueError) as error:
         raise UsageError(f"--config {path}: cannot be read: {error}") from None
     return read

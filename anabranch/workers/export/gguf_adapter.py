@@ -15,7 +15,11 @@ from anabranch.model import Float32
 from anabranch.workers.export.adapters import scale_of
 
 FILE = "adapter.gguf"
-LLAMAS = ("llama", "mistral")  # kinds of models that GGUF calls llama
+#: GGUF's architecture for each `model_type` of transformers.
+ARCHITECTURES = {
+    "llama": "llama", "mistral": "llama", "qwen2": "qwen2", "qwen3": "qwen3",
+    "gemma": "gemma", "gemma2": "gemma2", "gemma3": "gemma3", "gemma3_text": "gemma3",
+}  # fmt: skip
 _LORA = re.compile(r"base_model\.model\.(.+)\.lora_([AB])\.weight")
 
 
@@ -25,28 +29,25 @@ def write_gguf(path: Path, tensors: Mapping[str, Float32], described: Mapping[st
         import gguf
     except ImportError:
         raise UsageError("--format gguf needs gguf: pip install gguf") from None
-    try:
-        config = json.loads((base / "config.json").read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        raise UsageError(f"{base}/config.json, of the base model, cannot be read: {error}") from None
-    if config.get("model_type") not in LLAMAS:
-        raise UsageError(
-            f"--format gguf is for {' and '.join(LLAMAS)} models, and this one is {config.get('model_type')!r}: use "
-            "--format hf, and convert_lora_to_gguf.py of llama.cpp"
-        )
-    queries = config["num_attention_heads"]
-    turned = {"q_proj": queries, "k_proj": config.get("num_key_value_heads") or queries}  # null: as many
-    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config["num_hidden_layers"])
+    architecture, config = _read_base(base)
+    for key in ("layer_replication", "alora_invocation_tokens"):
+        if described.get(key):
+            raise UsageError(f"--format gguf does not support adapters with {key}: use --format hf")
+    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH[architecture.upper()], config["num_hidden_layers"])
+    tied = config.get("tie_word_embeddings", architecture.startswith("gemma"))
+    turned = _turned_heads(config) if architecture == "llama" else {}
     alpha = float(described["lora_alpha"])
-    writer = gguf.GGUFWriter(path, "llama")
+    writer = gguf.GGUFWriter(path, architecture)
     writer.add_string("general.type", "adapter")
     writer.add_string("adapter.type", "lora")
     writer.add_float32("adapter.lora.alpha", alpha)
     for name, array in tensors.items():
         found = _LORA.fullmatch(name)
-        known = names.get_name(f"{found[1]}.weight", (".weight",)) if found is not None else None
-        if found is None or known is None:
-            raise UsageError(f"--format gguf: llama.cpp has no name for {name}: use --format hf")
+        if found and "vision_tower" in name and not tensors[name.replace(".lora_A.", ".lora_B.")].any():
+            continue  # Training on text leaves the adapters of Gemma 3's image encoder without effect.
+        known = names.get_name(found[1].replace("language_model.", "")) if found else None
+        if found is None or known is None or (known == "output" and tied):
+            raise UsageError(f"--format gguf: llama.cpp has no name for {name}: use --format hf or merged")
         value = array
         if found[2] == "B":
             rank = array.shape[1]
@@ -54,12 +55,30 @@ def write_gguf(path: Path, tensors: Mapping[str, Float32], described: Mapping[st
             value = array * np.float32(scale_of(described, found[1], rank) / theirs)
             if (heads := turned.get(found[1].rpartition(".")[2])) is not None:
                 value = _turned(value, heads)
-        weight = known if known.endswith(".weight") else f"{known}.weight"
-        writer.add_tensor(f"{weight}.lora_{found[2].lower()}", np.ascontiguousarray(value, np.float32))
+        writer.add_tensor(f"{known}.weight.lora_{found[2].lower()}", np.ascontiguousarray(value, np.float32))
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
     writer.close()
+
+
+def _read_base(base: Path) -> tuple[str, dict[str, Any]]:
+    """Return the base model's GGUF architecture, and the config of its text model."""
+    try:
+        config = json.loads((base / "config.json").read_bytes())
+    except (OSError, ValueError) as error:
+        raise UsageError(f"{base}/config.json, of the base model, cannot be read: {error}") from None
+    if (kind := config.get("model_type")) not in ARCHITECTURES:
+        raise UsageError(
+            f"--format gguf is for {', '.join(ARCHITECTURES)} models, and this one is {kind!r}: use --format hf, and "
+            "convert_lora_to_gguf.py of llama.cpp"
+        )
+    return ARCHITECTURES[kind], config.get("text_config", config)
+
+
+def _turned_heads(config: Mapping[str, Any]) -> dict[str, int]:
+    queries = config["num_attention_heads"]
+    return {"q_proj": queries, "k_proj": config.get("num_key_value_heads") or queries}  # null: as many
 
 
 def _turned(rows: Float32, heads: int) -> Float32:

@@ -11,6 +11,7 @@ import logging
 import os
 import secrets
 import shutil
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -25,10 +26,20 @@ from anabranch.checkpoints.reading import Restored, read_checkpoint
 from anabranch.checkpoints.tensors import write_tensors
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.model import unflatten
-from anabranch.workers.export.adapters import ADAPTER_CONFIG, ADAPTER_WEIGHTS, adapter_of, is_adapter
+from anabranch.workers.export.adapters import (
+    ADAPTER_CONFIG,
+    ADAPTER_WEIGHTS,
+    adapter_of,
+    base_of,
+    is_adapter,
+    is_plain_lora,
+)
+from anabranch.workers.export.base_model import load_base
 from anabranch.workers.export.gguf_adapter import FILE, write_gguf
-from anabranch.workers.export.merged_adapter import write_merged
+from anabranch.workers.export.merged_adapter import load_adapter, write_merged
+from anabranch.workers.export.rebuilt_adapter import rebuild, write_rebuilt
 from anabranch.workers.export.stop_token import add_stop_token
+from anabranch.workers.tasks.revision import pinned_revision
 
 log = logging.getLogger("anabranch.export")
 
@@ -97,26 +108,51 @@ def export_checkpoint(where: str | Path, out: Path, options: ExportOptions | Non
 
 def _export_adapter(restored: Restored, tensors: Tensors, out: Path, options: ExportOptions) -> list[str]:
     """Adapters as a folder for PEFT, for llama.cpp, or added to the model that they belong to."""
-    task, kept = restored.manifest["spec"].get("task", {}), restored.description.get("adapters")
-    weights, described = adapter_of(tensors, task, options.config, kept)
-    base = described["base_model_name_or_path"]
-    with _appearing(out) as temporary:
-        if options.format == "gguf":
-            write_gguf(temporary / FILE, weights, described, _local(base))
-            return [FILE]
-        folder = temporary / "adapter" if options.format == "merged" else temporary
-        folder.mkdir(exist_ok=True)
-        _write_shard(folder / ADAPTER_WEIGHTS, weights)
-        _write_json(folder / ADAPTER_CONFIG, described)
-        if options.format == "merged":
-            architecture = restored.description.get("architecture") or {}
-            write_merged(temporary, folder, base, architecture, options.max_shard_mb)
-            shutil.rmtree(folder)
-            add_stop_token(temporary)
+    can_rebuild = all(restored.description.get(key) for key in ("adapters", "architecture"))
+    write = _write_other_adapter if can_rebuild and not is_plain_lora(tensors) else _write_lora
+    with _appearing(out) as temporary, warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*(tie_word_embeddings|tied)")  # `write_merged` unties an adapted head.
+        write(restored, tensors, temporary, options)
+        add_stop_token(temporary)
     return sorted(path.name for path in out.iterdir())
 
 
-def _local(model: str | None) -> Path:
+def _write_lora(restored: Restored, tensors: Tensors, out: Path, options: ExportOptions) -> None:
+    task, kept = restored.manifest["spec"].get("task", {}), restored.description.get("adapters")
+    weights, described = adapter_of(tensors, task, options.config, kept)
+    name = described["base_model_name_or_path"]
+    if revision := pinned_revision(restored.description, name) or described.get("revision"):
+        described["revision"] = revision
+    if options.format == "gguf":
+        write_gguf(out / FILE, weights, described, _local(name, revision))
+        return
+    folder = out / "adapter" if options.format == "merged" else out
+    folder.mkdir(exist_ok=True)
+    _write_shard(folder / ADAPTER_WEIGHTS, weights)
+    _write_json(folder / ADAPTER_CONFIG, described)
+    if options.format == "merged":
+        base = load_base(name, revision, restored.description.get("architecture") or {})
+        write_merged(out, base, load_adapter(base, folder), options.max_shard_mb)
+        shutil.rmtree(folder)
+
+
+def _write_other_adapter(restored: Restored, tensors: Tensors, out: Path, options: ExportOptions) -> None:
+    if options.format == "gguf":
+        raise UsageError(
+            "--format gguf is for one plain LoRA adapter: use --format merged, and convert_hf_to_gguf.py of llama.cpp"
+        )
+    description = restored.description
+    first = next(iter(description["adapters"].values()))
+    name = base_of(restored.manifest["spec"].get("task", {}), options.config, first)
+    base = load_base(name, pinned_revision(description, name) or first.get("revision"), description["architecture"])
+    adapted = rebuild(base, description["adapters"], tensors, merging=options.format == "merged")
+    if options.format == "merged":
+        write_merged(out, base, adapted, options.max_shard_mb)
+    else:
+        write_rebuilt(out, adapted)
+
+
+def _local(model: str | None, revision: str | None) -> Path:
     """The folder of a base model, which may be the one that the hub's cache keeps."""
     if model is None:
         raise UsageError("the base model of these adapters is unknown: name its folder with --config")
@@ -125,7 +161,7 @@ def _local(model: str | None) -> Path:
     from huggingface_hub import hf_hub_download
 
     try:
-        return Path(hf_hub_download(model, CONFIG)).parent
+        return Path(hf_hub_download(model, CONFIG, revision=revision)).parent
     except Exception as error:  # a network error, hub error or invalid name
         raise UsageError(
             f"{model}, the base model, is not a local folder: name it with --config. The hub: {error!s:.200}"
@@ -175,7 +211,8 @@ def _from_hub(restored: Restored, files: Sequence[str]) -> Path | None:
         with suppress(Exception):  # a network error, hub error or invalid name
             from huggingface_hub import snapshot_download
 
-            return Path(snapshot_download(name, allow_patterns=list(files)))
+            revision = pinned_revision(restored.description, name)
+            return Path(snapshot_download(name, revision=revision, allow_patterns=list(files)))
     return None
 
 
@@ -184,7 +221,7 @@ def _read_config(source: Path) -> tuple[dict[str, Any], Path]:
     folder = source if source.is_dir() else source.parent
     path = source / CONFIG if source.is_dir() else source
     try:
-        config = json.loads(path.read_text(encoding="utf-8"))
+        config = json.loads(path.read_bytes())
     except (OSError, ValueError) as error:
         raise UsageError(f"--config {source}: {path.name} cannot be read: {error}") from None
     if not isinstance(config, dict) or not isinstance(config.get("model_type"), str):

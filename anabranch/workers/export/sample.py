@@ -19,6 +19,7 @@ from anabranch.workers.model.tensors import Buffer, buffers_of, trainable
 from anabranch.workers.model.unsynchronized import warn_of_staying
 from anabranch.workers.tasks.base import Task
 from anabranch.workers.tasks.named import BUILT_IN, load_task
+from anabranch.workers.tasks.revision import with_revision
 
 
 def load_checkpoint_model(
@@ -35,7 +36,7 @@ def load_checkpoint_model(
         raise CheckpointError(f"{restored.location}: spec.task.name is {spec.name!r}, which has no model to load")
     if (task or spec.name) == "hf":
         options = {**_adapters_of(restored.description.get("adapters")), **(options or {})}
-    loaded = load_task(spec, task, options)
+    loaded = load_task(spec, task, with_revision(spec, task, options or {}, restored.description))
     model = loaded.build_model()
     buffers = buffers_of(model, whole.merge)
     _fill(model, buffers, unflatten(restored.layout, restored.thetas), restored.location)

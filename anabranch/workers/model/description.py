@@ -3,6 +3,7 @@
 | key | value |
 | --- | --- |
 | `architecture`, `name` | config.json of a transformers model, and where the model came from |
+| `revision` | the hub commit that the model came from |
 | `adapters` | PEFT's adapter_config.json, by adapter name |
 | `embeddings` | the names of the trained embedding tables |
 | `from_scratch` | true if the model has the attribute `trains_from_scratch = True` |
@@ -20,6 +21,7 @@ from typing import Any
 import torch
 
 from anabranch.workers.model.tensors import plain_name, unwrapped
+from anabranch.workers.tasks.revision import pinned_revision
 
 log = logging.getLogger("anabranch.worker")
 
@@ -39,7 +41,7 @@ def described(model: torch.nn.Module) -> dict[str, Any]:
 
 def _for_export(model: torch.nn.Module) -> dict[str, Any]:
     """The description of a transformers model, in PEFT's wrapper or not; {} for any other."""
-    wrapped: Any = model
+    wrapped: Any = unwrapped(model)
     inner = wrapped.get_base_model() if hasattr(wrapped, "get_base_model") else wrapped
     config: Any = getattr(inner, "config", None)
     adapters = getattr(wrapped, "peft_config", None)
@@ -64,10 +66,17 @@ def other_scale(model: torch.nn.Module, run: Mapping[str, Any]) -> str:
     return ""
 
 
+def other_revision(model: torch.nn.Module, run: Mapping[str, Any]) -> str:
+    """Describe how the model's hub commit differs from the run's, or return ""."""
+    ours = _for_export(model)
+    here, there = ours.get("revision"), pinned_revision(run, ours.get("name"))
+    return f"{here} here, {there} in the run" if here and there and here != there else ""
+
+
 def _architecture(model: torch.nn.Module, config: Any) -> dict[str, Any]:
     architecture = {**json.loads(config.to_json_string()), "architectures": [type(model).__name__]}
-    name = getattr(config, "_name_or_path", "")
-    return {"architecture": architecture, **({"name": name} if name else {})}
+    origin = {"name": getattr(config, "_name_or_path", ""), "revision": getattr(config, "_commit_hash", None)}
+    return {"architecture": architecture, **{key: str(value) for key, value in origin.items() if value}}
 
 
 def _plain(config: Mapping[str, Any]) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
@@ -17,9 +18,35 @@ from anabranch.spec import WorkersSpec
 from anabranch.workers.model.devices import forked_rng, is_out_of_memory
 from anabranch.workers.model.tensors import trainable
 from anabranch.workers.muon import Muon
+from anabranch.workers.process.unused_gpu import warn_of_unused_gpu
 from anabranch.workers.tasks.base import SharedTask
+from anabranch.workers.tasks.gradients import compute_gradients
 
 _ORDER = ("cuda", "mps", "xpu")
+
+
+def prepare_device(wish: str, threads: int | None) -> tuple[torch.device, str]:
+    """Apply `--device` and `--threads`, and log the result. Return the main device and a description of all."""
+    devices = choose_devices(wish)
+    make_current(first := devices[0])
+    if threads is not None or first.type == "cpu":
+        torch.set_num_threads(threads or 1)
+    if first.type == "cpu" and wish in ("auto", "all"):
+        warn_of_unused_gpu()
+    counts = Counter(map(describe, devices))
+    words = ", ".join(name if count == 1 else f"{count} × {name}" for name, count in counts.items())
+    log.info("device: %s (--device %s, torch %s)", words, wish, torch.__version__)
+    if wish == "auto" and (count := len(choose_devices("all"))) > 1:
+        log.info("this machine has %d GPUs; `anabranch worker --device all` trains on all of them", count)
+    return first, words
+
+
+def choose_devices(wish: str) -> list[torch.device]:
+    """Resolve `--device`, where `all` means every device of the kind that `auto` picks."""
+    first = choose_device("auto" if wish == "all" else wish)
+    if wish != "all" or first.type == "cpu":
+        return [first]
+    return [torch.device(first.type, index) for index in range(getattr(torch, first.type).device_count())]
 
 
 def choose_device(wish: str = "auto") -> torch.device:
@@ -29,7 +56,9 @@ def choose_device(wish: str = "auto") -> torch.device:
     try:
         device = torch.device(wish)
     except RuntimeError:
-        raise UsageError(f"--device {wish!r}: unknown; allowed: auto, cpu, {', '.join(_ORDER)}, cuda:0 …") from None
+        raise UsageError(
+            f"--device {wish!r}: unknown; allowed: auto, cpu, {', '.join(_ORDER)}, cuda:0 …, all"
+        ) from None
     if device.type != "cpu" and not _available(device.type):
         have = ", ".join(["cpu", *(kind for kind in _ORDER if _available(kind))])
         raise UsageError(f"--device {wish!r}: torch {torch.__version__} does not see one here; available: {have}")
@@ -139,8 +168,10 @@ def choose_batch(task: SharedTask, model: torch.nn.Module, wish: str | None, *, 
     # Occupy the memory that the session will hold during steps. Its work between steps reuses that of the gradients.
     each = 1 if offload_base else BASE_BYTES  # Updates in flight stay on the device in either case.
     reserved = [p.new_empty(each * p.numel(), dtype=torch.uint8) for _, p in trainable(model)]
+    training = model.training
     with forked_rng(model.parameters()):
-        best, speed = _best(_speeds(task, model))
+        best, speed = _best(_speeds(task, model.train()))  # Gradient checkpointing works only in training mode.
+    model.train(training)
     del reserved
     model.load_state_dict(kept, strict=False)
     model.zero_grad(set_to_none=True)
@@ -188,8 +219,7 @@ def _speeds(task: SharedTask, model: torch.nn.Module) -> Iterator[tuple[int, flo
 
 
 def _step(task: SharedTask, model: torch.nn.Module, optimizer: torch.optim.Optimizer, batch: Any) -> None:
-    loss = task.loss(model, batch)
-    loss.backward()  # type: ignore[no-untyped-call]
+    loss = compute_gradients(task, model, batch)
     optimizer.step()
     optimizer.zero_grad(set_to_none=True)
-    float(loss.detach())  # waits for the device
+    float(loss)  # waits for the device

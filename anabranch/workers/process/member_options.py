@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from anabranch.queue.protocol.records import RunRecord
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec
+from anabranch.workers.tasks.revision import with_revision
 
 _PLACES = ("model", "data", "column")
+_PER_WORKER = ("revision", "dtype", "load_in_4bit", "gradient_checkpointing", "micro_batch_tokens")
 
 
 @dataclass(frozen=True)
@@ -35,12 +38,18 @@ class MemberOptions:
     metrics_port: int | None = None  # None disables the Prometheus endpoint
 
 
+def pin_revision(record: RunRecord, options: MemberOptions) -> MemberOptions:
+    """Make a member load the same commit of a hub model as the run's first worker."""
+    pinned = with_revision(record.spec.task, options.task, options.task_options, record.description)
+    return replace(options, task_options=pinned)
+
+
 def another_task(spec: RunSpec, options: MemberOptions) -> str | None:
-    """Describe how local options change the run's task, or return None. Model and data paths may differ."""
+    """Describe how local options change the run's task, or return None. Paths and memory options may differ."""
     if options.task not in (None, spec.task.name):
         return f"its task is {spec.task.name!r}, this worker's {options.task!r}"
     for key, value in options.task_options.items():
         run_has = spec.task.options.get(key)
-        if key not in _PLACES and (run_has or False) != (value or False):
+        if key not in (*_PLACES, *_PER_WORKER) and (run_has or False) != (value or False):
             return f"its task.options.{key} is {run_has!r}, this worker's {value!r}"
     return None

@@ -12,10 +12,11 @@ import logging
 import sys
 import threading
 import warnings
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -37,7 +38,9 @@ from anabranch.workers.data.preview import preview_lines
 from anabranch.workers.data.repositories import HUB_NAME, locate
 from anabranch.workers.data.tokens import TokenCorpus, load_tokens
 from anabranch.workers.model.devices import accelerators, forked_rng
+from anabranch.workers.model.precision import DTYPES, LossScale, compute_dtype
 from anabranch.workers.tasks.base import Recipe, TokenBatch, continued, generator_of
+from anabranch.workers.tasks.gradients import micro_batches
 from anabranch.workers.tasks.options import read_options, require
 
 log = logging.getLogger("anabranch.worker")
@@ -46,7 +49,6 @@ _LOADING = threading.Lock()  # transformers patches its classes while loading, w
 
 HELDOUT_WINDOWS = 64
 _TEXT_CONTEXT = 128  # packed text loses nothing to a short context
-_DTYPES = ("float32", "bfloat16")
 _HASHED = (
     "*.safetensors", "*.bin", "config.json", "tokenizer*", "vocab*", "merges.txt", "spiece.model", "*.tiktoken",
 )  # fmt: skip
@@ -57,6 +59,7 @@ class HFConfig(Recipe):
     """The options of the task `hf`, as in `[task.options]` of run.toml. Lengths are in tokens of the tokenizer."""
 
     model: str = ""  # model and tokenizer folder, or owner/name on the hub; --model overrides it
+    revision: str = ""  # hub branch, tag or commit; the run keeps the commit that its first worker loads
     data: str = ""  # file, folder or owner/name on the hub (--data); empty: the Python standard library's sources
     data_config: str = ""  # config of a dataset repository
     split: str = ""  # split of a dataset repository; empty: train
@@ -78,7 +81,10 @@ class HFConfig(Recipe):
     beta1: float = 0.9
     beta2: float = 0.98
     weight_decay: float = 0.01
-    dtype: str = "float32"  # compute dtype, also used for frozen weights; trainable weights are float32
+    dtype: str = "auto"  # compute dtype, also used for frozen weights; trainable weights are float32
+    load_in_4bit: bool = False  # quantize frozen weights to NF4 while loading
+    gradient_checkpointing: bool | str = "auto"  # auto: on an accelerator, if the model supports it
+    micro_batch_tokens: int = 2048  # most inputs per forward pass; a larger batch accumulates gradients
     max_mb: float = 256  # 10⁶ bytes of text that are read at most
     lora: bool = False
     lora_r: int = 8
@@ -89,13 +95,18 @@ class HFConfig(Recipe):
     def __post_init__(self) -> None:
         require(self.context >= 0, "context", self.context, "at least 1, or 0 for automatic")
         require(not parse_mapping(self.columns) or self.chat, "columns", self.columns, "empty unless chat = true")
-        for name in ("batch", "max_mb", "lora_r", "lora_alpha"):
+        for name in ("batch", "max_mb", "lora_r", "lora_alpha", "micro_batch_tokens"):
             require(getattr(self, name) >= 1, name, getattr(self, name), "at least 1")
         super().__post_init__()
         require(0 <= self.lora_dropout < 1, "lora_dropout", self.lora_dropout, "at least 0, below 1")
         if allowed := check_encoding(self.encoding):
             require(False, "encoding", self.encoding, allowed)
-        require(self.dtype in _DTYPES, "dtype", self.dtype, f"one of {', '.join(_DTYPES)}")
+        require(self.dtype in DTYPES, "dtype", self.dtype, f"one of {', '.join(DTYPES)}")
+        require(self.lora or not self.load_in_4bit, "load_in_4bit", True, "false (no --4bit) unless lora = true")
+        checkpointing = self.gradient_checkpointing
+        require(
+            checkpointing in (True, False, "auto"), "gradient_checkpointing", checkpointing, "true, false or auto"
+        )
         require(bool(self.targets), "lora_targets", self.lora_targets, "all-linear, or names of modules")
 
     @property
@@ -121,6 +132,7 @@ class HFTask:
         """Validate the options and the model's location, without loading anything."""
         self.config = read_options(HFConfig, options or {}, "hf")
         self._embedded: int | None = None  # the model's vocabulary size, once built
+        self._loss_scales: dict[torch.device, LossScale] = defaultdict(LossScale)
         model = folder(self.config.model)
         if not self.config.model or not (model / "config.json").is_file():
             require(
@@ -137,14 +149,8 @@ class HFTask:
 
     def build_model(self, device: torch.device | str = "cpu") -> nn.Module:
         """Load the model, with new adapters if `lora` is set. Raises `SpecError` for a wrong or unusable model."""
-        transformers = _needed("transformers")
-        transformers.utils.logging.disable_progress_bar()  # it would clutter each worker's log
-        dtype = getattr(torch, self.config.dtype) if self.config.lora else torch.float32
-        try:
-            with _LOADING:
-                model: Any = transformers.AutoModelForCausalLM.from_pretrained(self._place, dtype=dtype)
-        except (OSError, ValueError) as error:
-            raise SpecError(f"task.options.model = {self.config.model!r} cannot be loaded: {error}") from error
+        device = torch.device(device)
+        model = self._load(device)
         found = checksum_of(self._place) if isinstance(self._place, Path) else self.folder.name[:16]  # its revision
         log.info("model folder: checksum %s (set task.options.checksum to refuse any other)", found)
         require(self.config.checksum in ("", found), "checksum", self.config.checksum, f"this folder's, {found}")
@@ -155,20 +161,61 @@ class HFTask:
         )  # fmt: skip
         model.config.use_cache = False  # training needs no KV cache
         self._embedded = getattr(model.get_input_embeddings(), "num_embeddings", None)
+        checkpointing = self._enable_checkpointing(model, device)
+        log.info(
+            "computing in %s%s, %s gradient checkpointing",
+            str(compute_dtype(self.config.dtype, device)).removeprefix("torch."),
+            " on quantized weights" if getattr(model, "is_quantized", False) else "",
+            "with" if checkpointing else "without",
+        )
         return (self._with_adapters(model) if self.config.lora else model).to(device)
 
-    @property
+    def _load(self, device: torch.device) -> Any:
+        transformers = _needed("transformers")
+        transformers.utils.logging.disable_progress_bar()  # it would clutter each worker's log
+        dtype = compute_dtype(self.config.dtype, device) if self.config.lora else torch.float32
+        quantized = _in_four_bits(dtype, device) if self.config.load_in_4bit else {}
+        try:
+            with _LOADING:
+                model = transformers.AutoModelForCausalLM.from_pretrained(
+                    self._place, revision=self._commit, dtype=dtype, **quantized
+                )
+        except (OSError, ValueError) as error:
+            raise SpecError(f"task.options.model = {self.config.model!r} cannot be loaded: {error}") from error
+        model.config._commit_hash = self._commit  # `described` reads it; only older transformers set it themselves.
+        for module in model.modules():
+            # On some CPUs, an evaluation makes bitsandbytes repack its weights into a form that cannot be trained.
+            if hasattr(module, "support_avx512bf16_for_cpu"):
+                module.support_avx512bf16_for_cpu = False
+        return model
+
+    def _enable_checkpointing(self, model: Any, device: torch.device) -> bool:
+        wish, possible = self.config.gradient_checkpointing, model.supports_gradient_checkpointing
+        require(possible or wish is not True, "gradient_checkpointing", wish, f"false for {type(model).__name__}")
+        if enabled := bool(possible and device.type != "cpu" if wish == "auto" else wish):
+            # Recent transformers have renamed the method.
+            enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
+            enable({"use_reentrant": False})
+        return enabled
+
+    @cached_property
     def folder(self) -> Path:
         """The local folder of the model's files, after any download."""
         if isinstance(self._place, Path):
             return self._place
-        return Path(str(import_module("transformers.utils").cached_file(self._place, "config.json"))).parent
+        fetch = import_module("transformers.utils").cached_file
+        return Path(str(fetch(self._place, "config.json", revision=self.config.revision or None))).parent
+
+    @property
+    def _commit(self) -> str | None:
+        """The hub commit that all files come from, after which the cache names their folder."""
+        return None if isinstance(self._place, Path) else self.folder.name
 
     @cached_property
     def _limit(self) -> int | None:
         """The longest input that the model accepts, if it declares one."""
         try:
-            config = _needed("transformers").AutoConfig.from_pretrained(self._place)
+            config = _needed("transformers").AutoConfig.from_pretrained(self._place, revision=self._commit)
         except (OSError, ValueError) as error:
             raise SpecError(f"task.options.model = {self.config.model!r} cannot be loaded: {error}") from error
         return getattr(config.get_text_config(), "max_position_embeddings", None)
@@ -204,16 +251,33 @@ class HFTask:
         # On an accelerator, torch's default implementation needs a temporary copy of all parameters.
         return self.config.build_optimizer(model, fused=True if accelerators(model.parameters()) else None)
 
-    def loss(self, model: nn.Module, batch: TokenBatch) -> torch.Tensor:
+    def loss(self, model: nn.Module, batch: TokenBatch | AnswerBatch) -> torch.Tensor:
         """Mean cross entropy in nats per token."""
-        with self._autocast(batch.inputs.device.type):
+        parts = micro_batches(batch, self.config.micro_batch_tokens)
+        return torch.stack([self._cross_entropy(model, part) * (part.tokens / batch.tokens) for part in parts]).sum()
+
+    def _cross_entropy(self, model: nn.Module, batch: TokenBatch | AnswerBatch) -> torch.Tensor:
+        with self._autocast(batch.inputs.device):
             logits: torch.Tensor = model(input_ids=batch.inputs).logits  # [B, T, vocabulary]
         return functional.cross_entropy(logits.flatten(0, 1).float(), batch.targets.flatten())
 
-    def _autocast(self, device: str) -> AbstractContextManager[Any]:
-        if self.config.dtype == "float32":
-            return nullcontext()
-        return torch.autocast(device, getattr(torch, self.config.dtype))
+    def accumulate_gradients(self, model: nn.Module, batch: TokenBatch | AnswerBatch) -> torch.Tensor:
+        """Backpropagate `loss` and return it, holding the activations of only one micro-batch at a time."""
+        if compute_dtype(self.config.dtype, device := batch.inputs.device) == torch.float16:
+            return self._loss_scales[device].backward(model, partial(self._backward, model, batch))
+        return self._backward(model, batch, 1.0)
+
+    def _backward(self, model: nn.Module, batch: TokenBatch | AnswerBatch, scale: float) -> torch.Tensor:
+        losses = []
+        for part in micro_batches(batch, self.config.micro_batch_tokens):
+            loss = self.loss(model, part) * (part.tokens / batch.tokens)
+            torch.autograd.backward(loss * scale)
+            losses.append(loss.detach())
+        return torch.stack(losses).sum()
+
+    def _autocast(self, device: torch.device) -> AbstractContextManager[Any]:
+        dtype = compute_dtype(self.config.dtype, device)
+        return nullcontext() if dtype == torch.float32 else torch.autocast(device.type, dtype)
 
     def learning_rate(self, global_tokens: int) -> float:
         return self.config.rate(global_tokens)
@@ -325,7 +389,7 @@ class HFTask:
     @cached_property
     def tokenizer(self) -> Any:
         try:
-            tokenizer = _needed("transformers").AutoTokenizer.from_pretrained(self._place)
+            tokenizer = _needed("transformers").AutoTokenizer.from_pretrained(self._place, revision=self._commit)
         except (OSError, ValueError) as error:
             raise SpecError(
                 f"task.options.model = {self.config.model!r} has no tokenizer that can be loaded: {error}"
@@ -380,6 +444,18 @@ def checksum_of(folder: Path) -> str:
         with path.open("rb") as file:
             digest.update(f"{path.name}:{hashlib.file_digest(file, 'sha256').hexdigest()}\n".encode())
     return digest.hexdigest()[:16]
+
+
+def _in_four_bits(dtype: torch.dtype, device: torch.device) -> dict[str, Any]:
+    """Return the arguments of `from_pretrained` that quantize each weight on its way to the device, as in QLoRA."""
+    try:
+        import_module("bitsandbytes")
+    except ImportError as error:
+        raise UsageError(f"--4bit (task.options.load_in_4bit) needs: pip install bitsandbytes ({error})") from error
+    settings = _needed("transformers").BitsAndBytesConfig(
+        load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=dtype
+    )
+    return {"quantization_config": settings, "device_map": {"": str(device)}}
 
 
 def _needed(module: str) -> Any:

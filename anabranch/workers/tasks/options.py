@@ -54,7 +54,9 @@ def read_options(kind: type[T], options: Mapping[str, Any], task: str) -> T:
         known = ", ".join(sorted(wanted))
         raise SpecError(f"task.options.{name} = {value!r} is unknown: the task {task} accepts {known}")
     quotes = ", which is text in quotes" if types[name] is str else ""
-    raise SpecError(f"task.options.{name} = {value!r} is not of type {getattr(types[name], '__name__', '')}{quotes}")
+    raise SpecError(
+        f"task.options.{name} = {value!r} is not of type {getattr(types[name], '__name__', types[name])}{quotes}"
+    )
 
 
 def require(holds: bool, name: str, value: object, allowed: str) -> None:

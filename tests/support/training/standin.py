@@ -56,6 +56,10 @@ class Backend(backend_registration._DummyBackendModule):
     def device_count(self):
         return 2
 
+    def get_amp_supported_dtype(self):
+        """Autocast is accepted but casts nothing."""
+        return [torch.bfloat16, torch.float16]
+
     def set_device(self, index):
         self.current = index
 
@@ -132,4 +136,6 @@ def install():
     backend_registration._setup_privateuseone_for_python_backend("standin", backend)
     for name in ("aten::empty.memory_format", "aten::empty_strided"):
         torch.library.impl(name, "privateuseone", _empty)
+    backend.autocast = torch.library.Library("_", "IMPL")
+    backend.autocast.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
     torch.autograd.set_multithreading_enabled(False)

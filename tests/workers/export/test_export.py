@@ -22,7 +22,6 @@ from typer.testing import CliRunner
 from anabranch.cli import app, models
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.spec import RunSpec, parse_spec
-from anabranch.workers.export.adapters import check_adapters
 from anabranch.workers.export.model_folder import CONFIG, INDEX, WEIGHTS, ExportOptions, _as_saved, export_checkpoint
 from anabranch.workers.model.description import described
 from anabranch.workers.model.tensors import buffers_of, trainable
@@ -181,7 +180,7 @@ async def test_the_tokenizer_of_a_model_from_the_hub_comes_along(
     (there := tmp_path / "cache").mkdir()
     (there / "tokenizer.json").write_text("{}")
 
-    def fetch(name: str, allow_patterns: list[str]) -> str:
+    def fetch(name: str, allow_patterns: list[str], revision: None) -> str:
         assert "tokenizer.json" in allow_patterns
         assert not [pattern for pattern in allow_patterns if pattern.endswith("safetensors")]
         return {"owner/name": str(there)}[name]
@@ -241,19 +240,6 @@ async def test_a_base_model_on_another_machine_has_to_be_named(tmp_path: Path, f
         export_checkpoint(where, tmp_path / "out", ExportOptions(format_))
 
 
-async def test_adapters_of_another_kind_are_named(tmp_path: Path, caplog) -> None:
-    """IA³, say: the advice was another --config."""
-    import peft
-
-    kinds = {"target_modules": ["k_proj", "down_proj"], "feedforward_modules": ["down_proj"]}
-    model: Any = peft.get_peft_model(llama(), peft.IA3Config(task_type="CAUSAL_LM", **kinds))
-    check_adapters(model)
-    assert "can be exported only with --format safetensors" in caplog.text
-    where = await save_model(tmp_path / "c", SPEC, parameters(model), description=described(model))
-    with pytest.raises(CheckpointError, match=r"is not a plain LoRA weight: use --format safetensors"):
-        export_checkpoint(where, tmp_path / "out")
-
-
 @pytest.mark.parametrize("format_", ["gguf", "merged"])
 async def test_adapters_without_a_base_model_cannot_be_added_to_it(tmp_path: Path, format_: Any) -> None:
     name = "base_model.model.layer.lora_{}.default.weight"
@@ -271,7 +257,7 @@ async def test_adapters_for_llama_are_one_file(tmp_path, monkeypatch, where):
     sizes = {"num_attention_heads": 2, "num_key_value_heads": 1, "num_hidden_layers": 1}
     (base / CONFIG).write_text(json.dumps({"model_type": "llama", **sizes}))
     monkeypatch.setattr(
-        "huggingface_hub.hf_hub_download", lambda *asked: {("owner/name", CONFIG): base / CONFIG}[asked]
+        "huggingface_hub.hf_hub_download", lambda *asked, revision: {("owner/name", CONFIG): base / CONFIG}[asked]
     )
     name = "base_model.model.model.layers.0.mlp.up_proj.lora_{}.default.weight"
     halves = {name.format("A"): np.ones((2, 4)), name.format("B"): np.ones((4, 2))}
@@ -390,7 +376,7 @@ async def test_what_was_frozen_of_a_model_from_the_hub_comes_from_there(
     spec = parse_spec({"rounds": {"fragments": 3}, "task": task})
     where = await save_model(tmp_path / "c", spec, parameters(model), description=described(model))
     fetched = {"owner/name": str(tmp_path / "base")}
-    monkeypatch.setattr("huggingface_hub.snapshot_download", lambda name, allow_patterns: fetched[name])
+    monkeypatch.setattr("huggingface_hub.snapshot_download", lambda name, allow_patterns, revision: fetched[name])
     export_checkpoint(where, tmp_path / "out")
     loaded = transformers.LlamaForCausalLM.from_pretrained(tmp_path / "out")
     assert all(torch.equal(loaded.get_parameter(name), parameter) for name, parameter in model.named_parameters())

@@ -82,10 +82,30 @@ def test_what_is_missing_is_said(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("changes", "module", "message"),
     [
-        ({"model_type": "gpt2"}, "attn", "is for llama and mistral models, and this one is 'gpt2': use --format hf"),
+        ({"model_type": "gpt2"}, "attn", "is for llama, .* models, and this one is 'gpt2': use --format hf"),
         ({}, "self_attn.odd_proj", "llama.cpp has no name for base_model.model.model.layers.0.self_attn.odd_proj"),
     ],
 )
 def test_what_llama_cannot_take_is_said(tmp_path: Path, changes: dict[str, Any], module: str, message: str) -> None:
     with pytest.raises(UsageError, match=message):
         write_gguf(tmp_path / "a.gguf", lora(module, 4), {"lora_alpha": 16}, base(tmp_path, **changes))
+
+
+def test_an_image_encoder_is_left_out_only_if_it_is_untrained(tmp_path):
+    def inside(part, rows):
+        return {name.replace("layers", f"{part}.layers"): a for name, a in lora("self_attn.q_proj", rows).items()}
+
+    folder, text = base(tmp_path, model_type="gemma3", text_config=CONFIG), inside("language_model", 8)
+    write_gguf(tmp_path / "a.gguf", text | inside("vision_tower", 1), {"lora_alpha": 16}, folder)
+    names = [tensor.name for tensor in gguf.GGUFReader(tmp_path / "a.gguf").tensors]
+    assert names == ["blk.0.attn_q.weight.lora_a", "blk.0.attn_q.weight.lora_b"]
+    with pytest.raises(UsageError, match=r"no name for .*vision_tower"):
+        write_gguf(tmp_path / "b.gguf", text | inside("vision_tower", 2), {"lora_alpha": 16}, folder)
+
+
+def test_adapters_that_llama_would_not_apply_as_trained_are_refused(tmp_path):
+    head = {"base_model.model.lm_head.lora_A.weight": np.ones((2, 8), np.float32)}
+    with pytest.raises(UsageError, match=r"lm_head.*use --format hf or merged"):
+        write_gguf(tmp_path / "a.gguf", head, {"lora_alpha": 16}, base(tmp_path, model_type="gemma"))
+    with pytest.raises(UsageError, match="does not support adapters with layer_replication"):
+        write_gguf(tmp_path / "a.gguf", {}, {"layer_replication": [[0, 1], [0, 1]]}, base(tmp_path))

@@ -29,22 +29,30 @@ pytestmark = [
 
 MODEL = {
     "vocab_size": 64, "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 2, "num_attention_heads": 4,
-    "num_key_value_heads": 2, "max_position_embeddings": 128,
+    "num_key_value_heads": 2, "max_position_embeddings": 128, "head_dim": 16,
 }  # fmt: skip
 PROMPT = [1, 40, 33, 50, 7, 12, 61, 20]
 SOCKET = "llama.sock"
-LAYERS = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj", "lm_head"]
+LAYERS = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]
 
 
 @pytest.fixture
-def base(tmp_path: Path) -> Path:
-    """A small Llama for transformers, and the same as `base.gguf`."""
+def base(tmp_path: Path, kind: str) -> Path:
+    """A small model for transformers, and the same as `base.gguf`."""
     torch.manual_seed(0)
-    config = transformers.LlamaConfig(**MODEL, initializer_range=0.3)
-    model: Any = transformers.LlamaForCausalLM(config)
+    architecture, gemma = kind.removesuffix("_text"), kind.startswith("gemma")
+    more = {"query_pre_attn_scalar": 16, "initializer_range": 0.1} if gemma else {"initializer_range": 0.3}
+    if architecture == "gemma3":  # Every sixth layer has global attention.
+        more["num_hidden_layers"] = 6
+    config = transformers.AutoConfig.for_model(kind, **MODEL | more)
+    model: Any = transformers.AutoModelForCausalLM.from_config(config)
     folder = tmp_path / "base"
     model.save_pretrained(folder)
-    writer = gguf.GGUFWriter(folder / "base.gguf", "llama")
+    writer = gguf.GGUFWriter(folder / "base.gguf", architecture)
+    if architecture in ("gemma2", "gemma3"):
+        writer.add_sliding_window(config.sliding_window)
+    if architecture == "gemma3":
+        writer.add_rope_freq_base(1e6)
     writer.add_vocab_size(config.vocab_size)
     writer.add_context_length(config.max_position_embeddings)
     writer.add_embedding_length(config.hidden_size)
@@ -57,13 +65,13 @@ def base(tmp_path: Path) -> Path:
     writer.add_token_list([f"word{number}" for number in range(config.vocab_size)])
     writer.add_token_scores([0.0] * config.vocab_size)
     writer.add_token_types([gguf.TokenType.NORMAL] * config.vocab_size)
-    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config.num_hidden_layers)
+    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH[architecture.upper()], config.num_hidden_layers)
     heads = {"q_proj": config.num_attention_heads, "k_proj": config.num_key_value_heads}
-    for name, tensor in model.state_dict().items():
-        rows = tensor.numpy()
-        if (count := heads.get(name.split(".")[-2])) is not None:  # a head's halves take turns
+    for name, tensor in model.named_parameters():
+        rows = tensor.detach().numpy() + np.float32(gemma and name.endswith("norm.weight"))  # Gemma stores gain - 1.
+        if kind == "llama" and (count := heads.get(name.split(".")[-2])) is not None:  # a head's halves take turns
             rows = rows.reshape(count, 2, -1, rows.shape[1]).swapaxes(1, 2).reshape(rows.shape)
-        writer.add_tensor(names.get_name(name, (".weight",)), np.ascontiguousarray(rows))
+        writer.add_tensor(names.get_name(name, (".weight", ".bias")), np.ascontiguousarray(rows))
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
@@ -129,16 +137,23 @@ SETTINGS = {
 }
 
 
-@pytest.mark.parametrize("settings", SETTINGS.values(), ids=SETTINGS)
+@pytest.mark.parametrize(
+    ("kind", "settings"),
+    [
+        *(pytest.param("llama", settings, id=name) for name, settings in SETTINGS.items()),
+        *(pytest.param(kind, {}, id=kind) for kind in ("qwen2", "qwen3", "gemma", "gemma2", "gemma3_text")),
+    ],
+)
 async def test_llama_says_what_peft_says(
-    base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any]
+    base: Path, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any]
 ) -> None:
     import peft
 
     monkeypatch.chdir(tmp_path)  # a socket's path must be short
-    plain: Any = transformers.AutoModelForCausalLM.from_pretrained(base)
+    plain: Any = transformers.AutoModelForCausalLM.from_pretrained(base, attn_implementation="eager")
     alone = transformers_words(plain)
-    config = peft.LoraConfig(r=4, lora_alpha=16, target_modules=LAYERS, init_lora_weights=False, **settings)
+    layers = LAYERS if plain.config.tie_word_embeddings else [*LAYERS, "lm_head"]
+    config = peft.LoraConfig(r=4, lora_alpha=16, target_modules=layers, init_lora_weights=False, **settings)
     model = peft.get_peft_model(plain, config)
     tuned = transformers_words(model)
     assert np.abs(tuned - alone).max() > 1
@@ -146,6 +161,7 @@ async def test_llama_says_what_peft_says(
     tensors = {name: value.detach().numpy() for name, value in model.named_parameters() if value.requires_grad}
     where = await save_model(tmp_path / "checkpoints", make_spec("tuned"), tensors)
     export_checkpoint(where, tmp_path / "out", ExportOptions(format="gguf", config=tmp_path / "peft"))
+    error = 0.02 if kind.startswith("gemma") else 1e-3  # llama.cpp computes GELU in float16.
     async with llama_server("--model", base / "base.gguf", "--lora", tmp_path / "out" / "adapter.gguf") as session:
-        assert np.allclose(await llamas_words(session, 0.0), alone, atol=1e-3)
-        assert np.allclose(await llamas_words(session, 1.0), tuned, atol=1e-3)
+        assert np.allclose(await llamas_words(session, 0.0), alone, atol=error)
+        assert np.allclose(await llamas_words(session, 1.0), tuned, atol=error)

@@ -90,7 +90,10 @@ def task_of(folder: Path, text: Path, **options: Any) -> HFTask:
         ({"lora": 1}, r"task\.options\.lora = 1 is not of type bool"),
         ({"context": -1}, r"task\.options\.context = -1: it must be at least 1"),
         ({"lora_dropout": 1.0}, r"task\.options\.lora_dropout = 1\.0: it must be at least 0, below 1"),
-        ({"dtype": "int8"}, r"task\.options\.dtype = 'int8': it must be one of float32, bfloat16"),
+        ({"dtype": "int8"}, r"task\.options\.dtype = 'int8': it must be one of auto, float32, bfloat16"),
+        ({"load_in_4bit": True}, r"load_in_4bit = True: it must be false .* unless lora = true"),
+        ({"gradient_checkpointing": "on"}, r"gradient_checkpointing = 'on': it must be true, false or auto"),
+        ({"micro_batch_tokens": 0}, r"micro_batch_tokens = 0: it must be at least 1"),
         ({"lora_targets": " , "}, r"task\.options\.lora_targets = ' , ': it must be all-linear, or names of modules"),
         ({"optimizer": "sgd"}, r"task\.options\.optimizer = 'sgd': it must be one of adamw, muon"),
         ({"learning_rate": 2.0}, r"task\.options\.learning_rate = 2\.0: it must be above 0, at most 1"),
@@ -177,17 +180,17 @@ def test_a_model_of_the_hub_is_known_by_its_revision(folder, tmp_path, monkeypat
     revision, asked = "0123456789abcdef" * 2, []
     load = transformers.AutoModelForCausalLM.from_pretrained
 
-    def fetch(place, dtype):
+    def fetch(place, revision, dtype):
         asked.append((place, dtype))
         return load(folder, dtype=dtype)
 
     monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_pretrained", fetch)
-    monkeypatch.setattr("transformers.utils.cached_file", lambda place, name: str(tmp_path / revision / name))
+    monkeypatch.setattr("transformers.utils.cached_file", lambda _, name, **__: str(tmp_path / revision / name))
     options = {"model": "owner/name", "dtype": "bfloat16"}
     task = HFTask({**options, "checksum": revision[:16]})
     assert not task.build_model().config.use_cache
     assert task.folder == tmp_path / revision
-    assert caplog.messages == [
+    assert caplog.messages[:1] == [
         f"model folder: checksum {revision[:16]} (set task.options.checksum to refuse any other)"
     ]
     with pytest.raises(SpecError, match=rf"checksum = 'other': it must be this folder's, {revision[:16]}"):

@@ -1,0 +1,47 @@
+"""Finds a GPU that the installed torch cannot use, so that a worker does not fall back to its CPU unnoticed."""
+
+from __future__ import annotations
+
+import logging
+import os
+import platform
+import re
+import subprocess
+from pathlib import Path
+
+import torch
+
+log = logging.getLogger("anabranch.worker")
+
+_AMD_DRIVER = Path("/dev/kfd")
+_INSTALL = "install a matching build from https://pytorch.org/get-started/locally/"
+
+
+def warn_of_unused_gpu() -> None:
+    """Call this when torch has found no accelerator."""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):  # The GPUs are hidden on purpose.
+        return
+    if gpu := _nvidia_gpu():
+        driver = f"check CUDA_VISIBLE_DEVICES, update the driver for CUDA {torch.version.cuda}, or "
+        remedy = driver + _INSTALL if torch.version.cuda else _INSTALL
+    elif _AMD_DRIVER.exists():
+        gpu, remedy = "AMD", f"check the permissions of {_AMD_DRIVER}, and {_INSTALL}"
+    elif (platform.system(), platform.machine()) == ("Darwin", "arm64"):
+        gpu, remedy = "Apple silicon", f"update macOS, or {_INSTALL}"
+    else:
+        return
+    log.warning(
+        "this machine has a GPU (%s) that torch %s cannot use: %s. --device cpu silences this warning",
+        gpu, torch.__version__, remedy,
+    )  # fmt: skip
+
+
+def _nvidia_gpu() -> str | None:
+    try:
+        listed = subprocess.run(["nvidia-smi", "-L"], capture_output=True, errors="replace", timeout=10, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return None
+    if "version mismatch" in listed.stdout:
+        return "NVIDIA, whose updated driver needs a reboot"
+    found = re.search(r"^GPU \d+: ([^(\n]+)", listed.stdout, re.MULTILINE)
+    return found[1].strip() if found else None
