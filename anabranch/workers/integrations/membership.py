@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from numbers import Real
@@ -58,6 +59,7 @@ class Membership:
     def _join(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) -> Participation:
         session = self.session = join(self._url, model, optimizer, **self._options)
         self._heeding.enter_context(session.notice.heeded())
+        _announce(session)
         return session
 
     def _report_dataset_size(self, loaders: Iterable[Any]) -> None:
@@ -108,3 +110,16 @@ class Membership:
         self._heeding.close()
         session, self.session = self.session, None
         return session
+
+
+def _announce(session: Participation) -> None:
+    """Report the join once per worker, even in a script that has not configured logging."""
+    distributed = torch.distributed
+    if distributed.is_available() and distributed.is_initialized() and distributed.get_rank() > 0:
+        return
+    joined = f"joined the run as {session.name}, after {session.tokens:,} merged tokens"
+    message = f"not training: {session.stopped}" if session.stopped else joined
+    if log.isEnabledFor(logging.INFO) or logging.getLogger("anabranch").level or log.level:
+        log.info("%s", message)
+    elif sys.stderr is not None:
+        sys.stderr.write(f"anabranch: {message}\n")

@@ -455,7 +455,7 @@ def test_a_step_that_fp16_skipped_is_none() -> None:
 def test_a_trainer_joins_anew_and_stops_at_once_if_the_run_is_over(monkeypatch, nobody):
     left = []
     session = SimpleNamespace(
-        stopped="epochs are done", notice=Notice(lambda: None),
+        stopped="epochs are done", notice=Notice(lambda: None), name="w", tokens=0,
         close=lambda reason, contribute, final_s: left.append((reason, contribute)),
     )  # fmt: skip
     monkeypatch.setattr(membership, "join", lambda *given, **options: session)

@@ -84,7 +84,7 @@ def test_workers_have_their_own_order_from_the_first_batch_and_after_a_reload(
         def on_train_batch_start(self, batch, batch_idx):
             epochs.append(batch.tolist())
 
-    epochs, session = [], Mock(stopped=None, notice=Notice(lambda: None))
+    epochs, session = [], Mock(stopped=None, notice=Notice(lambda: None), name="w", tokens=0)
     monkeypatch.setattr(membership, "join", lambda *where, **options: session)
     for session.data_seed, reseed in ((1, True), (2, True), (3, False), (4, False)):
         callback = AnabranchCallback(nobody, reseed=reseed)
@@ -143,7 +143,7 @@ def test_a_loss_is_told_as_it_was_returned_however_many_batches_a_step_has(nobod
             return returned[-1]
 
     session = SimpleNamespace(
-        step=lambda tokens, loss: told.append(float(loss)), stopped=None, notice=Notice(lambda: None),
+        step=lambda tokens, loss: told.append(float(loss)), stopped=None, notice=Notice(lambda: None), name="w", tokens=0,
         close=lambda *reason, **options: None, data_seed=1, log=lambda figures: None,
     )  # fmt: skip
     monkeypatch.setattr(membership, "join", lambda *where, **options: session)

@@ -1,6 +1,7 @@
 """How a trainer's callback leaves the run: once, and with a last contribution only where training ended in order."""
 
-from contextlib import contextmanager
+import logging
+from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,8 @@ from anabranch.workers.integrations.membership import Membership
 
 
 class Session:
+    name, tokens = "w", 1200
+
     def __init__(self):
         self.left, self.stopped = [], None
 
@@ -72,3 +75,16 @@ def test_a_session_is_told_what_broke(membership):
         raise ArithmeticError("boom")
     assert told == [broke.value]
     assert (membership.session, session.left) == (None, [])
+
+
+@pytest.mark.parametrize(
+    ("level", "printed", "logged"), [(logging.NOTSET, 1, 0), (logging.INFO, 0, 1), (logging.ERROR, 0, 0)]
+)
+def test_joining_is_reported_once_unless_silenced(membership, monkeypatch, caplog, capsys, level, printed, logged):
+    caplog.set_level(logging.WARNING)
+    caplog.set_level(level, "anabranch")
+    membership.session.notice = SimpleNamespace(heeded=nullcontext)
+    monkeypatch.setattr(membership_module, "join", lambda *_, **__: membership.session)
+    membership._join("model", "optimizer")
+    line = "joined the run as w, after 1,200 merged tokens"
+    assert (capsys.readouterr().err.count(line), caplog.text.count(line)) == (printed, logged)
