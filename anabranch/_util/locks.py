@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import logging
 from pathlib import Path
 
@@ -13,6 +12,8 @@ _warned = False  # about missing lock support
 
 def take(descriptor: int) -> bool | None:
     """Take the lock; False if somebody else has it, None if the file system has no locks (Lustre and NFS may not)."""
+    import fcntl  # Windows lacks it, and needs this module to read checkpoints.
+
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

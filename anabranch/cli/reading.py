@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import platform
 from collections.abc import Callable
 from copy import copy
 from functools import wraps
@@ -15,7 +16,11 @@ from typer.models import CommandFunctionType, ParameterInfo
 
 from anabranch._util.values import folder, with_unit
 from anabranch.cli.help_text import GroupedCommand
+from anabranch.errors import UsageError
 from anabranch.queue.client.url import without_passwords
+
+#: These commands need file locks, POSIX signals or the embedded server.
+HOSTING = ("up", "demo", "chaos", "orchestrator", "merger")
 
 Command = Callable[..., Any]
 _Complaint: Any = typer.BadParameter.__base__  # from click, or from typer's vendored copy
@@ -48,6 +53,10 @@ class Commands(typer.Typer):
 def _reading(function: Command) -> Command:
     @wraps(function)
     def typed(**given: Any) -> Any:
+        if function.__name__ in HOSTING and platform.system() == "Windows":
+            raise UsageError(
+                "Windows can join a run but cannot host one: run this command in WSL (`wsl --install`) or on Linux"
+            )
         return function(**{name: _path(value) for name, value in given.items()})
 
     signature = inspect.signature(function, eval_str=True)

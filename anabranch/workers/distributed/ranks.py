@@ -10,7 +10,6 @@ from typing import Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import _set_pg_timeout
 
 from anabranch import errors
 from anabranch.errors import AnabranchError, IslandBroken
@@ -33,7 +32,7 @@ def group_beside(numbers: list[int]) -> dist.ProcessGroup:
             f"the ranks of this island could not connect ({error}); start it again, with "
             "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 if torchrun restarts ranks"
         ) from error
-    _set_pg_timeout(PATIENCE, made)  # torch has no public way to change it after the rendezvous
+    dist.distributed_c10d._set_pg_timeout(PATIENCE, made)  # torch has no public way to change it after the rendezvous
     group: dist.ProcessGroup = made
     return group
 
