@@ -1,7 +1,8 @@
-# A run on one Docker host: Redis, the synchronizer with its page, and as many CPU workers as you like.
+# A run on one Docker host: Redis, the synchronizer with its page, and CPU or GPU workers.
 #
 #   (umask 077; echo "ANABRANCH_PASSWORD=$(openssl rand -hex 24)" > .env)    # every Compose command needs this
 #   docker compose up --build --scale worker=3
+#   docker compose --profile gpu up --build --scale worker=0    # needs the NVIDIA Container Toolkit
 #
 # The status page is on http://127.0.0.1:8765/. Workers on other machines need Redis' port published on an
 # address they can reach; keep the password long, or use a tunnel.
@@ -10,12 +11,26 @@ name: anabranch
 x-url: &url
   ANABRANCH_URL: redis://:${ANABRANCH_PASSWORD:?set a long random password}@redis:6379/0?run=compose
 
-# Containers run unprivileged on a read-only file system. The cache holds tokenized text.
+# Containers run unprivileged on a read-only file system.
 x-confined: &confined
   read_only: true
-  tmpfs: [/tmp, /home/anabranch/.cache]
+  tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+
+# The cache holds models, tokenized text and compiled kernels. A tmpfs would belong to root and fill the memory.
+x-member: &member
+  <<: *confined
+  build:
+    context: .
+    target: worker
+  environment: *url
+  volumes:
+    - cache:/home/anabranch/.cache
+  depends_on:
+    - orchestrator
+  restart: on-failure
+  stop_grace_period: 30s # time to finish the current step and leave (--drain-s, 10 s)
 
 services:
   redis:
@@ -57,6 +72,7 @@ services:
       - "127.0.0.1:8765:8765"
     volumes:
       - run-data:/home/anabranch/run
+      - orchestrator-cache:/home/anabranch/.cache
     depends_on:
       redis:
         condition: service_healthy
@@ -64,29 +80,25 @@ services:
     stop_grace_period: 2m # merges finish, and a checkpoint is written (--drain-s)
 
   worker:
-    <<: *confined
-    build:
-      context: .
-      target: worker
+    <<: *member
     command: ["worker", "--label", "compose"]
-    environment: *url
-    depends_on:
-      - orchestrator
-    restart: on-failure
-    stop_grace_period: 30s # time to finish the current step and leave (--drain-s, 10 s)
+
+  gpu-worker:
+    <<: *member
+    profiles: [gpu]
+    command: ["worker", "--label", "compose", "--device", "all"]
+    deploy:
+      resources:
+        reservations:
+          devices:
+            - {driver: nvidia, count: all, capabilities: [gpu]}
 
   evaluator:
-    <<: *confined
-    build:
-      context: .
-      target: worker
+    <<: *member
     command: ["evaluator"]
-    environment: *url
-    depends_on:
-      - orchestrator
-    restart: on-failure
-    stop_grace_period: 30s # time to finish the current step and leave (--drain-s, 10 s)
 
 volumes:
+  cache:
+  orchestrator-cache:
   redis-data:
   run-data:

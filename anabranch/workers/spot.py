@@ -19,16 +19,21 @@ log = logging.getLogger("anabranch.worker")
 
 ASK_EVERY_S = 2.0
 ANSWER_S = 2.0
+AZURE_FIRST_ANSWER_S = 150.0
+
+_AZURE_EVENTS = "/metadata/scheduledevents?api-version=2020-07-01"
+_AZURE_NAME = "/metadata/instance/compute/name?api-version=2021-02-01&format=text"
+_AZURE_HEADERS = {"Metadata": "true"}
 
 #: Bypass proxies, which would return their own machine's metadata.
 _open = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
-def _get(address: str, headers: Mapping[str, str], method: str = "GET") -> str:
+def _get(address: str, headers: Mapping[str, str], method: str = "GET", timeout_s: float = ANSWER_S) -> str:
     """Return the response body, or "" for a 404."""
     request = urllib.request.Request(address, headers=dict(headers), method=method)
     try:
-        with _open(request, timeout=ANSWER_S) as answer:
+        with _open(request, timeout=timeout_s) as answer:
             return str(answer.read(1 << 20).decode())
     except HTTPError as error:
         if error.code == 404:
@@ -44,14 +49,19 @@ def _amazon(address: str) -> str | None:
 
 def _azure(address: str) -> str | None:
     """Filter by `Resources`, because events of other machines in the scale set are listed too."""
-    headers = {"Metadata": "true"}
-    reply = json.loads(_get(f"{address}/metadata/scheduledevents?api-version=2020-07-01", headers) or "{}")
+    reply = json.loads(_get(address + _AZURE_EVENTS, _AZURE_HEADERS) or "{}")
     ending = [event for event in reply.get("Events", []) if event["EventType"] in ("Preempt", "Terminate")]
     if not ending:
         return None
-    own = _get(f"{address}/metadata/instance/compute/name?api-version=2021-02-01&format=text", headers)
+    own = _get(address + _AZURE_NAME, _AZURE_HEADERS)
     mine = (event for event in ending if own in event["Resources"])
     return next((f"{event['EventType']} at {event['NotBefore'] or 'once'}" for event in mine), None)
+
+
+def _enable_azure_events(address: str) -> None:
+    """Make the first request for events, which starts that service and may take two minutes."""
+    _get(address + _AZURE_NAME, _AZURE_HEADERS)  # This one fails quickly outside Azure.
+    _get(address + _AZURE_EVENTS, _AZURE_HEADERS, timeout_s=AZURE_FIRST_ANSWER_S)
 
 
 def _google(address: str) -> str | None:
@@ -97,9 +107,12 @@ def watch(cloud: str, tell: Callable[[str], object]) -> threading.Event:
 
 
 def _watch(name: str, address: str, tell: Callable[[str], object], over: threading.Event) -> None:
-    heard = True
+    heard, enabled = True, name != "azure"
     while not over.wait(ASK_EVERY_S):
         try:
+            if not enabled:
+                _enable_azure_events(address)
+                enabled = True
             reason = CLOUDS[name][1](address)
         except (OSError, HTTPException, ValueError, KeyError, TypeError) as error:
             if heard:

@@ -3,11 +3,13 @@ tests/docs/test_docs_run.py."""
 
 from __future__ import annotations
 
+import asyncio
 import configparser
 import os
 import re
 import shlex
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,8 @@ import yaml
 from typer.testing import CliRunner
 
 from anabranch.cli import app
+from tests.support.harness import bench, make_spec
+from tests.support.wait import PATIENCE_S, wait_until
 
 ROOT = Path(__file__).parents[2]
 UNITS = sorted((ROOT / "deploy").glob("*.service"))
@@ -55,7 +59,7 @@ def test_containers_have_time_to_leave() -> None:
     """Docker's own 10 s are what draining alone may take."""
     services = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
     ours = {name: service for name, service in services.items() if "build" in service}
-    assert set(ours) == {"orchestrator", "worker", "evaluator"}
+    assert set(ours) == {"orchestrator", "worker", "gpu-worker", "evaluator"}
     for name, service in ours.items():
         number, unit = re.fullmatch(r"(\d+)(s|m)", service["stop_grace_period"]).groups()
         assert int(number) * {"s": 1, "m": 60}[unit] >= 20 + drain_s(service["command"]), name
@@ -92,3 +96,41 @@ def test_skypilot_does_not_take_a_notice_for_the_end(tmp_path: Path, worker: str
 
 def test_both_sides_have_a_unit() -> None:
     assert [path.name for path in UNITS] == ["anabranch-up.service", "anabranch-worker@.service"]
+
+
+def test_each_systemd_worker_takes_its_own_gpu():
+    assert "\nEnvironment=CUDA_VISIBLE_DEVICES=%i\n" in UNITS[1].read_text()
+
+
+def test_the_gpu_container_has_its_devices_and_a_writable_cache():
+    service = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]["gpu-worker"]
+    [devices] = service["deploy"]["resources"]["reservations"]["devices"]
+    assert (service["profiles"], devices["capabilities"], devices["count"]) == (["gpu"], ["gpu"], "all")
+    [volume], image = service["volumes"], (ROOT / "Dockerfile").read_text()
+    assert f"TRITON_CACHE_DIR={volume.partition(':')[2]}/" in image
+    assert "[worker,hf]" in image
+
+
+@pytest.mark.slow
+async def test_a_slurm_task_requeues_before_its_limit_and_loses_nothing(run_url, run_name, tmp_path):
+    """Shell scripts stand in for Slurm's commands, and the test sends the signal that a requeue causes."""
+    calls = tmp_path / "calls"
+    record = f'echo "$(basename "$0") $*" >> {calls}'
+    programs = {"squeue": "echo 5000", "date": "echo 1000", "sleep": record, "scontrol": record}
+    for name, does in {**programs, "anabranch": f'exec {sys.executable} -m anabranch "$@"'}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{does}\n")
+        (tmp_path / name).chmod(0o700)
+    (tmp_path / "url").write_text(f"{run_url}\n")
+    environment = {
+        **os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "ANABRANCH_URL_FILE": str(tmp_path / "url"),
+        "SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "2",
+    }  # fmt: skip
+    async with bench(run_url, make_spec(run_name)) as run:
+        job = await asyncio.create_subprocess_exec("bash", ROOT / "deploy/slurm.sbatch", env=environment)
+        try:
+            await run.reach(1)
+            await wait_until(lambda: calls.read_text() == "sleep 3880\nscontrol requeue 7_2\n", "the requeue")
+        finally:
+            job.terminate()
+            status = await asyncio.wait_for(job.wait(), PATIENCE_S)
+        assert (status, (await run.parted("slurm-7_2"))["lost"]) == (0, 0)

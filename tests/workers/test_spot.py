@@ -176,3 +176,20 @@ async def test_a_worker_leaves_in_order_when_its_machine_is_taken_back(metadata,
         assert (await run.taped("gone"))[0]["reason"] == f"spot left: {metadata.cloud[3]}"
         await wait_until(lambda: said.exists() and said.read_text(), "the command has run")
         assert said.read_text() == f"{metadata.cloud[3]}\n"
+
+
+@pytest.mark.parametrize("metadata", ["azure"], indirect=True)
+def test_azure_gets_two_minutes_for_its_first_list_of_events(metadata, monkeypatch, caplog):
+    real, waits, told = spot._open, [], []
+
+    def slow_at_first(request, timeout):
+        if "scheduledevents" in request.full_url:
+            waits.append(timeout)
+            if len(waits) == 1 and timeout < 120:
+                raise TimeoutError
+        return real(request, timeout=timeout)
+
+    monkeypatch.setattr(spot, "_open", slow_at_first)
+    metadata.notice = True
+    spot._watch("azure", metadata.address, told.append, threading.Event())
+    assert (told, waits[1:], caplog.messages) == ([metadata.cloud[3]], [spot.ANSWER_S], [])
