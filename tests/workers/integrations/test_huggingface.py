@@ -484,7 +484,7 @@ def test_training_that_only_overflows_ends_with_the_run() -> None:
 def test_where_a_model_returns_no_loss_what_was_logged_counts(nobody: str) -> None:
     model, steps = torch.nn.Linear(2, 2).train(), list[Any]()
     callback: Any = AnabranchCallback(nobody)
-    callback.session = SimpleNamespace(step=lambda *told: steps.append(told), stopped=None)
+    callback.session = SimpleNamespace(step=lambda *told: steps.append(told), stopped=None, log=lambda _: None)
     callback._counter = _Counter(model, lambda inputs: 0)
     for logs in ({"loss": 2.5}, {"eval_loss": 9.0}, None):
         model(torch.ones(1, 2))

@@ -143,7 +143,8 @@ def test_a_loss_is_told_as_it_was_returned_however_many_batches_a_step_has(nobod
             return returned[-1]
 
     session = SimpleNamespace(
-        step=lambda tokens, loss: told.append(float(loss)), stopped=None, notice=Notice(lambda: None), name="w", tokens=0,
+        step=lambda tokens, loss: told.append(float(loss)), stopped=None, notice=Notice(lambda: None),
+        name="w", tokens=0,
         close=lambda *reason, **options: None, data_seed=1, log=lambda figures: None,
     )  # fmt: skip
     monkeypatch.setattr(membership, "join", lambda *where, **options: session)
