@@ -18,7 +18,7 @@ from anabranch.spec import SYNTHETIC, RunSpec
 from anabranch.workers.member.client import read_run_record
 from anabranch.workers.member.metrics import exposed
 from anabranch.workers.member.registration import Identity, name_for
-from anabranch.workers.process.member_options import MemberOptions, another_task
+from anabranch.workers.process.member_options import MemberOptions, another_task, pin_revision
 from anabranch.workers.process.shutdown import Ending
 from anabranch.workers.replay.trace import Diary, Noted
 from anabranch.workers.tasks.named import BUILT_IN, load_task
@@ -41,6 +41,7 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     if not 0 < options.duty <= 1:
         raise UsageError(f"--duty {options.duty}: expected a fraction above 0 and at most 1")
     record = read_run_record(url)
+    options = pin_revision(record, options)
     spec, other = record.spec, another_task(record.spec, options)
     if other is not None and record.layout is None:
         raise MemberRefused(
@@ -52,6 +53,7 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
         return
     from anabranch.workers.evaluator import measures_of
     from anabranch.workers.process.fit import memory_needed
+    from anabranch.workers.process.replicas import replicate
     from anabranch.workers.process.schedule import Schedule
     from anabranch.workers.session import Session
 
@@ -60,6 +62,7 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     if options.own_data and options.batch is not None:
         task, options = _with_own_batches(spec, options, task, batch)
     size = _dataset_size(task) if options.own_data else None
+    task, batch = replicate(task, batch, options, spec.seed)
     optimizer = task.build_optimizer(model)
     diary, schedule = _diary(spec, options, device), Schedule(task, spec, options)
     session = Session(
@@ -165,13 +168,14 @@ def train_step(
     task: Task, model: torch.nn.Module, optimizer: torch.optim.Optimizer, batch: Any, rate: float
 ) -> torch.Tensor:
     """One step of the inner optimizer at this learning rate; the loss."""
+    from anabranch.workers.tasks.gradients import compute_gradients
+
     for group in optimizer.param_groups:
         group["lr"] = rate
-    loss = task.loss(model, batch.to(next(model.parameters()).device))
-    loss.backward()  # type: ignore[no-untyped-call]
+    loss = compute_gradients(task, model, batch.to(next(model.parameters()).device))
     optimizer.step()
     optimizer.zero_grad(set_to_none=True)
-    return loss.detach()
+    return loss
 
 
 def run_evaluator(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
@@ -181,7 +185,8 @@ def run_evaluator(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
 
     name = name_for(url, options.name, "evaluator")
     Identity(name, options.label)
-    spec = read_run_record(url).spec
+    record = read_run_record(url)
+    spec, options = record.spec, pin_revision(record, options)
     if hasattr(os, "nice"):
         os.nice(_NICENESS)
     task, model, device = build(spec, options)
@@ -231,15 +236,12 @@ def build(spec: RunSpec, options: MemberOptions) -> tuple[Task, torch.nn.Module,
     """Return the task, a new model and a description of its device."""
     import torch
 
-    from anabranch.workers.process.fit import choose_device, describe, make_current
+    from anabranch.workers.process.fit import prepare_device
 
-    device = choose_device(options.device)
-    make_current(device)
-    if options.threads is not None or device.type == "cpu":
-        torch.set_num_threads(options.threads or 1)
+    device, description = prepare_device(options.device, options.threads)
     task = load_task(spec.task, options.task, options.task_options)
     torch.manual_seed(spec.seed)
-    return task, task.build_model(device), describe(device)
+    return task, task.build_model(device), description
 
 
 def _run_synthetic(url: RunUrl, options: MemberOptions, ending: Ending, *, can_init: bool) -> None:
