@@ -327,6 +327,7 @@ ACTS: dict[str, tuple[Observe, Any, Any, dict[str, Any]]] = {
 #: Seen in a run of its own, below, or in the tests named.
 ELSEWHERE = {"leader.lease_s", "checkpoint.every_s", "checkpoint.keep", "task.name"}
 ELSEWHERE |= {"limits.quarantine", "merge.weighting"}  # orchestrator/test_own_data.py
+ELSEWHERE |= {"evaluation.by", "evaluation.patience", "evaluation.prompt"}  # test_evaluations.py, test_job.py
 
 
 def settings(model: type[BaseModel] = RunSpec, path: str = "") -> set[str]:

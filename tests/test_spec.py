@@ -17,7 +17,7 @@ from anabranch.spec import MUTABLE, RunSpec, parse_spec
 @pytest.mark.parametrize(
     ("data", "words"),
     [
-        ({"colour": 1}, r"colour = 1: unknown key; allowed here: checkpoint, data, leader, limits"),
+        ({"colour": 1}, r"colour = 1: unknown key; allowed here: checkpoint, data, evaluation, leader"),
         ({"rounds": {"quorums": 2}}, r"rounds\.quorums = 2: unknown key; allowed here: .*quorum"),
         ({"rounds": {"inner_steps": "24"}}, r"rounds\.inner_steps = '24': input should be a valid integer"),
         ({"rounds": {"inner_steps": 2.5}}, r"rounds\.inner_steps = 2\.5"),
@@ -294,6 +294,9 @@ CHANGES: dict[str, object] = {
     "workers.blend_alpha": 0.25,
     "data.range_items": 8,
     "data.epochs": 2,
+    "evaluation.by": "evaluators",
+    "evaluation.patience": 2,
+    "evaluation.prompt": "Why?",
     "serving.policy": "random",
     "serving.every_s": 5.0,
     "serving.max_bytes_per_s": 1e6,
@@ -383,6 +386,8 @@ def test_members_of_an_older_schema_are_told_what_they_know():
     """They refuse any other key, and hear of no differences."""
     spec = parse_spec({"rounds": {"quorum": 3}})
     told = spec.model_dump(mode="json")
+    assert spec.to_wire(4) == told
+    del told["evaluation"]
     assert spec.to_wire(3) == told
     del told["limits"]["quarantine"], told["merge"]["weighting"]
     assert spec.to_wire(2) == told
@@ -397,7 +402,7 @@ def test_members_of_an_older_schema_are_told_what_they_know():
 def test_nothing_else_changes(key: str) -> None:
     with pytest.raises(
         SpecError,
-        match=r"cannot change at run time; allowed: data\.epochs, limits\.quarantine, limits\.sp",
+        match=r"cannot change at run time; allowed: data\.epochs, evaluation\.by",
     ):
         RunSpec().changed(key, 1)
 

@@ -137,7 +137,7 @@ async def _apply(directory: Path, synchronizer: Synchronizer, url: RunUrl, given
 def _given_before(directory: Path) -> dict[str, Any] | None:
     try:
         return dict(json.loads((directory / GIVEN).read_bytes()))
-    except FileNotFoundError:
+    except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ValueError, TypeError) as error:
         raise UsageError(f"{directory / GIVEN} cannot be read ({error}); delete it to continue") from None

@@ -198,7 +198,8 @@ def running(ends, dead=None):
     if ends == "stopped":
         stopped.set()
     return SimpleNamespace(
-        synchronizer=SimpleNamespace(stopped=stopped, known=known), task=asyncio.Future(), page="http://page",
+        synchronizer=SimpleNamespace(stopped=stopped, known=known, loaded=asyncio.Event(), checkpoints=None),
+        url=URL, task=asyncio.Future(), page="http://page",
         supervisor=supervisor, server=SimpleNamespace(log_tail=lambda: "out of memory"),
     )  # fmt: skip
 
@@ -216,7 +217,8 @@ def test_up(monkeypatch, stand_in, spec, caplog):
     monkeypatch.setattr("anabranch.commands.up.bring_up", bring_up)
     left = stand_in("anabranch.commands.up.members_left", later())
     words = ["--dir=here", "--name=mine", *SETTINGS, "--host=127.0.0.3", "--port=7000", "--tls", *LEADS]
-    printed = everything("up", *words, "--write-budget-gb=50", besides=["--print-config"]).out
+    job = ["--model", "--data", "--lora", "--epochs", "--learning-rate", "--patience", "--prompt"]  # test_job.py
+    printed = everything("up", *words, "--write-budget-gb=50", besides=["--print-config", *job]).out
     assert printed == (
         f"run directory: here\nstatus page:   http://page\njoin with:     ANABRANCH_URL='{URL}' anabranch worker\n"
     )
@@ -507,12 +509,13 @@ def test_acl(stand_in):
 def test_sample_and_export(stand_in):
     text = stand_in("anabranch.workers.export.sample.sample_checkpoint", "def f():")
     words = ["--prompt=def", "--bytes=7", "--temperature=0.5", "--seed=3", "--task=hf", "--model=m", "--lora"]
-    assert everything("sample", "run", *words).out == "def f():\n"
-    assert text == [("run", "def", 7, 0.5, 3, {"task": "hf", "options": {"model": "m", "lora": True}})]
+    stand_in("anabranch.checkpoints.listing.best_checkpoint", SimpleNamespace(location="best", loss=1.0, tokens=5))
+    assert everything("sample", "run", *words, "--best").out == "def f():\n"
+    assert text == [("best", "def", 7, 0.5, 3, {"task": "hf", "options": {"model": "m", "lora": True}})]
     written = stand_in("anabranch.workers.export.model_folder.export_checkpoint", ["a", "b"])
-    said = everything("export", "run", "out", "--format=gguf", "--config=c.json", "--max-shard-mb=7").out
+    said = everything("export", "run", "out", "--format=gguf", "--config=c.json", "--max-shard-mb=7", "--best").out
     assert said == "out: a, b\n"
-    assert written == [("run", Path("out"), ExportOptions("gguf", Path("c.json"), 7))]
+    assert written == [("best", Path("out"), ExportOptions("gguf", Path("c.json"), 7))]
 
 
 FOUND = {"best": 3}

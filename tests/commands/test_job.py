@@ -38,6 +38,20 @@ def test_three_options_define_a_fine_tune_with_an_end():
     assert "chat" not in Job("owner/name", "a.txt").settings(None, (), new=True).task.options
 
 
+def test_each_option_reaches_its_setting(tmp_path):
+    words = (
+        "--model=o/n",
+        "--data=a.txt",
+        "--lora=4",
+        "--epochs=5",
+        "--learning-rate=0.5",
+        "--patience=6",
+        "--prompt=7",
+    )
+    (tmp_path / "run.toml").write_text(cli("up", *words, "--print-config"))
+    assert load_spec(tmp_path / "run.toml") == Job("o/n", "a.txt", 4, 5, 0.5, 6, "7").settings(None, (), new=True)
+
+
 def test_implied_values_override_nothing(tmp_path):
     (tmp_path / "run.toml").write_text("[task.options]\nlora_alpha = 7\n")
     spec = Job("owner/name", "a.jsonl", 16).settings(tmp_path / "run.toml", ["data.epochs=none"], new=True)

@@ -23,7 +23,8 @@ from anabranch.queue.protocol.messages import TYPES, encode
 from tests.support.samples import FIELDS
 
 OF_MEMBERS = {
-    "contribution", "decline", "farewell", "init", "range_request", "register", "state_offer", "state_request"
+    "contribution", "decline", "farewell", "init", "range_request", "register", "state_offer", "state_request",
+    "evaluated",
 }  # fmt: skip
 SAID = {"inbox": OF_MEMBERS, "progress stream": {"progress"}, "control stream": {"command"}}
 

@@ -58,7 +58,8 @@ call = st.builds(
     distant=numbers,
 )
 FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
-    "register": {"nonce": nonce, "name": name, "label": text, "role": st.sampled_from(["worker", "evaluator"]),
+    "register": {"evaluates": st.booleans(),
+                 "nonce": nonce, "name": name, "label": text, "role": st.sampled_from(["worker", "evaluator"]),
                  "layout_hash": st.none() | text, "can_init": st.booleans(), "device": text, "release": text,
                  "task": text},
     "contribution": {"incarnation": count, "fragment": count, "timeline": text, "base": count,
@@ -70,6 +71,9 @@ FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
                  "leases": st.lists(held, max_size=3)},
     "range_request": {"incarnation": count, "items": st.integers(1, 2**53), "wanted": st.integers(1, 64),
                       "fingerprint": st.from_regex(r"[0-9a-f]{16,64}", fullmatch=True), "after": count},
+    "evaluate": {"incarnation": count, "tokens": count, "versions": st.lists(count, max_size=3), "prompt": text},
+    "evaluated": {"incarnation": count, "tokens": count, "loss": loss, "reason": text, "prompt": text,
+                  "sample": text},
     "leave": {"incarnation": count, "reason": text},
     "leases": {"incarnation": count, "timeline": text, "leases": st.lists(lease, max_size=3),
                "exhausted": st.booleans(), "refused": text},
@@ -79,6 +83,7 @@ FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
                  "rest_s": seconds, "life_s": seconds, "bytes_sent": count, "memory_bytes": count,
                  "heldout_loss": loss, "measured_tokens": count, "timeline": text, "leased": count,
                  "leases": st.lists(held, max_size=3), "idle": st.booleans(), "diverged": st.booleans(),
+                 "evaluating": st.booleans(), "learning_rate": st.none() | st.floats(1e-9, 1),
                  "load": st.none() | load, "logged": st.dictionaries(text, loss, max_size=3)},
     "welcome": {"name": name, "nonce": nonce, "incarnation": count},
     "refused": {"name": name, "nonce": nonce, "reason": text, "retry": st.booleans()},

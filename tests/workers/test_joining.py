@@ -84,7 +84,8 @@ def test_a_session_is_made_as_evaluator_was_told(made, monkeypatch):
     often = []
     monkeypatch.setattr(evaluator_module, "new_models", lambda session, every_s: often.append(every_s) or iter(()))
     options = {"name": "judge", "label": "home", "timeout_s": 7.0}
-    anabranch.evaluator("url", MODEL, print, every_s=9.0, **options)
+    anabranch.evaluator("url", MODEL, lambda model: 1.5, every_s=9.0, **options)
+    assert made[0][1].pop("measures").loss() == 1.5
     assert (made, often) == ([(("url", MODEL), {**options, "role": "evaluator"})], [9.0])
 
 

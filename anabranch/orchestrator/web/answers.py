@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from anabranch._version import VERSION
-from anabranch.checkpoints.place import FOLDER
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.status import diagnosis, findings
 from anabranch.orchestrator.core.status.view import ledger_rows, needs_attention
 from anabranch.orchestrator.reporting import history, overview
 from anabranch.orchestrator.reporting.tape import ROUTINE
+from anabranch.orchestrator.storage.checkpoints import FOLDER
 from anabranch.queue.client.connection import connect
 from anabranch.queue.protocol.records import look_back, read_tape
 

@@ -29,6 +29,7 @@ from anabranch.orchestrator.core.state import (
     DataQueue,
     Departed,
     Earlier,
+    EvaluationRequest,
     Fragment,
     Joiner,
     Lately,
@@ -36,6 +37,8 @@ from anabranch.orchestrator.core.state import (
     Member,
     Refusal,
     Round,
+    Sample,
+    Scores,
     Serving,
     Standing,
     State,
@@ -104,6 +107,8 @@ def a_report() -> msg.Progress:
         logged={"accuracy": 0.5},
         transfer_s=12.5,
         diverged=True,
+        evaluating=True,
+        learning_rate=0.5,
     )
 
 
@@ -118,6 +123,7 @@ def a_register() -> msg.Register:
         device="a GPU",
         release="1.2.3",
         task="hf",
+        evaluates=True,
     )
 
 
@@ -172,6 +178,7 @@ def a_member() -> Member:
         last_round=11,
         leases={5: a_lease()},
         shares_data=True,
+        evaluation_failed=True,
         twins={0: "b"},
         wants=2,
         state_from=3,
@@ -301,6 +308,9 @@ def a_state() -> State:
         applied_parameter_tokens=3 * 2**70,
         counts={"all arrived": 5},
         heldout=[(300, 2.5)],
+        scores=Scores(2.5, 1, 300, "a", 2, [Sample(300, "Why?", "Because.")]),
+        evaluating=EvaluationRequest(1.0, 1, 400),
+        finishing=True,
         departed_books=[[1, 2, 3], [4, 5, 6]],
         departed=[a_departed()],
         earlier={"a": an_earlier()},
@@ -419,6 +429,7 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
         (
             stored_state.STATE_NOT_STORED,
             "spec nonce revision members init_given init_reading orphaned due_at memory full unsaved draining "
+            "evaluating "
             "changed removed unmarked committing unmerged_since failure joiners",
         ),
         (stored_state.FRAGMENT_NOT_STORED, "in_hand"),
@@ -426,7 +437,7 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
         (
             stored_state.MEMBER_NOT_STORED,
             "account joined_at marked_at observed_s stepped_at fetching outcome_read imbalances lately state_from "
-            "twins",
+            "twins evaluation_failed",
         ),
     ],
     ids=["state", "fragment", "round", "member"],

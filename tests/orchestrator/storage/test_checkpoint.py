@@ -12,6 +12,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
@@ -309,7 +310,7 @@ async def test_a_slow_place_does_not_pile_up_models() -> None:
         tasks.append(asyncio.create_task(work))
         return tasks[-1]
 
-    context: Any = SimpleNamespace(checkpoints=SimpleNamespace(write=write), spawn=spawn)
+    context: Any = SimpleNamespace(checkpoints=SimpleNamespace(write=write, refresh=AsyncMock()), spawn=spawn)
     model: Any = SimpleNamespace(store=SimpleNamespace(reading=lambda _: nullcontext()))
     CheckpointSchedule(context, asyncio.Queue(), take, model).keep(lambda: 0.0)
     for _ in range(50):  # it is due each time

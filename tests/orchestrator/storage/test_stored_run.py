@@ -144,7 +144,7 @@ async def test_books_of_the_departed_are_added_up(run_url: str, run_name: str) -
     [
         ({"rounds": {"fragments": 3}}, r"rounds\.fragments = 3 here, 2 in the run"),
         ({"workers": {"codec": "bf16"}}, r"workers\.codec = 'bf16' here, 'fp32' in the run"),
-        ({"task": {"options": {"tensors": 9}}}, r"task\.options = \{'tensors': 9\} here"),
+        ({"task": {"options": {"tensors": 9}}}, r"task\.options\.tensors = 9 here"),
     ],
 )
 async def test_the_first_difference_is_named(

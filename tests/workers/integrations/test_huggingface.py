@@ -481,6 +481,14 @@ def test_training_that_only_overflows_ends_with_the_run() -> None:
     assert control.should_training_stop
 
 
+def test_evaluation_metrics_are_reported_without_the_timings(nobody: str) -> None:
+    callback, shown = AnabranchCallback(nobody), {}
+    callback.session = SimpleNamespace(log=shown.update)
+    logs = {"eval_accuracy": 0.5, "eval_matrix": [1], "eval_runtime": 3.0, "eval_steps_per_second": 2.0, "epoch": 1.0}
+    callback.on_log(None, None, None, logs=logs)
+    assert shown == {"eval_accuracy": 0.5}
+
+
 def test_where_a_model_returns_no_loss_what_was_logged_counts(nobody: str) -> None:
     model, steps = torch.nn.Linear(2, 2).train(), list[Any]()
     callback: Any = AnabranchCallback(nobody)

@@ -15,6 +15,7 @@ from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 import torch
@@ -176,7 +177,7 @@ def test_what_a_worker_was_told_reaches_its_session(told: Any, tmp_path: Path) -
     shown = {"name": "box", "label": "A100", "device": "cpu, 1 thread"}
     everything = {
         **shown, "duty": 0.5, "offload_base": True, "warm_start": True, "can_init": False, "task": TINY,
-        "diary": None, "serving": serving,
+        "diary": None, "serving": serving, "measures": ANY,
     }  # fmt: skip
     with pytest.raises(MemberRefused, match=r"task\.options\.a is None, this worker's 1"):
         told(run_worker, options)
@@ -197,7 +198,7 @@ def test_what_an_evaluator_was_told_reaches_its_session(told: Any, monkeypatch: 
     gave_way: list[int] = []
     monkeypatch.setattr("os.nice", gave_way.append)
     assert told(run_evaluator, MemberOptions("judge", "home", "cpu")) == {
-        "name": "judge", "label": "home", "device": "cpu, 1 thread", "role": "evaluator"
+        "name": "judge", "label": "home", "device": "cpu, 1 thread", "role": "evaluator", "measures": ANY
     }  # fmt: skip
     assert len(gave_way) == 1, "to workers on the same machine"
 
@@ -310,7 +311,7 @@ def test_a_worker_says_how_fast_it_trains(caplog):
     model = task.build_model()
     batches = islice(task.batches(0, "w"), 100)
     with caplog.at_level(logging.INFO, logger="anabranch"):
-        _train(session, task, model, task.build_optimizer(model), batches, Ending(), None)
+        _train(session, task, model, task.build_optimizer(model), batches, Ending(), None, lambda: 0.1)
     assert [line.split(" at ")[0] for line in caplog.messages] == ["training"]
 
 
@@ -335,7 +336,7 @@ def test_each_step_has_the_rate_of_its_tokens_and_warmup_factor_and_is_told(monk
         yield from task.batches(0, "w")
 
     model.eval()
-    _train(session, task, model, optimizer, batches(), ending, diary)
+    _train(session, task, model, optimizer, batches(), ending, diary, lambda: task.learning_rate(session.tokens))
     assert told[:4] == [("step", 0.05), (4, False, 0.05), ("step", 0.2), (4, False, 0.2)]
     assert len(told) == 6, "the batch that was on its way, and no more"
     assert model.training
