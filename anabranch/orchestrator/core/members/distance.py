@@ -21,11 +21,14 @@ UNLIKE = 3.0  # multiple of the quorum's transfer time; also the hysteresis for 
 LEAST_S = 0.02  # Shorter transfer times reflect CPU load, not the link.
 
 
-def limit_s(state: State, now: float, rounds: RoundsSpec | None = None) -> float | None:
-    """Return the transfer time above which workers use push mode, if any. `rounds` overrides the settings."""
+def limit_s(state: State, now: float, rounds: RoundsSpec | None = None, step_s: float = 0.0) -> float | None:
+    """Return the transfer time above which workers use push mode, if any. `rounds` overrides the settings, and
+    `step_s` is the step time of an additional worker that would pace the rounds if it is faster."""
     interval_s, quorum = state.averages.interval_s(rounds or state.pacing), state.spec.rounds.quorum
     if not interval_s or quorum == "all":
         return None
+    if step_s:
+        interval_s = min(interval_s, (rounds or state.pacing).interval_steps * step_s)
     needed = sorted(m.transfer_s for m in eligibility.candidates(state, now) if m.transfer_s)
     if not needed:
         return None
@@ -37,6 +40,9 @@ def look(state: State, now: float) -> Iterator[Instruction]:
     limit = limit_s(state, now)
     workers = [member for member in state.members.values() if member.is_worker and member.live]
     turned = [member for member in workers if _is_distant(member, limit) != member.distant]
+    if state.revision >= 3:
+        # Calling a fast worker again shortens the rounds, which must not send it straight back to push mode.
+        turned = [m for m in turned if not m.distant or not _is_distant(m, limit_s(state, now, step_s=m.step_s))]
     for member in turned:
         yield _change(state, member, distant=not member.distant)
     if turned:
