@@ -217,6 +217,7 @@ class Core:
             yield from closing.deadline_over(state, event.round, now)
         else:
             yield from leaving.expire(state, now)
+            yield from initial_model.ask_another(state, now)
             yield from agreement.review(state)
             yield from distance.look(state, now)
             yield from deferral.fill_quorum(state, now)

@@ -436,6 +436,7 @@ class State:
     next_incarnation: int = 1
     next_fragment: int = 0  # where the cycle over fragments stands
     asked_init: int = 0  # incarnation asked for version 0
+    init_requests: dict[int, float] = field(default_factory=dict)  # when each incarnation was asked for it
     init_given: bool = False  # The initial model comes from a file.
     init_reading: bool = False  # one offer of version 0 is being verified
     orphaned: bool = False  # The server lost the run: there is no model, yet a member holds a version.

@@ -30,6 +30,7 @@ STATE_NOT_STORED = {
     "revision": "each leader decides by the rules of its release",
     "members": "stored as separate records",
     "init_given": "set by `Started`",
+    "init_requests": "workers repeat their offers, and are asked again",
     "init_reading": "it reads the offer again",
     "orphaned": "detected again from any heartbeat",
     "joiners": "they ask again every heartbeat",

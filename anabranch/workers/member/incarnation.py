@@ -35,6 +35,8 @@ from anabranch.workers.member.warm_start import WarmStart
 
 log = logging.getLogger("anabranch.worker")
 
+OFFER_AGAIN_S = 60.0
+
 BLOCK_MS = 1000
 UNREADABLE_HEARTBEATS = 3
 
@@ -130,8 +132,8 @@ class Incarnation:
             prepare=self.learner.expect,
         )
         self._timeline = ""  # of the versions we follow
-        self._asked_init = False  # for version 0
-        self._born = asyncio.Event()  # the run has a model
+        self._offering: asyncio.Task[None] | None = None  # uploads version 0
+        self._born = False  # the run has a model
         self._leaving = False
         self._sending = tasks.create_task(self.outbox.run(), name="client: send")
         self._aside: list[asyncio.Task[None]] = []  # background tasks that leaving does not wait for
@@ -297,9 +299,11 @@ class Incarnation:
             with suppress(MessageError):
                 await self._connection.read_run()  # a restored run may keep payloads on other nodes
         if snapshot.fragments:
-            if self.record.layout is None and not self._born.is_set():
+            if self.record.layout is None and not self._born:
                 self._tasks.create_task(self._tell_of_birth(), name="client: look at the model's description")
-            self._born.set()
+            self._born = True
+            if self._offering is not None:  # Another worker's upload may have finished first.
+                self._offering.cancel()
         elif head.asked_init == self.number:
             self._answer_init()
         for fragment, record in enumerate(snapshot.fragments):
@@ -342,9 +346,8 @@ class Incarnation:
 
     def _answer_init(self) -> None:
         """Send the initial model once, although the request may arrive both by message and in `state`."""
-        if not self._asked_init:
-            self._asked_init = True
-            self._tasks.create_task(self._send_init(), name="client: send version 0")
+        if self._offering is None:
+            self._offering = self._tasks.create_task(self._send_init(), name="client: send version 0")
 
     async def _send_init(self) -> None:
         """Upload the initial model. The layout and blob references may be large, so they are blobs too."""
@@ -367,10 +370,11 @@ class Incarnation:
             about = memoryview(messages.pack(self._process.description) if self._process.description else b"")
             known = 0 < about.nbytes <= messages.DESCRIPTION_LIMIT
             described = await upload(about, "msgpack") if known else None
-            await self.post(
-                messages.Init(incarnation=self.number, layout=layout, fragments=listed, description=described)
-            )
-            await self._born.wait()
+            offer = messages.Init(incarnation=self.number, layout=layout, fragments=listed, description=described)
+            # The run drops an offer that arrives while it verifies another, which may then fail.
+            while not self._born:
+                await self.post(offer)
+                await asyncio.sleep(OFFER_AGAIN_S)
 
     # --- leaving ------------------------------------------------------------------------------------------
 

@@ -275,3 +275,11 @@ async def test_last_work_that_could_not_be_sent_is_said(
     assert caplog.messages == [
         "leaving without the last contributions: they could not be sent in 0.0 s"
     ] * (stopped is None)  # fmt: skip
+
+
+async def test_the_upload_of_version_0_ends_when_another_worker_was_faster(bench, monkeypatch):
+    monkeypatch.setattr(bench.life, "_send_init", asyncio.Event().wait)
+    await bench.catch_up(asked_init=US)
+    await bench.catch_up(0, 0)
+    assert bench.life._offering.cancelling()
+    await asyncio.wait([bench.life._offering])

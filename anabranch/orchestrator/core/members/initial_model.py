@@ -10,10 +10,25 @@ from anabranch.orchestrator.core.members import joining, leaving
 from anabranch.orchestrator.core.state import Fragment, State
 from anabranch.queue.protocol.messages import Born, Init
 
+ASK_ANOTHER_S = 15.0
+MOST_UPLOADS = 2  # Each takes server memory for a float32 model, and they may share the server's link.
+
+
+def ask_another(state: State, now: float) -> Iterator[Instruction]:
+    """Ask a second worker if the upload is slow, since no link has been measured yet. The first offer wins."""
+    if state.revision < 3 or not state.asked_init or not (candidates := leaving.init_candidates(state)):
+        return
+    waited_s = now - state.init_requests.setdefault(state.asked_init, now)
+    others = [member for member in candidates if member.incarnation not in state.init_requests]
+    if others and waited_s >= ASK_ANOTHER_S and len(candidates) - len(others) < MOST_UPLOADS:
+        state.init_requests[others[0].incarnation] = now
+        yield leaving.request_init(state, others[0])
+
 
 def offered(state: State, event: Heard, message: Init) -> Iterator[Instruction]:
     asked = state.speaker(message.incarnation, event.sender)
-    if state.born or asked is None or message.incarnation != state.asked_init:
+    requested = message.incarnation in (state.asked_init, *state.init_requests)
+    if state.born or asked is None or not requested:
         yield Consume("not requested", event.sender, (event.entry,))
         yield Note(f"initial weights of {event.sender} refused: they were not requested", "refused")
     elif state.init_reading:
@@ -27,13 +42,14 @@ def failed(state: State, event: InitFailed) -> Iterator[Instruction]:
     yield from _read(state, event.incarnation, event.entry)
     if state.born or state.orphaned:
         return
+    state.init_requests.pop(event.incarnation, None)
     giver = state.members.get(event.incarnation)
     name = giver.name if giver is not None else ""
     if event.incarnation == state.asked_init:
         state.asked_init = 0
     yield Note(f"initial weights of {name} refused: {event.reason}", "refused", {"name": name})
     if giver is not None and event.gone:
-        giver.expelled = True  # An incarnation offers only once. The worker rejoins when this one is closed.
+        giver.expelled = True  # An incarnation uploads only once. The worker rejoins when this one is closed.
         yield from leaving.go(state, giver, f"{name} must rejoin and send its initial weights again")
     elif giver is not None:
         yield from joining.expel(state, giver, f"its initial weights cannot be used: {event.reason}")
@@ -44,6 +60,7 @@ def ready(state: State, event: InitReady) -> Iterator[Instruction]:
     yield from _read(state, event.incarnation, event.entry)
     if state.born or state.orphaned:
         return
+    state.init_requests.clear()
     state.layout_hash, state.timeline = event.layout_hash, f"0-{state.nonce}"
     state.fragments = [
         Fragment(index, size, digest)

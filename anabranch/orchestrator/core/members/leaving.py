@@ -55,17 +55,23 @@ def go(state: State, member: Member, reason: str) -> Iterator[Instruction]:
 
 def ask_for_init(state: State) -> Iterator[Instruction]:
     """Request the initial model from one worker, unless a request is outstanding or an offer is being verified.
-    Workers offer only once, so an offer that arrived during a verification would be lost."""
+    Older workers offer only once, so an offer that arrived during a verification would be lost."""
     asked = state.members.get(state.asked_init)
+    if (asked is None or not asked.live) and (candidates := init_candidates(state)):
+        yield request_init(state, candidates[0])
+
+
+def init_candidates(state: State) -> list[Member]:
+    """Return the workers that can be asked for the initial model now."""
     if state.born or state.stopped or state.orphaned or state.init_given or state.init_reading:
-        return
-    if asked is not None and asked.live:
-        return
-    candidate = next((m for m in state.members.values() if m.live and m.register.can_init and m.is_worker), None)
-    if candidate is not None:
-        state.asked_init = candidate.incarnation
-        message = messages.SendInit(incarnation=candidate.incarnation)
-        yield Tell(f"the initial model is requested from {candidate.name}", message, "init asked")
+        return []
+    return [m for m in state.members.values() if m.live and m.register.can_init and m.is_worker]
+
+
+def request_init(state: State, member: Member) -> Tell:
+    state.asked_init = member.incarnation
+    message = messages.SendInit(incarnation=member.incarnation)
+    return Tell(f"the initial model is requested from {member.name}", message, "init asked")
 
 
 def mismatch(state: State, member: Member, fragment: int, difference: int) -> Note:
