@@ -49,7 +49,8 @@ def join(
         offload_base: Keep the base weights (2 or 4 bytes per parameter) in host memory instead of on the device.
         warm_start: In a run that has already trained, copy the optimizer state of a peer with the same kind of
             optimizer instead of warming up. Waits at most 20 s, and requires `optimizer`.
-        timeout_s: Maximum seconds to wait for the run, for admission and for the global model. Progress is logged.
+        timeout_s: Maximum seconds to wait for the server, the run, admission and the global model. Progress is
+            logged. Without a timeout, a server that is down is an immediate error.
         on_adopt: Updates your own parameter copies, and disables probing. Called in the training thread with a
             mapping from parameter names to the float32 changes that were applied, each in its parameter's shape.
         serving: This machine's inference load, so that the worker synchronizes when it is low: a metrics URL, a file

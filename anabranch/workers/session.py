@@ -123,6 +123,7 @@ class Session(Participation):
             serving=serving,
             description=described(model) if can_init else None,
             on_birth=self._compare_description,
+            awaits_server=timeout_s < math.inf,
         )
         self._background = Background(self._client, self._prepare, self._wake)
         yields = serving is not None and serving.yields
@@ -302,6 +303,7 @@ class Session(Participation):
             yield from batches
 
     def _own(self, source: Iterable[T]) -> Iterator[T]:
+        self._client.vitals.idle = self._client.vitals.waiting_for_data = False  # It may have waited for ranges.
         for item in source:
             if self.stopped:
                 return

@@ -26,7 +26,7 @@ from anabranch.workers.data.datasets import TokenWindows
 from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.session import Session
 from tests.conftest import ServerFactory
-from tests.support.harness import Bench, bench
+from tests.support.harness import Bench, bench, make_spec
 from tests.support.training.optimizers import Hidden, ScheduleFree
 from tests.support.training.optimizers import train as stepping
 from tests.support.training.sessions import (
@@ -183,6 +183,20 @@ async def test_who_fails_while_it_joins_is_no_member(run_url: str, run_name: str
         with pytest.raises(ArithmeticError, match="boom"):
             await asyncio.to_thread(anabranch.join, run.url, tiny(), name="w", on_adopt=breaks)
         assert not _io_threads()
+
+
+async def test_with_a_timeout_joining_waits_for_the_server(server_factory) -> None:
+    server = server_factory(password="secret")
+    url = f"{server.url}?run=late"
+    with pytest.raises(ServerUnreachable, match="password"):
+        await asyncio.to_thread(anabranch.join, url.replace("secret", "wrong"), tiny(), timeout_s=PATIENCE_S)
+    server.stop()
+    session = Session(url, tiny(), timeout_s=PATIENCE_S)
+    joining = asyncio.create_task(asyncio.to_thread(session.start))
+    await wait_until(lambda: joining.done() or "is the server running" in session._client.waiting.what, "it waits")
+    server.start()
+    async with bench(url, make_spec("late")):
+        await asyncio.to_thread((await joining).close)
 
 
 def test_no_server_is_a_plain_error(nobody: str) -> None:

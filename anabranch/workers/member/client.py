@@ -14,10 +14,11 @@ from functools import partial
 from typing import Any
 
 from anabranch._util.loops import leaf, run_async
-from anabranch.errors import MalformedMessage, MemberRefused, ServerError
+from anabranch.errors import CommandRefused, MalformedMessage, MemberRefused, ServerError
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.preflight import check_server
-from anabranch.queue.client.retries import STALL
+from anabranch.queue.client.retries import REPLY_S, STALL
+from anabranch.queue.client.server_errors import NO_ANSWER, out_of_reach, words
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunRecord, no_such_run
@@ -63,9 +64,12 @@ class Client:
         serving: Source | None = None,
         description: Mapping[str, Any] | None = None,
         on_birth: Callable[[RunRecord], None] = lambda _: None,
+        awaits_server: bool = False,
     ) -> None:
         """`on_change` is called when a call, a version or a stop arrives, and `on_birth` when the run gets its
-        initial model; both run in the I/O thread. `description` describes the model for exports."""
+        initial model; both run in the I/O thread. `description` describes the model for exports.
+        `awaits_server` makes `open` wait for a server that is not up yet."""
+        self._awaits_server = awaits_server
         self.identity = identity
         self.connection = RunConnection.to(url, identity.name)
         self.vitals = Vitals()
@@ -132,6 +136,8 @@ class Client:
         """Connect, check the server and read the run's definition; waits until a synchronizer has written it."""
         connection = self.connection
         connection.close_with(stack)
+        if self._awaits_server:
+            await self._await_server()
         await check_server(connection.redis, connection.url, patient=True)
         while (record := await connection.read_run()) is None:
             if not self.waiting.what or self.waiting.due:  # list other runs only when the line will be logged
@@ -142,6 +148,19 @@ class Client:
             await asyncio.sleep(REPEAT_S)
         self.waiting.over()
         return record
+
+    async def _await_server(self) -> None:
+        """Wait until the server answers. `check_server` reports the errors that waiting cannot fix."""
+        while True:
+            try:
+                async with asyncio.timeout(REPLY_S):
+                    await self.connection.redis.ping()
+                return
+            except (CommandRefused, *STALL) as error:
+                if isinstance(error, CommandRefused) or words(error) != NO_ANSWER:
+                    return
+                self.waiting.on(f"{self.connection.url.redacted}: {out_of_reach(error)}")
+            await asyncio.sleep(REPEAT_S)
 
     async def serve(self, record: RunRecord, store: ParameterStore, layout: Layout) -> None:
         """Register and participate until the run stops or `leave` is called. Raises `MemberRefused`."""
