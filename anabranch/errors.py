@@ -2,7 +2,7 @@
 
 ```text
 AnabranchError
-├── UsageError: SpecError, UrlError
+├── UsageError: SpecError, UrlError, DatasetMismatch
 ├── ServerError: UnsuitableServer, CommandRefused, WrongCertificate, InvitationOver, ReplyTooLong, ServerUnreachable
 ├── MessageError: MalformedMessage, OversizedMessage, SchemaMismatch
 ├── PayloadError: BlobMissing, BlobCorrupt, UnusablePayload, StateUnusable
@@ -30,6 +30,10 @@ class SpecError(UsageError):
 
 class UrlError(UsageError):
     """A run URL is not of the form `redis[s]://[user:password@]host[:port]/DB?run=NAME`."""
+
+
+class DatasetMismatch(UsageError):
+    """A worker's dataset differs from the run's shared dataset."""
 
 
 class ServerError(AnabranchError):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -15,18 +16,19 @@ from anabranch.cli.common import (
     app,
     folder_of,
     join_line,
+    joining_url,
     run_url,
     running_url,
-    stored_url,
     where_and_what,
 )
+from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 
 
 def _joining(text: str) -> RunUrl:
     """Return the URL that remote workers use, even if this machine has a more direct one."""
     folder = folder_of(text)
-    return RunUrl.parse(stored_url(folder)) if folder is not None else run_url(text)
+    return RunUrl.parse(joining_url(folder)) if folder is not None else run_url(text)
 
 
 def _note(notes: list[str]) -> None:
@@ -49,15 +51,40 @@ def invite(
     The credentials allow joining the run under the given name, and nothing else.
     """
     from anabranch.commands.invitations import invite as make
+    from anabranch.commands.invitations import preparations
 
     where = given or url
+    needs = run_async(preparations(running_url(where)))
     invitation, password, notes = run_async(make(running_url(where), name, expires_s))
     own = _joining(where)
     line = own.without_certificate().with_user(invitation.user, password)
     typer.echo(join_line(str(line)))
     if own.without_certificate() != own:
         notes.append(f"{name} also needs a client certificate: add &ssl_certfile=FILE&ssl_keyfile=FILE to that URL")
-    _note([*notes, f"{name} is invited {invitation.ends}; `anabranch revoke` withdraws the invitation"])
+    _note([*notes, *needs, f"{name} is invited {invitation.ends}; `anabranch revoke` withdraws the invitation"])
+
+
+@app.command()
+def share(
+    url: Url = "",
+    data: Annotated[
+        Path | None, typer.Option(help="The data file or folder on this machine. Default: task.options.data.")
+    ] = None,
+    stop: Annotated[bool, typer.Option("--stop", help="Delete the shared data from the server.")] = False,
+) -> None:
+    """Let members download the run's dataset, of at most 1 GB.
+
+    The server keeps a compressed copy of task.options.data and eval_data, which every invited member can read.
+    """
+    from anabranch.commands import sharing
+
+    if not stop:
+        typer.echo("\n".join(run_async(sharing.share(running_url(url), data))))
+        return
+    if data is not None:
+        raise UsageError("--stop and --data cannot be combined: choose one")
+    run_async(sharing.stop_sharing(running_url(url)))
+    typer.echo("the data is no longer shared; workers keep the copies that they have downloaded")
 
 
 @app.command()

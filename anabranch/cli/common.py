@@ -120,6 +120,12 @@ def stored_url(folder: Path) -> str:
         raise UsageError(f"{folder}: not a run directory (create one with `anabranch up --dir`)") from None
 
 
+def joining_url(folder: Path) -> str:
+    """Read the URL for other machines, which is the tunnel's if the run is published."""
+    published = folder / "tunnel-url"
+    return published.read_text(encoding="utf-8").strip() if published.exists() else stored_url(folder)
+
+
 def join_line(url: str) -> str:
     return f"{URL_VARIABLE}={shlex.quote(url)} anabranch worker"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from dataclasses import MISSING, dataclass, fields
+from dataclasses import MISSING, dataclass, fields, replace
 from functools import wraps
 from pathlib import Path
 from typing import Annotated, Any, get_type_hints
@@ -12,7 +12,7 @@ from typing import Annotated, Any, get_type_hints
 import typer
 
 from anabranch._util.values import folder
-from anabranch.orchestrator.options import LeadOptions, PageOptions
+from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
 
 PagePort = Annotated[int, typer.Option(help="Port of the status page. 0 picks a free port.", min=0, max=65535)]
 
@@ -21,7 +21,10 @@ PagePort = Annotated[int, typer.Option(help="Port of the status page. 0 picks a 
 class LeadFlags:
     """The parsed options."""
 
-    page_host: Annotated[str, typer.Option(help="Address that the status page listens on.")] = "127.0.0.1"
+    page_host: Annotated[
+        str | None,
+        typer.Option(help="Address that the status page listens on (initially 127.0.0.1). `up` remembers it."),
+    ] = "127.0.0.1"
     page_port: PagePort = 0
     page_names: Annotated[
         list[str] | None,
@@ -36,13 +39,16 @@ class LeadFlags:
     init: Annotated[Path | None, typer.Option(help="Safetensors file with the initial weights.")] = None
     checkpoints: Annotated[
         str | None,
-        typer.Option(help="Folder or fsspec URL (s3://bucket/run) for checkpoints. Default: inside --dir."),
+        typer.Option(
+            help="Folder or fsspec URL (s3://bucket/run) for checkpoints. Default (or ''): inside --dir. "
+            "`up` remembers it."
+        ),
     ] = None
     payloads: Annotated[
-        str,
+        str | None,
         typer.Option(
             help="Separate, diskless server for contribution payloads: a URL, a port on the main server's host, "
-            "memory (started by `up`), or none (use the main server).",
+            "memory (started by `up`, and its default), or none (use the main server). `up` remembers it.",
             metavar="SERVER",
         ),
     ] = ""
@@ -70,14 +76,30 @@ class LeadFlags:
         ),
     ] = None
 
-    def options(self, *, page: bool = True) -> LeadOptions:
+    def options(self, *, page: bool = True, public_url: str = "") -> LeadOptions:
         shown = PageOptions(
-            host=self.page_host, port=self.page_port, names=tuple(self.page_names or ()), price_per_hour=self.price
+            host=self.page_host or PageOptions.host,
+            port=self.page_port,
+            names=tuple(self.page_names or ()),
+            price_per_hour=self.price,
+            public_url=public_url,
         )
         others = {f.name for f in fields(self)} & {f.name for f in fields(LeadOptions)} - {"sinks"}
         given = {name: getattr(self, name) for name in others}
-        given["payloads"] = "" if self.payloads == "none" else self.payloads
+        given["payloads"] = "" if self.payloads in (None, "none") else self.payloads
         return LeadOptions(shown if page else None, sinks=tuple(map(_sink, self.sinks or ())), **given)
+
+    def options_of_up(self, directory: Path, public_url: str | None) -> LeadOptions:
+        """Like `options`, with the run directory's previous values for omitted flags."""
+        from anabranch.commands.publishing import parse_public_url
+        from anabranch.commands.remembered import recall, recall_page_host
+
+        return replace(
+            self,
+            page_host=recall_page_host(directory, self.page_host),
+            checkpoints=recall(directory, "checkpoints", self.checkpoints) or None,
+            payloads=recall(directory, "payloads", self.payloads, MEMORY),
+        ).options(public_url=parse_public_url(recall(directory, "public-url", public_url)))
 
 
 def _sink(text: str) -> str:

@@ -17,22 +17,44 @@ import typer
 from anabranch._util.loops import run_async
 from anabranch._util.values import folder
 from anabranch.cli import job_flags, logs
-from anabranch.cli.common import HOME, AsJson, Overrides, SpecPath, Url, app, join_line, run_url, stored_url
+from anabranch.cli.common import (
+    HOME,
+    AsJson,
+    Overrides,
+    SpecPath,
+    Url,
+    app,
+    folder_of,
+    join_line,
+    joining_url,
+    run_url,
+)
 from anabranch.cli.errors import require
 from anabranch.cli.lead_flags import LeadFlags, PagePort, leads
 from anabranch.commands.output.terminal import plain_console
 from anabranch.commands.signals import set_on_signals
 from anabranch.errors import ServerError
-from anabranch.orchestrator.options import MEMORY
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.spec import ID_PATTERN
 
 if TYPE_CHECKING:
+    from anabranch.commands.up import Up
     from anabranch.orchestrator.options import LeadOptions
     from anabranch.spec import RunSpec
 
 PrintConfig = Annotated[bool, typer.Option("--print-config", help="Print the effective settings as TOML and exit.")]
 Directory = Annotated[Path, typer.Option("--dir", help="Run directory (mode 0700).")]
+PublicUrl = Annotated[
+    str | None,
+    typer.Option(
+        help="Address at which a reverse proxy or HTTP tunnel publishes the page's port. Workers then join "
+        "through it. Remembered across restarts; none turns it off.",
+        metavar="https://…",
+    ),
+]
+ShareData = Annotated[
+    bool, typer.Option("--share-data", help="Let members download the run's dataset, as `anabranch share` does.")
+]
 
 
 @app.command()
@@ -84,7 +106,7 @@ def demo(
 
 
 @app.command()
-@leads(payloads=MEMORY)
+@leads(page_host=None, payloads=None)
 def up(
     flags: LeadFlags,
     directory: Directory = HOME,
@@ -113,6 +135,8 @@ def up(
             help="Encrypt connections. Default: on for a new --dir if --host is not loopback.",
         ),
     ] = None,
+    public_url: PublicUrl = None,
+    share_data: ShareData = False,
     write_budget_gb: Annotated[
         float | None,
         typer.Option(
@@ -149,9 +173,11 @@ def up(
     if goes_on:
         warn_ignored(settings.name)
     options = replace(
-        flags.options(), write_budget_gb=write_budget_gb, applied=frozenset(changes(directory, settings))
+        flags.options_of_up(directory, public_url),
+        write_budget_gb=write_budget_gb,
+        applied=frozenset(changes(directory, settings)),
     )
-    run_async(_keep_up(directory, None if goes_on else settings, settings.name, options, host, port, tls))
+    run_async(_keep_up(directory, None if goes_on else settings, settings.name, options, host, port, tls, share_data))
 
 
 async def _keep_up(
@@ -162,6 +188,7 @@ async def _keep_up(
     host: str | None,
     port: int | None,
     tls: bool | None,
+    share_data: bool = False,
 ) -> None:
     """Run until a signal arrives or the run stops. Raises `ServerError` if the embedded server exits."""
     from anabranch.commands import job
@@ -172,8 +199,7 @@ async def _keep_up(
         async with bring_up(directory, settings, name, options, host, port, tls) as running:
             # Print the join command only after the run exists on the server.
             await _first_of(ending, running.synchronizer.known, running.task, running.supervisor)
-            typer.echo(f"run directory: {directory}\nstatus page:   {running.page}")
-            typer.echo(f"join with:     {join_line(stored_url(directory))}")
+            await _announce(directory, options, running, share_data=share_data)
             async with job.applying(directory, running.synchronizer, running.url, settings):
                 await _first_of(ending, running.synchronizer.stopped, running.task, running.supervisor)
             if running.synchronizer.stopped.is_set():
@@ -183,6 +209,24 @@ async def _keep_up(
             if running.supervisor.done():
                 running.supervisor.result()
                 raise ServerError(f"the embedded server exited unexpectedly; its log:\n{running.server.log_tail()}")
+
+
+async def _announce(directory: Path, options: LeadOptions, running: Up, *, share_data: bool) -> None:
+    """Finish a start, and print its addresses."""
+    from anabranch.commands.publishing import public_page
+    from anabranch.commands.remembered import remember
+
+    if running.synchronizer.known.is_set():
+        remember(directory, options)
+        if share_data:
+            from anabranch.commands.sharing import share
+
+            for line in await share(running.url):
+                logging.getLogger("anabranch.run").info("%s", line)
+    typer.echo(f"run directory: {directory}\nstatus page:   {running.page}")
+    typer.echo(f"join with:     {join_line(joining_url(directory))}")
+    if options.page is not None and options.page.public_url:
+        typer.echo(f"public page:   {public_page(options.page.public_url, running.page)}")
 
 
 @app.command(name="url")
@@ -199,10 +243,10 @@ def url_(
     bare: Annotated[bool, typer.Option("--bare", help="Print only the URL, for scripts.")] = False,
 ) -> None:
     """Print the command that joins a run."""
-    if not where and directory is not None:
-        url = stored_url(directory)
-    else:
-        url = str(run_url(where or os.environ.get(URL_VARIABLE, "")))
+    if where or directory is None:
+        where = where or os.environ.get(URL_VARIABLE, "")
+        directory = folder_of(where)
+    url = joining_url(directory) if directory is not None else str(run_url(where))
     typer.echo(url if bare else join_line(url))
 
 

@@ -18,13 +18,15 @@ from anabranch.queue.server.tls_front import certificate
 
 log = logging.getLogger("anabranch.server")
 
-LOG_NAME = "encryption.log"
 START_S = 20.0  # on a busy machine
 FIRST_WAIT_S, LONGEST_WAIT_S = 0.1, 10.0
 
 
 class Front:
     """The TLS proxy process. `ports` lists its listening ports in the order of `places`."""
+
+    title, module, log_name = "the TLS proxy", "anabranch.queue.server.tls_front", "encryption.log"
+    arguments: Sequence[str] = ()  # follow the ports on the command line
 
     def __init__(self, folder: Path, host: str, places: Sequence[tuple[int | None, int]]) -> None:
         """`places` pairs each listening port (None for any) with the port of the server behind it."""
@@ -51,8 +53,8 @@ class Front:
 
     async def _start(self) -> None:
         places = [f"{port}:{server}" for port, server in zip(self.ports, self._servers, strict=True)]
-        command = [sys.executable, "-m", "anabranch.queue.server.tls_front", str(self._folder), self._host, *places]
-        with (self._folder / LOG_NAME).open("wb") as errors:
+        command = [sys.executable, "-m", self.module, str(self._folder), self._host, *places, *self.arguments]
+        with (self._folder / self.log_name).open("wb") as errors:
             self._process = process = await asyncio.create_subprocess_exec(
                 *watchdog_command(command),
                 stdin=PIPE,
@@ -68,8 +70,8 @@ class Front:
                 output = [await process.stdout.readline() for _ in range(2)]  # its pid, its ports
         if not output[1]:
             await self._end()
-            lines = (self._folder / LOG_NAME).read_text(errors="replace").strip().splitlines()
-            raise ServerError(f"no member can connect: {lines[-1] if lines else 'the TLS proxy did not start'}")
+            lines = (self._folder / self.log_name).read_text(errors="replace").strip().splitlines()
+            raise ServerError(f"no member can connect: {lines[-1] if lines else f'{self.title} did not start'}")
         self.pid, self.ports = int(output[0]), [int(port) for port in output[1].split()]
 
     async def _keep(self) -> None:
@@ -77,7 +79,7 @@ class Front:
         while True:
             assert self._process is not None
             status = await self._process.wait()
-            log.warning("the TLS proxy exited with status %d: restarting it", status)
+            log.warning("%s exited with status %d: restarting it", self.title, status)
             wait_s = FIRST_WAIT_S
             while True:
                 try:

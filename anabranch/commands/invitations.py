@@ -10,13 +10,17 @@ from typing import TYPE_CHECKING, Any
 
 from anabranch.commands.operate import operator
 from anabranch.errors import ServerError, UsageError
+from anabranch.installation import install_command
 from anabranch.queue.client import access
 from anabranch.queue.client.connection import connect, plainly, url_of, whole_cluster
 from anabranch.queue.client.url import Invitation, RunUrl
 from anabranch.queue.payloads.routing import ANSWER_S
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import read_run
+from anabranch.queue.protocol.shared_data import read_manifest
+from anabranch.workers.data.repositories import is_on_hub
 from anabranch.workers.member.registration import Identity
+from anabranch.workers.process.prerequisites import local_data
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -38,6 +42,21 @@ async def invite(url: RunUrl, name: str, lasts_s: float | None) -> tuple[Invitat
             if not await access.keep_users(redis) and FORGETS not in notes:
                 notes.append(FORGETS)
     return invitation, password, notes
+
+
+async def preparations(url: RunUrl) -> list[str]:
+    """Describe what an invited worker needs besides its join command."""
+    async with operator(url) as redis:
+        if (record := await read_run(redis, Keys(url.run))) is None:
+            return []
+        task = record.spec.task
+        shared = await read_manifest(redis, Keys(url.run), task.options)
+    notes = [f"install with Python 3.11 or newer: {install_command(task)}"]
+    if (data := local_data(task)) and "data" not in shared:
+        notes.append(f"the worker needs a copy of {data} (--data), unless you share it with `anabranch share`")
+    if task.name == "hf" and (model := task.options.get("model")) and not is_on_hub(str(model)):
+        notes.append(f"the worker needs a copy of the model folder {model} (--model)")
+    return notes
 
 
 async def revoke(url: RunUrl, name: str) -> list[str]:

@@ -3,7 +3,8 @@
 It holds `data/` (the append-only file), `checkpoints/`, `tape.jsonl` (the event log, rotated), `journal/`, `token`
 (for the control API), `url` (for joining), `server-url` (local access), `tls` and `certificate.pem` (with its key).
 `password`, `host`, `port`, `page-port` and `payloads-port` keep the addresses stable across restarts.
-`write-budget-gb` and `pinned` (see `RunSpec.pinned`) keep the storage options.
+`write-budget-gb` and `pinned` (see `RunSpec.pinned`) keep the storage options, and `options/` the other remembered
+flags. `tunnel-url` is the join URL of a run with `--public-url`.
 """
 
 from __future__ import annotations

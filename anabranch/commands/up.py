@@ -7,8 +7,8 @@ import logging
 import re
 import shutil
 import socket
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -18,10 +18,11 @@ from anabranch._util.loops import end_tasks
 from anabranch.commands.encryption import Front
 from anabranch.commands.operate import status
 from anabranch.commands.output.wording import report
+from anabranch.commands.publishing import publish
 from anabranch.commands.run_directory import LOOPBACK, RunDirectory, pinned_settings, write_budget_gb
 from anabranch.commands.write_budget import supervise
 from anabranch.errors import ServerError
-from anabranch.orchestrator.options import GB, MEMORY, LeadOptions
+from anabranch.orchestrator.options import GB, MEMORY, LeadOptions, PageOptions
 from anabranch.orchestrator.reporting.alerts import check_receiver, send_alerts
 from anabranch.orchestrator.reporting.trackers import fill, parse_sink
 from anabranch.orchestrator.synchronizer import Synchronizer
@@ -39,6 +40,8 @@ log = logging.getLogger("anabranch.run")
 LEAVE_S = 15.0  # for members to hear that the run has stopped, and to leave
 
 _LOOK_S = 0.05
+
+ServePage = Callable[[Synchronizer, PageOptions], AbstractAsyncContextManager[str]]
 
 
 @dataclass(frozen=True)
@@ -96,7 +99,7 @@ async def bring_up(
             directory.write("url", reachable_url(joining, host))
             directory.write("server-url", str(url))
             own = await _synchronizers(url, options.payloads)
-            async with lead(own, spec, directory, options) as led:
+            async with lead(own, spec, directory, options, _page_server(directory, url, options)) as led:
                 if front is not None:
                     front.tell = partial(led.synchronizer.outages.note, "encryption")
                 supervising = supervise(server, led.synchronizer, budget_gb * GB)
@@ -105,6 +108,13 @@ async def bring_up(
                 yield Up(**{**vars(led), "url": joining}, server=server, supervisor=supervisor, front=front)
     finally:
         directory.unlock()
+
+
+def _page_server(directory: RunDirectory, url: RunUrl, options: LeadOptions) -> ServePage:
+    if options.page is not None and options.page.public_url:
+        return partial(publish, directory, url, options.payloads)
+    (directory.path / "tunnel-url").unlink(missing_ok=True)
+    return serve_page
 
 
 def _host_of_last_time(directory: RunDirectory) -> str:
@@ -195,7 +205,11 @@ def _through(front: Front, url: RunUrl, host: str) -> RunUrl:
 
 @asynccontextmanager
 async def lead(
-    url: RunUrl, spec: RunSpec | None, directory: RunDirectory | None, options: LeadOptions
+    url: RunUrl,
+    spec: RunSpec | None,
+    directory: RunDirectory | None,
+    options: LeadOptions,
+    serve: ServePage = serve_page,
 ) -> AsyncIterator[Led]:
     """Run the synchronizer and status page against an existing server."""
     sinks = [parse_sink(text) for text in options.sinks]
@@ -213,7 +227,7 @@ async def lead(
                 if directory is not None:  # default to the previous port
                     port = page.port or directory.stored_port("page-port") or 0
                     page = replace(page, port=port, token=directory.secret("token"))
-                address = await stack.enter_async_context(serve_page(synchronizer, page))
+                address = await stack.enter_async_context(serve(synchronizer, page))
                 if directory is not None:
                     directory.write("page-port", str(urlsplit(address).port))
             shown = partial(picture, synchronizer)

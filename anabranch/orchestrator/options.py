@@ -21,6 +21,7 @@ class PageOptions:
     token: str | None = None
     names: tuple[str, ...] = ()
     price_per_hour: float | None = None
+    public_url: str = ""  # the address at which a proxy publishes the page and the servers of `up`
 
 
 @dataclass(frozen=True)

@@ -92,7 +92,7 @@ def test_the_commands_are_those_we_know() -> None:
     known = (
         "acl admit calibrate chaos checkpoint checkpoints demo doctor drain drop evaluator events export hours "
         "invitations invite merger orchestrator pause preview remove replay report restore resume revoke runs sample "
-        "set simulate status stop synchronizer tape up url worker workers"
+        "set share simulate status stop synchronizer tape up url worker workers"
     )
     assert known.split() == COMMANDS
 

@@ -27,6 +27,7 @@ import pytest
 
 from anabranch.commands.operate import status
 from anabranch.queue.client.url import RunUrl
+from anabranch.queue.server.embedded import free_port
 from tests.conftest import ServerFactory
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import Forked, run
@@ -82,7 +83,8 @@ SAYS = {  # the word after `anabranch`: what a command that ends has to print
     "doctor": r"^ok  persistence: ",
     "workers": r"^box-1 ",
     "runs": r"^mine +training",
-    "invite": r"^ANABRANCH_URL='rediss://mine~",
+    "invite": r"^ANABRANCH_URL='(rediss|ws)://mine~",
+    "share": r"^sharing text with|^the data is no longer shared",
     "invitations": r"^gpu-7  until 20.*\nlab-2  until it is revoked",
     "revoke": r"^revoked the invitation of gpu-7",
     "acl": r"^ACL SETUSER mine~_synchronizer ",
@@ -167,7 +169,7 @@ class Story:
         """The line as this machine needs it: the only changes that are made."""
         if self.url and self.alive("up"):
             line = re.sub(r"rediss?://:PASSWORD@[\d.]+:\d+/0\?run=\w+(&cert=\w+)?", self.url, line)
-        line = re.sub(r"rediss://mine~([\w-]+)(~\d+)?:PASSWORD@[^']+", lambda m: self.invited[m[1]], line)
+        line = re.sub(r"(?:rediss|wss)://mine~([\w-]+)(~\d+)?:PASSWORD@[^']+", lambda m: self.invited[m[1]], line)
         line = re.sub(r"(redis://:PASSWORD@)([\d.]+):6379", lambda m: f"{m[1]}{self.server(m[2])}", line)
         line = re.sub(r"redis://host/", lambda m: f"redis://{self.server('host')}/", line)
         line = re.sub(r"\bURL\b", lambda m: f"'{self.url}'", line)
@@ -403,6 +405,16 @@ class TestReadme(_Told):
 
 class TestJoin(_Told):
     document = "join.md"
+
+
+class TestNetworking(_Told):
+    document = "networking.md"
+
+    @contextmanager
+    def around(self, story: Story) -> Iterator[None]:
+        port = free_port("127.0.0.1")
+        story.elsewhere["8765 --public-url https://run.example.org"] = f"{port} --public-url http://127.0.0.1:{port}"
+        yield
 
 
 class TestDeployment(_Told):

@@ -25,6 +25,7 @@ from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST
 
 from anabranch.errors import CommandRefused, ServerError, UsageError
+from anabranch.installation import install_command
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.web import answers
 from anabranch.queue.client.connection import connect
@@ -90,6 +91,7 @@ def make_app(synchronizer: Synchronizer, options: PageOptions) -> web.Applicatio
     app.router.add_get("/readyz", _ready)
     app.router.add_get("/metrics", _metrics)
     app.router.add_get("/api/settings", _settings)
+    app.router.add_get("/api/install", _install)
     app.router.add_post("/api/control/{action}", _control)
     app.on_shutdown.append(_end_streams)
     return app
@@ -341,6 +343,12 @@ async def _settings(request: web.Request) -> web.Response:
     """Return the mutable settings and their values."""
     core = request.app[SYNCHRONIZER].core
     return _json(core.state.spec.mutable() if core is not None else {})
+
+
+async def _install(request: web.Request) -> web.Response:
+    """Return the command that installs a worker for this run. Finding its source may run git."""
+    core = request.app[SYNCHRONIZER].core
+    return _json({"command": await asyncio.to_thread(install_command, core.state.spec.task)} if core else {})
 
 
 async def _control(request: web.Request) -> web.Response:

@@ -20,7 +20,7 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from anabranch.errors import CommandRefused, InvitationOver, ServerChanged, ServerUnreachable, WrongCertificate
 from anabranch.queue.client.cluster import Slot, following, following_plainly, slot_of
-from anabranch.queue.client.internals import limited_parser, socket_of, tls_of
+from anabranch.queue.client.internals import limited_parser, socket_of, tls_of, tunneled, tunneled_blocking
 from anabranch.queue.client.server_errors import (
     is_passing,
     largest,
@@ -332,10 +332,17 @@ def connect(
     )
     greet_plainly = guard.wrap_plainly(_greet_plainly if life is None else life.greet_plainly)
     wires = Wires(url, name, greet_plainly, CONNECT_S, guard.tls)
-    slot = slot_of(url, home) if node is None and url.hosts else None
+    slot = slot_of(url, home) if node is None and url.hosts and not url.gateway else None
+    if url.gateway:
+        from anabranch.queue.tunnel.client import open_tunnel  # aiohttp is slow to import
+
+        opening = partial(open_tunnel, url.gateway + url.route)
+        pool.connection_class = tunneled(pool.connection_class, opening)
+        wires.derive(lambda kind: tunneled_blocking(kind, opening))
     if slot is not None:
         pool.connection_class = following(pool.connection_class, slot, guard.wrap(_greet))
-        wires.follow(slot, lambda kind: following_plainly(kind, slot))
+        wires.derive(lambda kind: following_plainly(kind, slot))
+        slot.follow(wires)
     clone = partial(connect, url, name=name, retries=retries, connections=connections)
     return RunClient(pool, url, wires, slot, guard, clone)
 

@@ -1,12 +1,17 @@
-"""All uses of redis-py's private attributes: socket access, and a size limit for untrusted stream replies."""
+"""All uses of redis-py's private attributes: socket access, tunnels, and a size limit for untrusted replies."""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
 from typing import Any
 
 from redis.asyncio.connection import DefaultParser
 
 from anabranch.errors import ReplyTooLong
+from anabranch.queue.client.url import Address
 
 
 def socket_of(connection: Any) -> Any:
@@ -17,6 +22,39 @@ def socket_of(connection: Any) -> Any:
 def tls_of(connection: Any) -> Any:
     """Return an asyncio connection's `ssl.SSLObject`."""
     return connection._writer.get_extra_info("ssl_object")
+
+
+def tunneled(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> type[Any]:
+    """Derive an asyncio connection class that opens a new tunnel whenever it connects."""
+
+    class Tunneled(kind):  # type: ignore[misc]
+        async def _connect(self) -> None:
+            with _redirected(self, await asyncio.wrap_future(open_tunnel())):
+                await super()._connect()
+
+    return Tunneled
+
+
+def tunneled_blocking(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> type[Any]:
+    """Like `tunneled`, for blocking connections."""
+
+    class Tunneled(kind):  # type: ignore[misc]
+        def _connect(self) -> Any:
+            with _redirected(self, open_tunnel().result()):
+                return super()._connect()
+
+    return Tunneled
+
+
+@contextmanager
+def _redirected(connection: Any, address: Address) -> Iterator[None]:
+    """Change the address only while connecting, so that error messages name the public one."""
+    public = connection.host, connection.port
+    connection.host, connection.port = address
+    try:
+        yield
+    finally:
+        connection.host, connection.port = public
 
 
 class _Metered:

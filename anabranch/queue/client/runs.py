@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -90,6 +90,11 @@ async def remove_payloads(redis: Redis, keys: Keys) -> None:
     for prefix in keys.blobs:
         async for names in _names(redis, prefix):
             await unlink(redis, names)
+
+
+async def remove_shared_data(redis: Redis, keys: Keys, keep: Collection[str] = ()) -> None:
+    async for names in _names(redis, keys.shared_data):
+        await unlink(redis, [name for name in names if name.decode() not in keep])
 
 
 async def remove_run(redis: Redis, keys: Keys) -> None:

@@ -25,6 +25,9 @@ _OPTION = re.compile(r"(?<=[?&])([^=&]*)=[^&]*")
 _START = re.compile(r"[a-z]+:/*|", re.IGNORECASE)  # a scheme, also one that is misspelt or missing
 _SEVERAL = re.compile(r"(rediss?://(?:[^/?#]*@)?[^/?#,@]+),([^/?#@]*)(?=[/?#]|$)")  # a password may have a comma, too
 
+_WEB_PORTS = {"ws": 80, "wss": 443}
+TUNNEL_PATHS = ("/tunnel/queue", "/tunnel/payloads")  # the gateway's routes to the main and the payload server
+
 Address = tuple[str, int]
 
 
@@ -38,6 +41,8 @@ class RunUrl:
     max_download: str = ""
     cert: str = ""  # pinned SHA-256 of the server's certificate; empty: use the `ssl_…` options
     others: str = ""  # fallback cluster nodes, as `host:port,…`
+    gateway: str = ""  # `ws[s]://host[:port][/path]` if connections are tunneled
+    route: str = TUNNEL_PATHS[0]  # selects a server behind the gateway
 
     @classmethod
     def parse(cls, text: str) -> RunUrl:
@@ -54,9 +59,9 @@ class RunUrl:
             parts = urlsplit(text)
         except ValueError as error:  # an unclosed [ of an IPv6 address
             raise UrlError(f"{_redact(text)!r}: {error}; expected {_FORM}") from None
-        if parts.scheme not in {"redis", "rediss", "unix"}:
+        if parts.scheme not in {"redis", "rediss", "unix", *_WEB_PORTS}:
             raise UrlError(
-                f"{_redact(text)!r}: scheme {parts.scheme!r} is not redis, rediss or unix; expected {_FORM}"
+                f"{_redact(text)!r}: scheme {parts.scheme!r} is not redis, rediss, ws, wss or unix; expected {_FORM}"
             )
         if "@" in parts.query + parts.fragment or ("@" in parts.path and parts.scheme != "unix"):
             raise UrlError(f"{_redact(text)!r}: write / as %2F, ? as %3F and # as %23 in a password")
@@ -79,8 +84,14 @@ class RunUrl:
         if not re.fullmatch(ID_PATTERN, run):
             raise UrlError(f"run={run!r}: a run's name is {ID_ALLOWED}")
         limits.append(cert := options.pop("cert", "").lower())
-        if cert and not (parts.scheme == "rediss" and re.fullmatch("[0-9a-f]{64}", cert)):
-            raise UrlError(f"cert={cert!r}: 64 hexadecimal digits, in a URL with rediss://; copy the whole line")
+        _check_cert(cert, parts.scheme)
+        if parts.scheme in _WEB_PORTS:
+            if options:
+                raise UrlError(f"{_redact(text)!r}: {min(options)} does not apply to {parts.scheme}://; remove it")
+            _check_network(parts.hostname, "", text)
+            gateway = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/')}"
+            direct = cls(f"rediss://{parts.netloc}/0", run, *limits)
+            return replace(direct.at((parts.hostname or "", parts.port or _WEB_PORTS[parts.scheme])), gateway=gateway)
         if parts.scheme == "unix":
             if not parts.path:
                 raise UrlError(f"{_redact(text)!r}: no socket path; expected {_FORM}")
@@ -96,7 +107,10 @@ class RunUrl:
         limits = "".join(f"&{name}={quote(value)}" for name in _LIMITS if (value := getattr(self, name)))
         cert = f"&cert={self.cert}" if self.cert else ""
         server = self.server
-        if self.others:
+        if self.gateway:
+            user, at, _ = urlsplit(server).netloc.rpartition("@")
+            server = self.gateway.replace("://", f"://{user}{at}", 1) + "/"
+        elif self.others:
             parts = urlsplit(server)
             server = urlunsplit(parts._replace(netloc=f"{parts.netloc},{self.others}"))
         return f"{server}{'&' if '?' in server else '?'}run={quote(self.run)}{limits}{cert}"
@@ -114,6 +128,10 @@ class RunUrl:
         parts, host = urlsplit(self.server), f"[{node[0]}]" if ":" in node[0] else node[0]
         user, at, _ = parts.netloc.rpartition("@")
         return replace(self, server=urlunsplit(parts._replace(netloc=f"{user}{at}{host}:{node[1]}")), others="")
+
+    def published(self, public_url: str, cert: str) -> RunUrl:
+        """Return the URL that reaches this run through a gateway at an HTTP or HTTPS address."""
+        return RunUrl.parse(str(replace(self, gateway=public_url.replace("http", "ws", 1), cert=cert)))
 
     @property
     def invitation(self) -> Invitation | None:
@@ -147,10 +165,12 @@ class RunUrl:
         parts = urlsplit(self.server)
         if not address.isdecimal():
             other = RunUrl.parse(address)
-            other = replace(self, server=other.server, cert=other.cert, others=other.others)
+            other = replace(self, server=other.server, cert=other.cert, others=other.others, gateway=other.gateway)
             if self.invitation is None or "@" in urlsplit(other.server).netloc:
                 return other
             return other.with_user(unquote(parts.username or ""), unquote(parts.password or ""))
+        if self.gateway:
+            return replace(self, route=TUNNEL_PATHS[1])
         if not parts.hostname:
             raise UrlError(f"{address}: a port needs a host, and {self.redacted} has none; give a whole URL")
         place = re.sub(r"(:\d+)?$", f":{address}", parts.netloc, count=1)
@@ -230,6 +250,14 @@ def _check_rate(name: str, rate: str) -> None:
         _ = values.bytes_per_s(rate) if rate else None
     except ValueError as error:
         raise UrlError(f"{name}={rate!r}: {error}") from None
+
+
+def _check_cert(cert: str, scheme: str) -> None:
+    """Validate the pinned digest. A tunnel requires one, because the proxy could otherwise read everything."""
+    if scheme in _WEB_PORTS or cert:
+        encrypted = scheme if scheme in _WEB_PORTS else "rediss"
+        if scheme != encrypted or not re.fullmatch("[0-9a-f]{64}", cert):
+            raise UrlError(f"cert={cert!r}: 64 hexadecimal digits, in a URL with {encrypted}://; copy the whole line")
 
 
 def _check_network(host: str | None, path: str, text: str) -> None:

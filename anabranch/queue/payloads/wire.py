@@ -22,7 +22,6 @@ import redis
 from redis.exceptions import RedisError
 
 from anabranch._util.loops import in_daemon_thread
-from anabranch.queue.client.cluster import Slot
 from anabranch.queue.client.internals import socket_of
 from anabranch.queue.client.url import Address, RunUrl, bytes_per_s
 
@@ -103,10 +102,9 @@ class Wires:
         self._slots = asyncio.Semaphore(WIRES)
         self._closed = False
 
-    def follow(self, slot: Slot, following: Callable[[type[Any]], type[Any]]) -> None:
-        """Connections go to the node of a cluster that has the run."""
-        self._pool.connection_class = following(self._pool.connection_class)
-        slot.follow(self)
+    def derive(self, subclass: Callable[[type[Any]], type[Any]]) -> None:
+        """Replace the connection class, to route connections to a cluster node or through a tunnel."""
+        self._pool.connection_class = subclass(self._pool.connection_class)
 
     def share_line(self, other: Wires) -> None:
         """Share the rate limits of `other`."""

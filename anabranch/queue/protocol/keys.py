@@ -21,6 +21,8 @@ one slot of a Redis Cluster), s is the shard. Type and content of each:
 | `merger:<name>` | stream, trimmed, TTL | leader | requests to that merger |
 | `knock` | pub/sub channel | joiners | the name of a member with a pending registration |
 | `blob:<owner>:<id>:<n>` | string | owner | one chunk of a payload |
+| `blob:_data:manifest` | string | `anabranch share` | JSON: the shared archives (`shared_data.py`) |
+| `blob:_data:<digest>` | string | `anabranch share` | one chunk of an archive |
 
 On a cluster, large payloads use other slots (`anabranch:{run/<home>}:`). The payload's id encodes its slot.
 
@@ -88,6 +90,11 @@ class Keys:
         self.control = self.prefix + "control"
         self.knock = self.prefix + "knock"
         self.mergers = self.prefix + "mergers"
+        self.shared_data = f"{self.prefix}blob:{SYNCHRONIZER}data:"  # Every invitation can read blobs.
+        self.data_manifest = self.shared_data + "manifest"
+
+    def data_chunk(self, digest: str) -> str:
+        return self.shared_data + digest
 
     def contributions(self, worker: str) -> str:
         return f"{self.prefix}contributions:{worker}"

@@ -108,7 +108,14 @@ def _made() -> bytes:
     return secret + builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
-def _listen(host: str, port: int) -> socket.socket:
+def server_context(folder: Path) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.load_cert_chain(folder / CERTIFICATE)
+    return context
+
+
+def listen(host: str, port: int) -> socket.socket:
     """Listen with keepalive, which connections inherit on Linux, so that a sleeping laptop leaks no sockets."""
     both = host == "::" and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -126,14 +133,12 @@ def _listen(host: str, port: int) -> socket.socket:
 
 
 async def _serve(folder: Path, host: str, places: list[tuple[int, int]]) -> None:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.load_cert_chain(folder / CERTIFICATE)
+    context = server_context(folder)
     loop, ports = asyncio.get_running_loop(), []
     loop.set_exception_handler(lambda *_: None)  # ignore clients that do not speak TLS
     async with AsyncExitStack() as stack:
         for port, server in places:
-            sock = _listen(host, port)
+            sock = listen(host, port)
             ports.append(sock.getsockname()[1])
 
             def passing(server: int = server) -> _Outer:

@@ -22,16 +22,12 @@ def locate(name: str, config: str, split: str, max_bytes: int) -> Path:
     place = folder(name)
     if place.is_file() and (config or split):
         raise UsageError(f"{place} is a single file without the config or split {config or split!r}: name its folder")
-    saved = (place / "dataset_dict.json").is_file() or (
-        (place / "state.json").is_file() and any(place.glob("*.arrow"))
-    )
-    local = place.is_dir() and (config or split or saved or _declares_configs(place / "README.md"))
-    remote = HUB_NAME.fullmatch(name) and not place.exists() and place.suffix.lower() not in RECORDS | TEXT_SUFFIXES
-    if not local and not remote:
+    local = place.is_dir() and (config or split or is_repository(place))
+    if not local and not is_on_hub(name):
         return place
     try:
         datasets = import_module("datasets")
-        if saved:
+        if _is_saved(place):
             found = datasets.load_from_disk(str(place))
             found = found[split or "train"] if split or isinstance(found, dict) else found
         else:
@@ -43,6 +39,25 @@ def locate(name: str, config: str, split: str, max_bytes: int) -> Path:
             f"the dataset {name} {what} (task.options.data_config = {config!r}, split {split or 'train'!r}): "
             f"{type(error).__name__}: {' '.join(str(error.__cause__ or error).split()):.400}"
         ) from error
+
+
+def is_on_hub(name: str) -> bool:
+    """Whether the name has the form owner/name and is not a local path."""
+    place = folder(name)
+    return (
+        bool(HUB_NAME.fullmatch(name)) and not place.exists() and place.suffix.lower() not in RECORDS | TEXT_SUFFIXES
+    )
+
+
+def is_repository(place: Path) -> bool:
+    """Whether a folder can only be read with `datasets`."""
+    return _is_saved(place) or _declares_configs(place / "README.md")
+
+
+def _is_saved(place: Path) -> bool:
+    return (place / "dataset_dict.json").is_file() or (
+        (place / "state.json").is_file() and any(place.glob("*.arrow"))
+    )
 
 
 def _declares_configs(card: Path) -> bool:

@@ -16,7 +16,7 @@ from threading import Condition
 import numpy as np
 
 from anabranch._util.shuffle import Indices, item_order
-from anabranch.errors import UsageError
+from anabranch.errors import DatasetMismatch
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import Lease
 from anabranch.workers.member.ledger import Ledger
@@ -128,14 +128,14 @@ class DataFeed:
             return self.exhausted and not self._open
 
     def next(self, count: int, timeout_s: float) -> Items | None:
-        """Take up to `count` items of one epoch, or None on timeout. Raises `UsageError` for a dataset mismatch."""
+        """Take up to `count` items of one epoch, or None on timeout. Raises `DatasetMismatch`."""
         with self._changed:
             self._measure()
             self._batch = count
             if not self._open and not self._refused:
                 self._changed.wait(timeout_s)
             if self._refused:
-                raise UsageError(self._refused)
+                raise DatasetMismatch(self._refused)
             taken: list[Indices] = []
             epoch = self._open[0].lease.epoch if self._open else 0
             while count > 0 and self._open and self._open[0].lease.epoch == epoch:

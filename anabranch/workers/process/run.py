@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from anabranch._util.loops import run_async
-from anabranch.errors import MemberRefused, UsageError
+from anabranch.errors import DatasetMismatch, MemberRefused, UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import DATASET_SIZE
 from anabranch.spec import SYNTHETIC, RunSpec
@@ -19,6 +19,7 @@ from anabranch.workers.member.client import read_run_record
 from anabranch.workers.member.metrics import exposed
 from anabranch.workers.member.registration import Identity, name_for
 from anabranch.workers.process.member_options import MemberOptions, another_task, pin_revision
+from anabranch.workers.process.prerequisites import prepare, uses_standard_library
 from anabranch.workers.process.shutdown import Ending
 from anabranch.workers.replay.trace import Diary, Noted
 from anabranch.workers.tasks.named import BUILT_IN, load_task
@@ -51,6 +52,7 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     if SYNTHETIC in (options.task, spec.task.name):
         _run_synthetic(url, options, ending, can_init=other is None)
         return
+    options = prepare(url, spec, options)
     from anabranch.workers.evaluator import measures_of
     from anabranch.workers.process.fit import memory_needed
     from anabranch.workers.process.replicas import replicate
@@ -89,6 +91,8 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
         if size is not None:
             s.log({DATASET_SIZE: size})
         source = _source(s, task, s.data_seed, batch, diary, own=options.own_data)
+        if uses_standard_library(spec, options):
+            source = _or_own_library(source, partial(_source, s, task, s.data_seed, batch, diary, own=True))
         _train(s, task, model, optimizer, source, ending, diary, lambda: schedule.rate(s.settings, s.tokens))
         s.close(ending.reason or s.stopped or "done", drain_s=ending.left_s)
     if diary is not None:
@@ -141,6 +145,20 @@ def _source(
     return session.batches(task.batches(seed, session.name))
 
 
+def _or_own_library(assigned: Iterator[Any], own: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+    """Fall back to sampling, since ranges of one Python version's standard library mean nothing in another's."""
+    try:
+        yield from assigned
+        return
+    except DatasetMismatch:
+        log.warning(
+            "the run names no data, and this Python's standard library differs from the other workers' text: "
+            "sampling it as with --own-data, which does not count towards data.epochs. Pass --data if they use "
+            "other files"
+        )
+    yield from own()
+
+
 def _train(
     session: Participation,
     task: Task,
@@ -180,13 +198,14 @@ def train_step(
 
 def run_evaluator(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     """Measure held-out loss of the global model until the run stops or `ending` is set."""
-    from anabranch.workers.evaluator import evaluate, measures_of
-    from anabranch.workers.session import Session
-
     name = name_for(url, options.name, "evaluator")
     Identity(name, options.label)
     record = read_run_record(url)
     spec, options = record.spec, pin_revision(record, options)
+    options = prepare(url, spec, options, evaluates=True)
+    from anabranch.workers.evaluator import evaluate, measures_of
+    from anabranch.workers.session import Session
+
     if hasattr(os, "nice"):
         os.nice(_NICENESS)
     task, model, device = build(spec, options)

@@ -332,6 +332,7 @@ async def test_who_was_thrown_out_is_listed_with_the_reason(browser: Browser, ru
         async with opened(browser, at) as shown:
             await shown.until("#members tr", "bad")
             await shown.page.click("#control")
+            await shown.until("#install", "pip install")
             await shown.page.fill("#token", "guessed")
             await shown.page.fill("#whom", "bad")
             await shown.page.click("[data-action=drop]")

@@ -105,7 +105,7 @@ def test_limits_of_a_line_are_part_of_the_url() -> None:
     [
         ("", "no run URL: give redis"),
         ("host:6379", "is not redis"),
-        ("http://host/0", "scheme 'http' is not redis, rediss or unix"),
+        ("http://host/0", "scheme 'http' is not redis, rediss, ws, wss or unix"),
         ("redis:///0", "no host"),
         ("redis://host/zero", "database 'zero' is not a number"),
         ("redis://host/0/1", "database '0/1' is not a number"),

@@ -77,7 +77,7 @@ async def test_nothing_is_read_of_a_member_before_the_server_takes_it(case, monk
 
 
 def test_a_port_that_is_taken_is_said_and_silent_peers_are_noticed():
-    with tls_front._listen("127.0.0.1", 0) as sock:
+    with tls_front.listen("127.0.0.1", 0) as sock:
         port = sock.getsockname()[1]
         assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
         if sys.platform == "linux":
@@ -85,7 +85,7 @@ def test_a_port_that_is_taken_is_said_and_silent_peers_are_noticed():
             found = [sock.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) for name in names]
             assert found == [SILENT_S // 2, SILENT_S // 6, 1000 * SILENT_S]
         with pytest.raises(SystemExit, match=f"cannot listen on 127.0.0.1:{port}: Address already in use"):
-            tls_front._listen("127.0.0.1", port)
+            tls_front.listen("127.0.0.1", port)
 
 
 def test_a_certificate_is_made_once_and_its_key_is_nobody_elses(tmp_path):

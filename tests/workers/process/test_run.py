@@ -27,6 +27,7 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec, TaskSpec, parse_spec
+from anabranch.workers.data.corpus import ByteCorpus
 from anabranch.workers.member.client import farewell_s
 from anabranch.workers.member.synthetic import SyntheticWorker
 from anabranch.workers.process import shutdown as ending_module
@@ -47,7 +48,7 @@ from anabranch.workers.replay.trace import read_diary
 from anabranch.workers.session import Session
 from anabranch.workers.tasks.gpt import GPTTask
 from anabranch.workers.tasks.named import load_task
-from tests.support.harness import Bench, bench, make_spec, process
+from tests.support.harness import Bench, bench, make_spec, process, shipped_spec
 from tests.support.training.tiny_task import TinyTask
 from tests.support.wait import PATIENCE_S, wait_until, wait_until_sync
 
@@ -562,3 +563,32 @@ async def test_after_a_stop_nothing_waits_for_uploads_that_will_not_end(
 
 def test_a_short_drain_is_shared_by_contributions_and_farewell() -> None:
     assert (farewell_s(10.0), farewell_s(2.0), farewell_s(0.0)) == (3.0, 1.0, 0.0)
+
+
+async def test_the_default_data_works_across_python_versions(run_url, run_name, tmp_path, monkeypatch, caplog):
+    task = {"name": "gpt", "options": {"layers": 1, "width": 8, "heads": 1, "context": 8}}
+
+    async def train(name, **options):
+        """Train on a standard library of its own, until some of the work is merged."""
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "os.py").write_text(f"version = {name!r}\n" * 2000)
+        monkeypatch.setattr("anabranch.workers.data.text_files._stdlib", lambda: tmp_path / name)
+        ending, given = Ending(), MemberOptions(name, device="cpu", task_options=options)
+        work = asyncio.create_task(asyncio.to_thread(run_worker, RunUrl.parse(run_url), given, ending))
+        try:
+            await wait_until(
+                lambda: work.done() or any(m.name == name and m.last_round for m in running.state.members.values()),
+                f"{name} contributes",
+            )
+        finally:
+            ending.reason = "enough"
+            await work
+
+    monkeypatch.setattr("anabranch.workers.tasks.gpt.load_corpus", ByteCorpus.load)  # without the cache
+    async with bench(run_url, shipped_spec(run_name, task=task)) as running:
+        await train("3.11")
+        assert "standard library differs" not in caplog.text
+        await train("3.12")
+        assert "standard library differs" in caplog.text
+        with pytest.raises(UsageError, match="every worker needs the same copy"):
+            await train("explicit", data=str(tmp_path / "explicit"))

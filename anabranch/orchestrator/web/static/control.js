@@ -11,6 +11,7 @@ async function open() {
   $("token").value = sessionStorage.getItem(KEPT) ?? "";
   text($("control-said"), "");
   $("controls").showModal();
+  showInstall();
   const answer = await fetch("api/settings").catch(() => null);
   values = answer?.ok ? await answer.json() : {};
   $("setting").replaceChildren(...Object.keys(values).map((key) => {
@@ -19,6 +20,12 @@ async function open() {
     return option;
   }));
   showValue();
+}
+
+async function showInstall() {
+  const answer = await fetch("api/install").catch(() => null);
+  const { command } = answer?.ok ? await answer.json() : {};
+  text($("install"), command ?? "The install command is not available.");
 }
 
 function showValue() {
