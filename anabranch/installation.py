@@ -21,11 +21,13 @@ _GIT_S = 5.0
 
 
 def requirements(task: TaskSpec) -> dict[str, str]:
-    """Map each optional package that the task imports to the extra that installs it."""
+    """Map each optional package that the task imports to the extra that installs it, or to "" if none does."""
     needed, options = {} if task.name == SYNTHETIC else {"torch": "worker"}, task.options
     if task.name == "hf":
         needed["transformers"] = "hf"
         needed |= {package: "hf" for package, option in (("peft", "lora"), ("trl", "chat")) if options.get(option)}
+        if options.get("load_in_4bit"):
+            needed["bitsandbytes"] = ""
         if options.get("data_config") or options.get("split"):
             needed["datasets"] = "datasets"
     if task.name in ("gpt", "hf") and str(options.get("data")).lower().endswith(".parquet"):
@@ -42,11 +44,13 @@ def check_requirements(task: TaskSpec) -> None:
 
 def install_command(task: TaskSpec) -> str:
     """Return a pip command. It always names a source, because the project is not on PyPI."""
-    names = ",".join(dict.fromkeys(requirements(task).values()))
+    needed = requirements(task)
+    names = ",".join(dict.fromkeys(filter(None, needed.values())))
+    others = "".join(f" {package}" for package, extra in needed.items() if not extra)
     extras = f"[{names}]" if names else ""
     if source := _own_source():
-        return f"pip install {shlex.quote(f'anabranch{extras} @ {source}')}"
-    return f"pip install '.{extras}'  # in a checkout of Anabranch {VERSION}"
+        return f"pip install {shlex.quote(f'anabranch{extras} @ {source}')}{others}"
+    return f"pip install '.{extras}'{others}  # in a checkout of Anabranch {VERSION}"
 
 
 @cache

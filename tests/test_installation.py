@@ -59,5 +59,5 @@ def test_a_checkout_is_named_by_its_pushed_commit(tmp_path):
 def test_all_missing_packages_are_reported_before_any_download(monkeypatch, nobody):
     monkeypatch.setattr(installation, "find_spec", lambda name: name == "torch" or None)
     spec = parse_spec({"task": {"name": "hf", "options": {"chat": True}}})
-    with pytest.raises(UsageError, match=r"^transformers, peft, trl are not installed; run: pip .*\[worker,hf\]"):
-        prepare(RunUrl.parse(nobody), spec, MemberOptions(task_options={"lora": True}))
+    with pytest.raises(UsageError, match=r"^transformers, peft, trl, bitsandbytes are not .*,hf\].* bitsandbytes"):
+        prepare(RunUrl.parse(nobody), spec, MemberOptions(task_options={"lora": True, "load_in_4bit": True}))

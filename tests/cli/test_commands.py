@@ -226,16 +226,17 @@ def test_up(monkeypatch, stand_in, spec, caplog):
     assert asked.pop() == (Path("here"), mine, "mine", replace(LED, write_budget_gb=50), "127.0.0.3", 7000, True)
     assert len(left) == 1, "a run that was stopped waits for its members"
     monkeypatch.setenv("ANABRANCH_ROUNDS__QUORUM", "5")
-    typed("up", "--dir=here", "--payloads=none")
+    typed("up", "--dir=here", "--payloads=none", "--page-host=127.0.0.1", "--checkpoints=")
     assert asked.pop()[1:] == (None, "mine", LeadOptions(drain_s=10.0), None, None, None)
     assert "ANABRANCH_ROUNDS__QUORUM: ignored, because run 'mine' exists" in caplog.text
     ends = "dead"
     assert "exited unexpectedly; its log:\nout of memory" in typed("up", "--dir=here", status=2).error
-    assert asked.pop()[3].payloads == MEMORY
+    assert asked.pop()[3].payloads == "", "the choice is remembered"
     assert len(left) == 2
     Path("there/data").mkdir(parents=True)  # as a server leaves it whose port was in use
     ends = "stopped"
     typed("up", "--dir=there")
+    assert asked[-1][3].payloads == MEMORY
     assert asked.pop()[1].rounds.quorum == 5
 
 
