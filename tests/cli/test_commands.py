@@ -218,7 +218,9 @@ def test_up(monkeypatch, stand_in, spec, caplog):
     left = stand_in("anabranch.commands.up.members_left", later())
     words = ["--dir=here", "--name=mine", *SETTINGS, "--host=127.0.0.3", "--port=7000", "--tls", *LEADS]
     job = ["--model", "--data", "--lora", "--epochs", "--learning-rate", "--patience", "--prompt"]  # test_job.py
-    printed = everything("up", *words, "--write-budget-gb=50", besides=["--print-config", *job]).out
+    printed = everything(
+        "up", *words, "--write-budget-gb=50", "--public-url=none", besides=["--print-config", "--share-data", *job]
+    ).out
     assert printed == (
         f"run directory: here\nstatus page:   http://page\njoin with:     ANABRANCH_URL='{URL}' anabranch worker\n"
     )
@@ -461,6 +463,7 @@ def test_remove(stand_in):
 
 
 def test_invitations(stand_in):
+    stand_in("anabranch.commands.invitations.preparations", later([]))
     made = stand_in(
         "anabranch.commands.invitations.invite", later((Invitation("mine", "ada"), "pass", ["it forgets"]))
     )

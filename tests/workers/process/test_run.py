@@ -166,6 +166,7 @@ def told(monkeypatch: pytest.MonkeyPatch) -> Any:
 
     record = RunRecord(make_spec("r", task={"name": TINY, "options": {}}), None)
     monkeypatch.setattr("anabranch.workers.process.run.read_run_record", lambda url: record)
+    monkeypatch.setattr("anabranch.workers.process.run.prepare", lambda url, spec, options, **_: options)
     monkeypatch.setattr("anabranch.workers.session.Session", session)
     return joining
 
