@@ -23,7 +23,7 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.settings import load_spec
 from anabranch.spec import JOB, SCHEDULE, RunSpec
 from anabranch.workers.data.records import RECORDS
-from anabranch.workers.data.repositories import HUB_NAME
+from anabranch.workers.data.repositories import is_on_hub
 
 log = logging.getLogger("anabranch.run")
 
@@ -86,8 +86,7 @@ def _as_overrides(values: dict[str, Any]) -> list[str]:
 
 
 def _check_exists(option: str, name: str) -> None:
-    path = folder(name)
-    if not path.exists() and (not HUB_NAME.fullmatch(name) or path.suffix.lower() in {*RECORDS, ".txt"}):
+    if not folder(name).exists() and not is_on_hub(name):
         raise UsageError(
             f"{option} {name}: no such file or folder, and not owner/name on the hub. "
             f"If only the workers have it, use --set {_KEYS[option[2:]]}=…"

@@ -29,8 +29,8 @@ MEMBER_ROWS, MEMBER_EVERY_S = 120, 2.0
 MEMBERS_A_SECOND = 50  # Larger runs sample each member less often.
 NAMES_KEPT = 1024  # the most recently seen
 WRITE_EVERY_S = 10.0  # history that a crash can lose
-LATELY_S = 30.0  # window for rates
-ADVANCES = 32  # window for the time remaining: with slow steps, a data range takes longer than `LATELY_S`
+LATELY_S, LATELY_STEPS = 30.0, 6  # The window for rates is the longer of the two.
+ADVANCES = 300  # changes of the progress from which the time remaining is estimated
 COUNTED = ("trained", "bytes", "worker_s")  # counted here; the other values come from the core
 _RUN_FIELD, _MEMBER_PREFIX, _NEW_PREFIX, _NEWEST_FIELD = "run", "member:", "new:", "newest"
 _NEW_SHARE = 4  # The series is rewritten once more than 1/4 of its capacity is new.
@@ -152,9 +152,10 @@ class History:
         row = [time, shown["tokens"], *self._figures(shown)]
         at = self._lately[-1][0] + passed_s if self._lately else 0.0
         self._lately.append((at, row))
-        while at - self._lately[0][0] > LATELY_S:
+        window_s = max(LATELY_S, LATELY_STEPS * (shown.get("averages", {}).get("step_s") or 0.0))
+        while at - self._lately[0][0] > window_s:
             self._lately.popleft()
-        self._note_advance(at, row[RUN.index("done")], idle=not shown["live"] or shown.get("phase") == "paused")
+        self._note_advance(at, shown.get("progress"), idle=not shown["live"] or shown.get("phase") == "paused")
         self.run.offer(row)
         if self.began is None:
             self.began = time
@@ -215,7 +216,7 @@ class History:
         ]
 
     def pace(self) -> dict[str, float | None]:
-        """Return throughput over the last `LATELY_S`. Unknown values are None."""
+        """Return the recent throughput. Unknown values are None."""
         if not self._lately:
             return {}
         (since, oldest), (until, newest) = self._lately[0], self._lately[-1]

@@ -108,6 +108,15 @@ def test_the_last_epoch_waits_for_its_evaluation_but_not_forever(outcome):
     assert told_one(msg.Stop, after).reason == "stopped: 1 of 1 epochs are done"
 
 
+def test_progress_includes_ranges_that_are_not_merged_yet():
+    bench = fleet(a=0.125)
+    bench.command("set", "data.epochs", 2)
+    lease(bench, "a", 4)
+    bench.puppets["a"].extra = {"leased": 1, "leases": [msg.Held(number=1, delivered=1, settled=0)]}
+    bench.elapse(1)
+    assert view(bench.state, bench.now)["progress"] == 1 / 32
+
+
 def test_a_long_evaluation_is_not_a_fault():
     bench = fleet(a=0.125)
     bench.puppets["a"].extra = {"evaluating": True}

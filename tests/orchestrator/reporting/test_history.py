@@ -106,9 +106,15 @@ def test_every_figure_stands_under_its_name(shown: dict[str, Any]) -> None:
 def test_a_planned_end_is_foreseen(shown: dict[str, Any]) -> None:
     found = History()
     for second in range(31):
-        data = {"ranges": 100, "epochs": 2, "done": 2 * second}
-        found.take({**grown(shown, second), "data": data}, BEGAN + second)
-    assert found.pace()["left_s"] == pytest.approx((200 - 60) / 2)
+        found.take({**grown(shown, second), "progress": second / 100}, BEGAN + second)
+    assert found.pace()["left_s"] == pytest.approx(70)
+
+
+def test_slow_steps_widen_the_window_of_rates(shown: dict[str, Any]) -> None:
+    found = History()
+    for second in range(400):  # The last of the 40 s steps ended 39 s ago.
+        found.take({**grown(shown, second // 40 * 40), "averages": {"step_s": 40.0}}, BEGAN + second)
+    assert found.pace()["merged_per_s"] == pytest.approx(10)
 
 
 def test_another_leader_goes_on_with_the_same_curves(shown: dict[str, Any]) -> None:

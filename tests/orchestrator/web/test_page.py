@@ -570,6 +570,8 @@ async def test_the_first_view_shows_the_job_and_the_second_the_rounds(browser, r
         await shown.page.get_by_role("link", name="Synchronization").click()
         await shown.page.locator("#ledger").wait_for()
         assert await shown.page.locator("#job").is_hidden()
-        bursts = "import('./static/charts.js').then((m) => m.smoothed([0, 1, 2, 3, 4], [null, 0, 8, 0, 8], 2))"
-        assert await shown.ask(bursts) == [None, 0, 4, 4, 4]
+        times = list(range(400))
+        steps = [400 * (time // 40) for time in times]  # 400 tokens every 40 s
+        rates = await shown.ask(f"import('./static/charts.js').then((charts) => charts.rates({times}, {steps}))")
+        assert set(rates[240:]) == {10}
         assert not shown.complaints

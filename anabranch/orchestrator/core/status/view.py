@@ -47,6 +47,7 @@ def view(state: State, now: float) -> dict[str, Any]:
         "samples": [dict(vars(sample)) for sample in state.scores.samples],
         **_reported(members),
         "data": _data(state),
+        "progress": _progress(state),
         "goodput": goodput.goodput(state),
         "memory": state.memory,
         "bytes_sent": state.bytes_sent,
@@ -184,6 +185,14 @@ def _serving(state: State, member: Member) -> dict[str, Any] | None:
         "requests_meanwhile": serving.requests,
         "late_meanwhile": serving.late,
     }
+
+
+def _progress(state: State) -> float | None:
+    """Return the share of `data.epochs` that workers have taken. Ranges count as done only a cycle later."""
+    if (data := state.data) is None or (epochs := state.spec.data.epochs) is None:
+        return None
+    begun = sum(lease.delivered / lease.stop for member in state.members.values() for lease in member.leases.values())
+    return min(1.0, (data.done + begun) / (data.ranges * epochs))
 
 
 def _data(state: State) -> dict[str, Any] | None:

@@ -140,35 +140,17 @@ function svg(tag, options = {}, ...children) {
   return node;
 }
 
-const SHORT = 5; // points without growth: between two merges, not a pause
+const [WINDOW_S, BURSTS] = [30, 6]; // a window spans at least this time, and this many of the usual gaps between increases
 
-/** How fast a counter grew up to each of these instants, per second. A jump after a stall was produced
- * during it, so it counts for that whole time. */
+/** A counter's growth per second, as a moving average. Slow steps deliver their tokens in bursts, so they widen the window. */
 export function rates(times, counter) {
-  const found = times.map(() => null);
-  let grown = 0; // where it grew last
-  for (let at = 1; at < times.length; at += 1) {
-    const more = counter[at] - counter[at - 1];
-    if (!(times[at] > times[at - 1]) || counter[at] == null || counter[at - 1] == null) {
-      grown = at;
-      continue;
-    }
-    found[at] = 0;
-    if (!(more > 0)) continue;
-    found[at] = more / (times[at] - times[grown]);
-    if (at - grown <= SHORT) found.fill(found[at], grown + 1, at);
-    grown = at;
-  }
-  return found;
-}
-
-/** The time-weighted mean of `values` over the last `span` before each time. */
-export function smoothed(times, values, span) {
-  return values.map((value, at) => {
+  const gains = counter.map((value, at) => Math.max(0, value - (counter[at - 1] ?? value))); // a restart resets it
+  const grew = times.filter((_, at) => gains[at] > 0);
+  const gaps = grew.slice(1).map((time, at) => time - grew[at]).sort((a, b) => a - b);
+  const span = Math.max(WINDOW_S, BURSTS * (gaps[gaps.length >> 1] ?? 0));
+  return times.map((time, at) => {
     let [sum, from] = [0, at];
-    for (; from > 0 && values[from] !== null && times[at] - times[from] < span; from -= 1) {
-      sum += values[from] * (times[from] - times[from - 1]);
-    }
-    return from === at ? value : sum / (times[at] - times[from]);
+    for (; from > 0 && time - times[from] < span; from -= 1) sum += gains[from];
+    return time > times[from] ? sum / (time - times[from]) : null;
   });
 }

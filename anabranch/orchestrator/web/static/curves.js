@@ -1,13 +1,12 @@
 // Charts of the run's history.
 
 import { fromZero, share } from "./axes.js";
-import { Lines, rates, smoothed } from "./charts.js";
+import { Lines, rates } from "./charts.js";
 import { $ } from "./dom.js";
 import { count, duration, loss, percent } from "./format.js";
 import { View } from "./views.js";
 
 const EVERY_MS = 5000;
-const SMOOTH_S = 30; // as for the headline figure: slow steps deliver their tokens in bursts
 
 const tokens = { label: "tokens merged" };
 const losses = new Lines($("losses"), [["held out", "accent"], ["workers' own", "muted", "thin"]], loss, count, tokens);
@@ -33,7 +32,7 @@ function draw({ run, heldout }) {
   const after = run.time.map((time) => time - run.time[0]);
   losses.draw([heldout.map(([at]) => at), heldout.map(([, value]) => value)], [run.tokens, run.loss]);
   $("losses-empty").hidden = !$("losses").hidden;
-  speed.draw(...[run.tokens, run.trained].map((counter) => [after, smoothed(after, rates(after, counter), SMOOTH_S)]));
+  speed.draw(...[run.tokens, run.trained].map((counter) => [after, rates(after, counter)]));
   workers.draw([after, run.participating], [after, run.live]);
   useful.draw([after, run.goodput]);
 }

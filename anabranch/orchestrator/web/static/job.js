@@ -10,14 +10,14 @@ export function drawJob(s) {
   drawCheckpoints(s.checkpoints ?? [], s.export);
 }
 
-function drawFigures({ data, pace, phase, tokens, learning_rate: rate, logged }) {
-  const done = data?.epochs ? Math.min(1, data.done / (data.ranges * data.epochs)) : null;
-  const epoch = data && Math.min(Math.floor(data.done / data.ranges) + 1, data.epochs ?? Infinity);
+function drawFigures({ data, progress, pace, phase, tokens, learning_rate: rate, logged }) {
+  const done = progress ?? null;
+  const epoch = data && Math.min(Math.floor(done === null ? data.done / data.ranges : done * data.epochs) + 1, data.epochs ?? Infinity);
   const left = phase === "stopped" || !pace.left_s ? "–" : duration(pace.left_s);
   const figures = [
     done === null ? ["Progress", count(tokens), `tokens${data ? `, epoch ${whole(epoch)}` : ""}`]
       : ["Progress", percent(done), `epoch ${whole(epoch)} of ${whole(data.epochs)}`],
-    ["Time remaining", left, done === null ? "no end is set" : "at the recent pace"],
+    ["Time remaining", left, done === null ? "no end is known" : ""],
     ["Learning rate", rate ? rate.toExponential(2) : "–", ""],
     ...Object.entries(logged ?? {}).map(([name, value]) => [name, loss(value), "mean over members"]),
   ];

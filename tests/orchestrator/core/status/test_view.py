@@ -88,7 +88,7 @@ def test_a_picture_has_every_figure(bench: Bench) -> None:
             },
         ],
         "departed": [], "earlier": [], "live": 2, "participating": 2, "heldout": [[100, 2.25]], "data": None,
-        "samples": [], "learning_rate": None, "logged": {"accuracy": 0.5},
+        "progress": None, "samples": [], "learning_rate": None, "logged": {"accuracy": 0.5},
         "goodput": shown["goodput"], "memory": 0.0, "bytes_sent": 400,
     }  # fmt: skip
 
@@ -133,11 +133,10 @@ def test_prometheus_is_told_the_same(bench: Bench) -> None:
 
 def test_how_fast_a_run_goes(bench: Bench) -> None:
     shown, history = view(bench.state, bench.now), History()
-    data = {"ranges": 10, "epochs": 2}
-    history.take({**shown, "data": {**data, "done": 2}}, 1.7e9)
+    history.take({**shown, "progress": 0.1}, 1.7e9)
     members = [{**member, "processed": member["processed"] + 600, "bytes_sent": 1000} for member in shown["members"]]
     rounds = {"all arrived": 4, "grace expired": 2, "abandoned": 9}
-    later = {**shown, "tokens": 1225, "members": members, "rounds": rounds, "data": {**data, "done": 7}}
+    later = {**shown, "tokens": 1225, "members": members, "rounds": rounds, "progress": 0.35}
     history.take(later, 1.7e9 + 10)
     assert history.pace() == {
         "merged_per_s": 100.0, "trained_per_s": 180.0, "rounds_per_min": 30.0, "bytes_per_s": 260.0, "trained": 1800,
