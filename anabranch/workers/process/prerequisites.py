@@ -44,9 +44,10 @@ def local_data(task: TaskSpec, key: str = "data") -> str:
 
 
 def uses_standard_library(spec: RunSpec, options: MemberOptions) -> bool:
-    """Whether the member trains on the default data, which differs between Python versions."""
+    """Whether the member runs the default task on its default data, which differs between Python versions. A
+    fine-tuning worker without data has more likely forgotten `--data`, and must be refused."""
     task = _local_task(spec, options)
-    return task.name in BUILT_IN and not _named(task, "data")
+    return task.name == "gpt" and not _named(task, "data")
 
 
 def _named(task: TaskSpec, key: str) -> str:

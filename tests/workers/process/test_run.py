@@ -32,6 +32,7 @@ from anabranch.workers.member.client import farewell_s
 from anabranch.workers.member.synthetic import SyntheticWorker
 from anabranch.workers.process import shutdown as ending_module
 from anabranch.workers.process.member_options import MemberOptions, another_task
+from anabranch.workers.process.prerequisites import uses_standard_library
 from anabranch.workers.process.run import (
     _batch,
     _dataset_size,
@@ -564,6 +565,10 @@ async def test_after_a_stop_nothing_waits_for_uploads_that_will_not_end(
 
 def test_a_short_drain_is_shared_by_contributions_and_farewell() -> None:
     assert (farewell_s(10.0), farewell_s(2.0), farewell_s(0.0)) == (3.0, 1.0, 0.0)
+
+
+def test_a_fine_tuning_worker_never_falls_back_to_the_standard_library():
+    assert not uses_standard_library(parse_spec({"task": HF_RUN}), MemberOptions())
 
 
 async def test_the_default_data_works_across_python_versions(run_url, run_name, tmp_path, monkeypatch, caplog):
