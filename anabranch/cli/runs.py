@@ -192,6 +192,7 @@ async def _keep_up(
 ) -> None:
     """Run until a signal arrives or the run stops. Raises `ServerError` if the embedded server exits."""
     from anabranch.commands import job
+    from anabranch.commands.remembered import remember
     from anabranch.commands.up import bring_up, members_left
 
     ending = asyncio.Event()
@@ -199,7 +200,12 @@ async def _keep_up(
         async with bring_up(directory, settings, name, options, host, port, tls) as running:
             # Print the join command only after the run exists on the server.
             await _first_of(ending, running.synchronizer.known, running.task, running.supervisor)
-            await _announce(directory, options, running, share_data=share_data)
+            if share_data:
+                await _share(running, ending)
+            _print_addresses(directory, options, running)
+            await _first_of(ending, running.synchronizer.loaded, running.task, running.supervisor)
+            if running.synchronizer.loaded.is_set():  # Options that prevent a start are not kept.
+                remember(directory, options)
             async with job.applying(directory, running.synchronizer, running.url, settings):
                 await _first_of(ending, running.synchronizer.stopped, running.task, running.supervisor)
             if running.synchronizer.stopped.is_set():
@@ -211,18 +217,18 @@ async def _keep_up(
                 raise ServerError(f"the embedded server exited unexpectedly; its log:\n{running.server.log_tail()}")
 
 
-async def _announce(directory: Path, options: LeadOptions, running: Up, *, share_data: bool) -> None:
-    """Finish a start, and print its addresses."""
+async def _share(running: Up, ending: asyncio.Event) -> None:
+    from anabranch.commands.sharing import share
+
+    await _first_of(ending, running.synchronizer.loaded, running.task, running.supervisor)
+    if (core := running.synchronizer.core) is not None:
+        for line in await share(running.url, task=core.state.spec.task):
+            logging.getLogger("anabranch.run").info("%s", line)
+
+
+def _print_addresses(directory: Path, options: LeadOptions, running: Up) -> None:
     from anabranch.commands.publishing import public_page
-    from anabranch.commands.remembered import remember
 
-    if running.synchronizer.known.is_set():
-        remember(directory, options)
-        if share_data:
-            from anabranch.commands.sharing import share
-
-            for line in await share(running.url):
-                logging.getLogger("anabranch.run").info("%s", line)
     typer.echo(f"run directory: {directory}\nstatus page:   {running.page}")
     typer.echo(f"join with:     {join_line(joining_url(directory))}")
     if options.page is not None and options.page.public_url:

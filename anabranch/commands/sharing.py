@@ -28,11 +28,12 @@ if TYPE_CHECKING:
 _BY_HAND = "copy it to the workers and pass --data there"
 
 
-async def share(url: RunUrl, data: Path | None = None) -> list[str]:
-    """Upload the data, replacing any earlier copy, and describe the result. `data` is its path on this machine."""
+async def share(url: RunUrl, data: Path | None = None, task: TaskSpec | None = None) -> list[str]:
+    """Upload the data, replacing any earlier copy, and describe the result. `data` is its path on this machine.
+    `up` passes its `task`, because the server may not have the run's definition yet."""
     keys, manifest, lines = Keys(url.run), dict[str, Archive](), []
     async with operator(url) as redis:
-        task = await _task(redis, url)
+        task = task or await _task(redis, url)
         places = _places(task, data)
         selected = {key: await asyncio.to_thread(_select, task, key, place) for key, place in places.items()}
         for key, files in selected.items():

@@ -198,7 +198,7 @@ def running(ends, dead=None):
     if ends == "stopped":
         stopped.set()
     return SimpleNamespace(
-        synchronizer=SimpleNamespace(stopped=stopped, known=known, loaded=asyncio.Event(), checkpoints=None),
+        synchronizer=SimpleNamespace(stopped=stopped, known=known, loaded=known, checkpoints=None),
         url=URL, task=asyncio.Future(), page="http://page",
         supervisor=supervisor, server=SimpleNamespace(log_tail=lambda: "out of memory"),
     )  # fmt: skip

@@ -11,6 +11,7 @@ import pytest
 from anabranch.commands import sharing
 from anabranch.commands.invitations import preparations
 from anabranch.errors import BlobCorrupt, BlobMissing, CommandRefused, UsageError
+from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.shared_data import CHUNK_BYTES, read_manifest
 from anabranch.spec import TaskSpec, parse_spec
@@ -18,6 +19,7 @@ from anabranch.workers.data import download
 from anabranch.workers.process.member_options import MemberOptions
 from anabranch.workers.process.prerequisites import prepare
 from tests.support.network.secured_runs import connected, invited, open_run
+from tests.support.wait import wait_until
 
 KEYS = Keys("run")
 TASK = {"name": "gpt", "options": {"data": "on-the-host"}}
@@ -36,6 +38,8 @@ def text(tmp_path, monkeypatch):
 @asynccontextmanager
 async def hosted(text):
     async with open_run(text.parent / "run", payloads="", task=TASK) as running:
+        async with connected(running.url) as redis:
+            await wait_until(lambda: redis.exists(KEYS.spec), "the definition is stored")
         yield running.url, await invited(running.url, "guest")
 
 
@@ -92,6 +96,12 @@ async def test_a_download_is_verified_resumed_and_cached(text):
         await redis.delete(second, last)
         assert await data_of(guest) == place
         assert contents(place / "sub") == contents(text / "sub")
+
+
+async def test_up_can_share_before_the_definition_is_stored(text, server_factory):
+    url = RunUrl.parse(server_factory().url)
+    await sharing.share(url, text / "a.txt", TaskSpec(**TASK))
+    assert (await data_of(url)).read_text() == "text"
 
 
 async def test_a_worker_cannot_change_the_shared_data(text):

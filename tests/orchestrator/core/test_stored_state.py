@@ -297,6 +297,7 @@ def a_state() -> State:
         usual_batch=100.0,
         usual_step_s=0.125,
         init_reading=True,
+        init_requests={1: 2.0},
         orphaned=True,
         paused=True,
         paused_for="a measurement",
@@ -429,6 +430,7 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
         (
             stored_state.STATE_NOT_STORED,
             "spec nonce revision members init_given init_reading orphaned due_at memory full unsaved draining "
+            "init_requests "
             "evaluating "
             "changed removed unmarked committing unmerged_since failure joiners",
         ),
