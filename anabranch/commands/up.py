@@ -209,7 +209,7 @@ async def lead(
     spec: RunSpec | None,
     directory: RunDirectory | None,
     options: LeadOptions,
-    serve: ServePage = serve_page,
+    serve: ServePage | None = None,
 ) -> AsyncIterator[Led]:
     """Run the synchronizer and status page against an existing server."""
     sinks = [parse_sink(text) for text in options.sinks]
@@ -227,7 +227,7 @@ async def lead(
                 if directory is not None:  # default to the previous port
                     port = page.port or directory.stored_port("page-port") or 0
                     page = replace(page, port=port, token=directory.secret("token"))
-                address = await stack.enter_async_context(serve(synchronizer, page))
+                address = await stack.enter_async_context((serve or serve_page)(synchronizer, page))
                 if directory is not None:
                     directory.write("page-port", str(urlsplit(address).port))
             shown = partial(picture, synchronizer)
