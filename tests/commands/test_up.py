@@ -467,7 +467,7 @@ def test_a_machine_of_a_thirtieth_of_the_speed_counts(tmp_path: Path) -> None:
 def test_the_advice_to_measure_works_as_it_is_printed(tmp_path: Path) -> None:
     tiny = [f"--set=task.options.{size}" for size in ("layers=1", "width=32", "batch=1", "context=16")]
     with (
-        up(tmp_path / "run", *tiny) as mine,
+        up(tmp_path / "run", *tiny, "--set=evaluation.by=evaluators") as mine,
         process("worker", "--name", "w", environment={"ANABRANCH_URL": mine.url}),
     ):
         advice: list[str] = []
