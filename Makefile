@@ -51,13 +51,18 @@ test-slow: $(STAMP)  ## slow tests, including every command in the manual
 
 test-all: test test-slow  ## quick and slow tests
 
-test-oldest: $(STAMP) $(TOOLS)/bin/uv  ## core tests with the oldest dependencies that pyproject.toml allows
-	$(BIN)/python -m tests.support.tools --install
-	$(TOOLS)/bin/uv pip compile --quiet --no-header --resolution lowest-direct -o $(OLDEST).txt pyproject.toml
+# The two ignored files need transformers and a browser.
+test-oldest: $(TOOLS)/bin/uv  ## core tests with the oldest dependencies that pyproject.toml allows
+	rm -f $(OLDEST).txt  # uv would keep its versions
+	$(TOOLS)/bin/uv pip compile --quiet --no-header --resolution lowest-direct --extra worker -o $(OLDEST).txt pyproject.toml
 	$(PYTHON) -m venv --clear $(OLDEST)
-	$(OLDEST)/bin/pip install --quiet -r $(OLDEST).txt $$(grep -E '^(torch|pyyaml|hypothesis|pytest.*)==' constraints.txt)
+	$(TOOLS)/bin/uv pip install --quiet --python $(OLDEST)/bin/python -r $(OLDEST).txt \
+	  $$(grep -E '^(PyYAML|jsonschema|psutil|hypothesis|pytest.*)==' constraints.txt)
+	$(OLDEST)/bin/python -m tests.support.tools --install
 	PYTHONPATH=$(CURDIR) $(OLDEST)/bin/python -m pytest $(PYTEST) -m 'not slow and not soak' \
-	  tests/queue tests/merge tests/orchestrator tests/fundamentals tests/security tests/cli/test_cli.py tests/test_spec.py
+	  tests/queue tests/merge tests/orchestrator tests/fundamentals tests/security tests/cli/test_cli.py tests/test_spec.py \
+	  tests/workers/distributed tests/workers/model tests/workers/test_session.py tests/workers/process/test_fit.py \
+	  --ignore tests/workers/model/test_hidden_matrices.py --ignore tests/orchestrator/web/test_page.py
 
 audit: $(TOOLS)/bin/uv  ## check the pinned dependencies for vulnerabilities (needs pypi.org)
 	$(TOOLS)/bin/pip-audit --strict --disable-pip --no-deps -r constraints.txt

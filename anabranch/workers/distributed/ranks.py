@@ -41,7 +41,7 @@ class Ranks:
     """One rank's view of the group. All methods except `send` and `receive` are collective."""
 
     def __init__(self, group: dist.ProcessGroup | None) -> None:
-        numbers = dist.get_process_group_ranks(group)
+        numbers = dist.get_process_group_ranks(group or dist.group.WORLD)
         self.rank, self.size = dist.get_rank(group), len(numbers)
         self.first = numbers[0]  # global rank of the group's rank 0
         self.group = group_beside(numbers)

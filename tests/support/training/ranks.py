@@ -561,6 +561,8 @@ def miscounts(url: str, rank: int) -> Result:
 def serve(file: str, rank: int, size: int) -> None:
     """Play what is asked for on standard input."""
     torch.set_num_threads(1)
+    if not hasattr(torch.cpu.Stream, "record_event"):  # FSDP2 needs these, which only GPUs have in torch 2.6.
+        torch.cpu.Stream.record_event = torch.cpu.Stream.wait_event = lambda *_: None
     dist.init_process_group("gloo", init_method=f"file://{file}", rank=rank, world_size=size)
     known = (
         train, skip, give, give_again, join, adopt_shares, muon_steps, leave, join_sharded, evaluate, own_batches,
