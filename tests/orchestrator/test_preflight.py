@@ -260,8 +260,7 @@ async def test_no_room_for_another_client(
     async with bench(f"{server_factory().url}?run={run_name}", busy(run_name)) as run:
         run.add("w", QUICK)
         await run.reach(1)
-        info: Any = await run.redis.info("clients")
-        await run.redis.config_set("maxclients", info["connected_clients"])
+        await run.redis.config_set("maxclients", 1)  # The current count could fall before the next check.
         await said_in_time(run, "the server accepts no more clients (maxclients", to_operators=False)
         await run.redis.config_set("maxclients", 10000)
         await well_again(run)

@@ -171,17 +171,17 @@ async def test_curves_are_read_by_pointer_and_by_keys(browser: Browser, run_url:
         await says("speed", "after 60.0 s", "merged 100", "trained 200")
         await says("losses", "tokens merged 60.0 k")
         await plot.blur()
-        await says("useful", "after 10 min", "goodput 100 %")
+        await says("speed", "after 10 min", "merged 100")
 
         box = await page.locator("#speed .plot").bounding_box()
         assert box is not None
         left, right, high = box["x"] + 56, box["x"] + box["width"] - 24, box["y"] + 50
         await page.mouse.move(left + 0.31 * (right - left), high)
-        await says("useful", "after 3 min", "goodput 30 %")
+        await says("workers", "after 3 min", "participating 2")
         await page.mouse.down()
         await page.mouse.move(left + 0.58 * (right - left), high)
         await page.mouse.up()
-        marks = "#useful .grid-lines text"
+        marks = "#workers .grid-lines text[text-anchor=middle]"
         assert [line for line in await shown.rows(marks) if "min" in line][::3] == ["3 min", "6 min"]
         await page.locator("#workers button", has_text="show all").click()
         assert "0" in await shown.rows(marks)
@@ -189,6 +189,8 @@ async def test_curves_are_read_by_pointer_and_by_keys(browser: Browser, run_url:
         assert (await shown.rows(heights))[-1] == "4"
         await page.locator("#workers button", has_text="live").click()
         assert (await shown.rows(heights))[-1] == "3"
+        await page.get_by_role("link", name="Synchronization").click()
+        await shown.until("#useful .values li", "goodput 100 %")
         assert shown.complaints == []
 
 
