@@ -125,6 +125,7 @@ def test_worker(stand_in, ending):
         "--batch=auto", "--offload-base", "--own-data", "--warm-start", "--max-upload=20Mbit",
         "--max-download=30Mbit", "--model=m", "--data=d", "--column=c", "--lora", "--drain-s=4min", "--spot=gcp=http://127.0.0.1:0",
         "--on-notice=bye", "--diary=diaries", "--serving=http://127.0.0.1:0/m", "--serving-metrics=tgi",
+        "--dtype=float16", "--4bit", "--gradient-checkpointing", "--micro-batch-tokens=512",
         "--slo-s=0.5", "--yield", "--metrics-port=9000", "--metrics-host=127.0.0.2", besides=["--pressure-file"],
     )  # fmt: skip
     [(where, options, end)] = ran
@@ -132,7 +133,8 @@ def test_worker(stand_in, ending):
     assert options == MemberOptions(
         name="box", label="A100", device="cpu", threads=3, duty=0.5, task="synthetic", batch="auto",
         offload_base=True, warm_start=True, own_data=True, diary=Path("diaries"),
-        task_options={"model": "m", "data": "d", "column": "c", "lora": True},
+        task_options={"model": "m", "data": "d", "column": "c", "lora": True, "dtype": "float16",
+                      "load_in_4bit": True, "gradient_checkpointing": True, "micro_batch_tokens": 512},
         serving=Source("http://127.0.0.1:0/m", "tgi", 0.5, yields=True), metrics_host="127.0.0.2", metrics_port=9000,
     )  # fmt: skip
     assert ending == [(240.0, "bye")]
@@ -154,14 +156,15 @@ def test_evaluator(stand_in, ending):
     everything(
         "evaluator", URL, "--name=eval", "--label=home", "--device=cpu", "--threads=3", "--every-s=7", "--task=hf",
         "--model=m", "--data=d", "--column=c", "--no-lora", "--prompt=def", "--samples=s.jsonl", "--temperature=0.5",
-        "--drain-s=7",
+        "--drain-s=7", "--dtype=float32", "--no-4bit",
     )  # fmt: skip
     [(where, options, _)] = ran
     assert where == WHERE
     assert options == MemberOptions(
         name="eval", label="home", device="cpu", threads=3, every_s=7.0, task="hf", prompt="def",
         samples=Path("s.jsonl"), temperature=0.5,
-        task_options={"model": "m", "data": "d", "column": "c", "lora": False},
+        task_options={"model": "m", "data": "d", "column": "c", "lora": False, "dtype": "float32",
+                      "load_in_4bit": False},
     )  # fmt: skip
     assert ending == [(7.0, None)]
 
