@@ -14,7 +14,7 @@ import threading
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
 from importlib import import_module
@@ -195,7 +195,8 @@ class HFTask:
         if enabled := bool(possible and device.type != "cpu" if wish == "auto" else wish):
             # Recent transformers have renamed the method.
             enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
-            enable({"use_reentrant": False})
+            replay = {"context_fn": _replay_mps_rng} if device.type == "mps" else {}
+            enable({"use_reentrant": False, **replay})
         return enabled
 
     @cached_property
@@ -444,6 +445,22 @@ def checksum_of(folder: Path) -> str:
         with path.open("rb") as file:
             digest.update(f"{path.name}:{hashlib.file_digest(file, 'sha256').hexdigest()}\n".encode())
     return digest.hexdigest()[:16]
+
+
+def _replay_mps_rng() -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
+    """Return contexts for a checkpointed forward pass and its recomputation that give both the same dropout masks.
+    Torch does this only for the generators of other devices."""
+    return nullcontext(), _mps_rng_at(torch.mps.get_rng_state())
+
+
+@contextmanager
+def _mps_rng_at(state: torch.Tensor) -> Iterator[None]:
+    current = torch.mps.get_rng_state()
+    torch.mps.set_rng_state(state)
+    try:
+        yield
+    finally:
+        torch.mps.set_rng_state(current)
 
 
 def _in_four_bits(dtype: torch.dtype, device: torch.device) -> dict[str, Any]:

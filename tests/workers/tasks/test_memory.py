@@ -61,6 +61,29 @@ def test_gradients_match_those_of_one_float32_pass(folder, options, passes, erro
     assert (others - gradients).norm() <= error * gradients.norm()
 
 
+def test_checkpointing_replays_dropout_on_an_apple_gpu(folder, monkeypatch):
+    """The weights stay on the CPU, and dropout draws from a generator that only `torch.mps` reaches."""
+    generator, enable = torch.Generator(), HFTask._enable_checkpointing
+    monkeypatch.setattr(torch.mps, "get_rng_state", generator.get_state)
+    monkeypatch.setattr(torch.mps, "set_rng_state", generator.set_state)
+    monkeypatch.setattr(
+        HFTask, "_enable_checkpointing", lambda task, model, _: enable(task, model, torch.device("mps"))
+    )
+    monkeypatch.setattr(
+        torch.nn.Dropout, "forward", lambda _, x: x * (torch.rand(x.shape, generator=generator) < 0.5)
+    )
+
+    def gradients(**options):
+        task = HFTask({"model": str(folder), "lora": True, "lora_dropout": 0.5, **options})
+        model = task.build_model().train()
+        torch.manual_seed(0), generator.manual_seed(1)
+        trained = [torch.nn.init.normal_(p, std=0.02) for p in model.parameters() if p.requires_grad]
+        compute_gradients(task, model, BATCH)
+        return torch.cat([parameter.grad.flatten() for parameter in trained]), generator.get_state()
+
+    torch.testing.assert_close(gradients(), gradients(gradient_checkpointing=False))
+
+
 def test_micro_batches_drop_padding():
     assert [(*part.inputs.shape, part.tokens) for part in micro_batches(BATCH, 24)] == [(2, 12, 11), (1, 5, 3)]
 
