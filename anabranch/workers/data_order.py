@@ -6,20 +6,25 @@ on an order before therefore still agree and partition it, and ranks that differ
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import logging
 import random
 from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
+from itertools import islice
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 log = logging.getLogger("anabranch.worker")
 
 SEEDS = 2**31  # numpy takes 32 bits, and callers add an epoch or a rank
+_TRIALS = 3  # seeds whose orders are compared; two may agree by chance on a tiny dataset
+_BATCHES = 32  # compared per seed
 
 
 def derive_seed(*parts: object) -> int:
@@ -55,9 +60,14 @@ def reseed(loader: object, data_seed: int) -> bool:
 
 def reseed_globals(data_seed: int) -> None:
     """Reseed the generators behind dropout, masking and augmentation."""
+    _reseed_host(data_seed)
+    torch.manual_seed(torch.initial_seed())  # This passes the seed on to the accelerators.
+
+
+def _reseed_host(data_seed: int) -> None:
     random.seed(derive_seed(random.random(), data_seed))
     np.random.seed(derive_seed(np.random.random(), data_seed))
-    torch.manual_seed(_next_seed(torch.default_generator, data_seed))
+    torch.default_generator.manual_seed(_next_seed(torch.default_generator, data_seed))
 
 
 def reseed_loader(loader: object, data_seed: int) -> bool:
@@ -69,30 +79,78 @@ def reseed_loader(loader: object, data_seed: int) -> bool:
     if isinstance(loader.dataset, IterableDataset):
         return any(_reseed_stream(stream, data_seed) for stream in _nested(loader.dataset, "dataset"))
     outer = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-    changed = [_reseed_sampler(sampler, data_seed) for sampler in _nested(outer, "batch_sampler", "sampler")]
-    return any(changed)
+    changes = _depends_on_seed(outer, loader.dataset)
+    _reseed_samplers(outer, data_seed)
+    return changes
 
 
-def _reseed_sampler(sampler: Any, data_seed: int) -> bool:
+def _depends_on_seed(sampler: Any, dataset: object) -> bool:
+    """Reseed copies of a sampler with several seeds, and compare the first batches that they yield."""
+    owned = [value for part in _samplers(sampler) for value in getattr(part, "__dict__", {}).values()]
+    data = [dataset, *(value for value in owned if isinstance(value, Dataset))]
+    orders = set()
+    try:
+        for seed in range(_TRIALS):
+            with _restored_globals():
+                trial = copy.deepcopy(sampler, {id(part): part for part in data})
+                _reseed_samplers(trial, seed)
+                _reseed_host(seed)
+                for part in _samplers(trial):
+                    if hasattr(part, "set_epoch"):  # Trainers call it, and it may overwrite the new seed.
+                        part.set_epoch(0)
+                batches = islice(trial, _BATCHES)
+                orders.add(repr([batch.tolist() if hasattr(batch, "tolist") else batch for batch in batches]))
+    except Exception as error:  # A sampler may hold anything, such as an open file.
+        log.warning("the data order cannot be verified: %s: %s", type(error).__name__, error)
+        return False
+    return len(orders) > 1
+
+
+@contextmanager
+def _restored_globals() -> Iterator[None]:
+    states = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    try:
+        yield
+    finally:
+        random.setstate(states[0])
+        np.random.set_state(states[1])
+        torch.set_rng_state(states[2])
+
+
+def _samplers(outer: object) -> Iterator[Any]:
+    return _nested(outer, "batch_sampler", "sampler", "_sampler")  # Lightning's wrapper has `_sampler`.
+
+
+def _reseed_samplers(outer: object, data_seed: int) -> None:
+    for sampler in _samplers(outer):
+        _reseed_sampler(sampler, data_seed)
+
+
+def _reseed_sampler(sampler: Any, data_seed: int) -> None:
     fields = getattr(sampler, "__dict__", {})
     if not fields.get("shuffle", True):
-        return False
-    # DistributedSampler has `seed`; Accelerate's SeedableRandomSampler has `initial_seed`.
-    names = [name for name in ("seed", "initial_seed") if isinstance(fields.get(name), int)]
-    fields.update({name: derive_seed(fields[name], data_seed) for name in names})
-    return _reseed_generator(sampler, data_seed) or bool(names)
+        return
+    for name, value in fields.items():
+        # DistributedSampler has `seed`; Accelerate's SeedableRandomSampler has `initial_seed`.
+        if type(value) is int and (name.rpartition("_")[2] == "seed" or name == "random_state"):
+            fields[name] = derive_seed(value, data_seed)
+        elif isinstance(value, np.random.Generator):
+            seed = derive_seed(value.random(), data_seed)
+            value.bit_generator.state = type(value.bit_generator)(seed).state
+        elif isinstance(value, np.random.RandomState | random.Random):
+            value.seed(derive_seed(value.random(), data_seed))
+        elif isinstance(value, torch.Generator) and name != "generator":
+            value.manual_seed(_next_seed(value, data_seed))
+    _reseed_generator(sampler, data_seed)
 
 
-def _reseed_generator(owner: Any, data_seed: int) -> bool:
+def _reseed_generator(owner: Any, data_seed: int) -> None:
     generator = getattr(owner, "generator", False)
     if generator is None:  # it would use the global generator, which resuming from a checkpoint overwrites
         seed = _next_seed(torch.default_generator, data_seed)
         owner.generator = torch.Generator(torch.get_default_device()).manual_seed(seed)
     elif isinstance(generator, torch.Generator):
         generator.manual_seed(_next_seed(generator, data_seed))
-    else:
-        return False
-    return True
 
 
 def _next_seed(generator: torch.Generator, data_seed: int) -> int:

@@ -11,7 +11,7 @@ import torch
 from accelerate import Accelerator
 from accelerate.data_loader import prepare_data_loader
 from accelerate.utils import set_seed
-from torch.utils.data import DataLoader, DistributedSampler, SubsetRandomSampler
+from torch.utils.data import DataLoader, DistributedSampler, Sampler, SubsetRandomSampler
 
 from anabranch.workers.data_order import reseed
 from tests.support.training.snippets import snippet
@@ -36,6 +36,27 @@ def order(make, data_seed, rank=0):
     return torch.cat([batch["row"] if isinstance(batch, dict) else batch for batch in loader]).tolist()
 
 
+class Own(Sampler):
+    """Draws its order with `draw(self)`, and keeps a seed whether it uses it or not."""
+
+    def __init__(self, draw, **fields):
+        vars(self).update(fields, seed=0, draw=draw)
+
+    def __iter__(self):
+        return iter([int(row) for row in self.draw(self)])
+
+
+def own(draw, **fields):
+    return DataLoader(ROWS, 4, sampler=Own(draw, **fields))
+
+
+OWN = {
+    "numpy": lambda rank: own(lambda self: self.rng.permutation(64), rng=np.random.default_rng(0)),
+    "old numpy": lambda rank: own(lambda self: self.rng.permutation(64), rng=np.random.RandomState(0)),
+    "python": lambda rank: own(lambda self: self.rng.sample(ROWS, 64), rng=random.Random(0)),
+    "torch": lambda rank: own(lambda self: torch.randperm(64, generator=self.g), g=torch.Generator()),
+    "global": lambda rank: own(lambda self: np.random.permutation(64)),
+}
 SHUFFLED = {
     "random": lambda rank: split(rank, DataLoader(ROWS, 4, shuffle=True)),
     "seedable": lambda rank: split(rank, DataLoader(ROWS, 4, shuffle=True), use_seedable_sampler=True, data_seed=1),
@@ -48,6 +69,8 @@ FIXED = {
     "distributed": lambda rank: DataLoader(ROWS, 4, sampler=DistributedSampler(ROWS, 2, rank, shuffle=False)),
     "stream": lambda rank: DataLoader(stream(), 4),
     "split of a stream": lambda rank: DataLoader(stream().shuffle(seed=1).skip(8), 4),
+    "shuffled once": lambda rank: own(lambda self: self.rows, rows=np.random.default_rng(0).permutation(64)),
+    "constant seed": lambda rank: own(lambda self: np.random.default_rng(0).permutation(64)),
     "list": lambda rank: [torch.tensor(ROWS)],
 }
 
@@ -56,6 +79,12 @@ FIXED = {
 def test_workers_differ_and_the_ranks_of_one_partition_the_data(make, caplog):
     assert order(make, 1) != order(make, 2)
     assert sorted(order(make, 1, rank=0) + order(make, 1, rank=1)) == ROWS
+    assert "identical batches" not in caplog.text
+
+
+@pytest.mark.parametrize("make", OWN.values(), ids=OWN)
+def test_a_sampler_with_its_own_generator_is_reseeded(make, caplog):
+    assert order(make, 1) == order(make, 1) != order(make, 2)
     assert "identical batches" not in caplog.text
 
 
