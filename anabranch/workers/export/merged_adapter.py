@@ -27,9 +27,7 @@ def load_adapter(base: Base, folder: Path) -> Any:
 
 
 def write_merged(out: Path, base: Base, adapted: Any, max_shard_mb: int) -> None:
-    """Write the base model with the adapter of its `PeftModel` merged in, and its tokenizer if it has one."""
-    from transformers import AutoTokenizer
-
+    """Write the base model with the adapter of its `PeftModel` merged in."""
     _untie(base.model)
     try:
         merged = adapted.merge_and_unload().to(base.dtype)  # added up in float32, and rounded once
@@ -37,13 +35,8 @@ def write_merged(out: Path, base: Base, adapted: Any, max_shard_mb: int) -> None
         raise UsageError(f"PEFT cannot merge this kind of adapter ({error!s:.200}): use --format hf") from error
     _check_loadable(merged)
     merged.save_pretrained(out, max_shard_size=f"{max_shard_mb}MB")
-    try:
-        tokenizer = AutoTokenizer.from_pretrained(base.name, revision=base.revision)
-    except (OSError, ValueError):  # there is none
-        return
-    tokenizer.save_pretrained(out)
-    if base.added_tokens and len(tokenizer) < base.added_tokens.stop:
-        log.warning("the base tokenizer lacks the added tokens: save the tokenizer used in training into the export")
+    if base.added_tokens and not base.has_tokenizer:
+        log.warning("the base tokenizer may lack the added tokens: save the tokenizer of training into the export")
 
 
 def _check_loadable(merged: Any) -> None:
@@ -58,9 +51,9 @@ def _check_loadable(merged: Any) -> None:
 
 def _untie(model: Any) -> None:
     """Give a tied head its own weights if it or the embeddings are adapted, since merging would change both."""
-    embeddings, head = model.get_input_embeddings(), model.get_output_embeddings()
-    adapted = any(type(module).__module__.startswith("peft.") for module in (embeddings, head))
-    if adapted and head is not None and getattr(model.config, "tie_word_embeddings", False):
+    if not getattr(model.config, "tie_word_embeddings", False) or (head := model.get_output_embeddings()) is None:
+        return
+    if any(type(module).__module__.startswith("peft.") for module in (model.get_input_embeddings(), head)):
         for module in head.modules():
             for name, parameter in list(module.named_parameters(recurse=False)):
                 setattr(module, name, deepcopy(parameter))

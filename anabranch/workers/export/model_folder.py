@@ -12,16 +12,15 @@ import os
 import secrets
 import shutil
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
-from numpy.typing import NDArray
+from safetensors.numpy import load_file
 
-from anabranch._util import values
 from anabranch.checkpoints.reading import Restored, read_checkpoint
 from anabranch.checkpoints.tensors import write_tensors
 from anabranch.errors import CheckpointError, UsageError
@@ -29,32 +28,29 @@ from anabranch.model import unflatten
 from anabranch.workers.export.adapters import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
+    PREFIX,
     adapter_of,
     base_of,
     is_adapter,
     is_plain_lora,
 )
-from anabranch.workers.export.base_model import load_base
+from anabranch.workers.export.base_model import load_base, published_tensors
 from anabranch.workers.export.gguf_adapter import FILE, write_gguf
 from anabranch.workers.export.merged_adapter import load_adapter, write_merged
+from anabranch.workers.export.model_parts import Tensors, split_parts
+from anabranch.workers.export.origin import CONFIG as CONFIG
+from anabranch.workers.export.origin import base_names, folder_of, from_hub, has_weights, local_base
 from anabranch.workers.export.rebuilt_adapter import rebuild, write_rebuilt
+from anabranch.workers.export.settings_files import BESIDE_CONFIG, write_settings
 from anabranch.workers.export.stop_token import add_stop_token
 from anabranch.workers.tasks.revision import pinned_revision
 
 log = logging.getLogger("anabranch.export")
 
 Format = Literal["hf", "safetensors", "gguf", "merged"]
-CONFIG = "config.json"
 INDEX = "model.safetensors.index.json"
 WEIGHTS = "model.safetensors"
-BESIDE_CONFIG = (  # files that `save_pretrained` of a model, tokenizer or processor writes
-    "generation_config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json",
-    "added_tokens.json", "vocab.json", "vocab.txt", "merges.txt", "tokenizer.model", "spiece.model",
-    "chat_template.jinja", "chat_template.json", "preprocessor_config.json", "processor_config.json",
-)  # fmt: skip
 WITH_WEIGHTS = (CONFIG, INDEX, "*.safetensors")
-
-Tensors = dict[str, NDArray[Any]]  # float32, or int64 for counters
 
 
 @dataclass(frozen=True)
@@ -81,75 +77,123 @@ def export_checkpoint(where: str | Path, out: Path, options: ExportOptions | Non
     for tensor in restored.layout.tensors:
         if tensor.kind == "counter":
             tensors[tensor.name] = tensors[tensor.name].astype(np.int64)
-    if options.format != "safetensors" and (is_adapter(tensors) or restored.description.get("adapters")):
-        return _export_adapter(restored, tensors, out, options)
+    with _appearing(out) as temporary:
+        if options.format == "safetensors":
+            _write_shards(temporary, tensors, options.max_shard_mb * 1_000_000)
+        else:
+            tensors, others = split_parts(tensors, restored)
+            write = _write_adapter if is_adapter(tensors) or restored.description.get("adapters") else _write_model
+            write(restored, tensors, temporary, options)
+            for name, part in others.items() if options.format != "gguf" else ():
+                (temporary / name).parent.mkdir(exist_ok=True)
+                _write_shard(temporary / name, part)
+    return sorted(path.name for path in out.iterdir())
+
+
+def _write_model(restored: Restored, tensors: Tensors, out: Path, options: ExportOptions) -> None:
     if options.format in ("gguf", "merged"):
         otherwise = "--format hf" + (", and convert_hf_to_gguf.py of llama.cpp" if options.format == "gguf" else "")
         raise UsageError(
             f"--format {options.format} is for adapters, and {restored.location} holds a whole model: use {otherwise}"
         )
-    config, beside = None, None
-    if options.format == "hf":
-        config, folder = _read_config(options.config) if options.config is not None else _config_of_run(restored)
+    given = options.config
+    config, folder = _read_config(given) if given is not None else _config_of_run(restored)
+    replaces = given is not None and not _is_base(given, restored)
+    if given is not None and not replaces:
+        log.info("%s supplies the base model; the settings are those of training", given)
+        config = _config_of_run(restored)[0]
+    if not replaces and (subclass := restored.description.get("subclass")) and not _fits(tensors, config):
+        log.info("%s is the script's own class: load the export with that class", subclass["name"])
+        tensors = _with_backbone(tensors, config, subclass["backbone"], restored, folder)
+        config["architectures"] = [subclass["name"]]
+    else:
         tensors = _fitting(tensors, config, restored, folder)
-        beside = folder if options.config is None or options.config.is_dir() else None
-        if folder is None and (beside := _from_hub(restored, BESIDE_CONFIG)) is None and (names := _names(restored)):
-            log.warning("no tokenizer is exported: %s is not on this machine; name it with --config", names[0])
-    with _appearing(out) as temporary:
-        _write_shards(temporary, tensors, options.max_shard_mb * 1_000_000)
-        if config is not None:
-            _write_json(temporary / CONFIG, _described(config))
-        for name in BESIDE_CONFIG:
-            if beside is not None and (beside / name).is_file():
-                shutil.copyfile(beside / name, temporary / name)
-        add_stop_token(temporary)
-    return sorted(path.name for path in out.iterdir())
+    beside = folder if given is None or given.is_dir() else None
+    beside = from_hub(restored, BESIDE_CONFIG) if folder is None else beside
+    _write_shards(out, tensors, options.max_shard_mb * 1_000_000)
+    _write_json(out / CONFIG, _described(config))
+    write_settings(out, restored, beside, prefer_base=replaces)
+    missing = folder is None and beside is None and "vocabulary" not in restored.description
+    if missing and (names := base_names(restored)):
+        log.warning("no tokenizer is exported: %s is not on this machine; name it with --config", names[0])
+    add_stop_token(out)
 
 
-def _export_adapter(restored: Restored, tensors: Tensors, out: Path, options: ExportOptions) -> list[str]:
-    """Adapters as a folder for PEFT, for llama.cpp, or added to the model that they belong to."""
+def _is_base(config: Path, restored: Restored) -> bool:
+    """Whether `--config` only locates the base model of a run that has stored its own settings."""
+    return {"files", "architecture"} <= restored.description.keys() and config.is_dir() and has_weights(config)
+
+
+def _write_adapter(restored: Restored, tensors: Tensors, out: Path, options: ExportOptions) -> None:
+    """Write adapters as a folder for PEFT, for llama.cpp, or added to the model that they belong to."""
+    adapters = restored.description.get("adapters") or {}
+    prefix, listed = restored.description.get("prefix", ""), restored.description.get("extra", ())
+    names = {*listed, *(tensor.name for tensor in restored.layout.tensors if tensor.is_buffer)}
+    of_base = {n: t for n, t in tensors.items() if prefix + n in names and adapters.keys().isdisjoint(n.split("."))}
+    if of_base and options.format == "gguf":
+        raise UsageError(f"--format gguf cannot hold {next(iter(of_base))!r} of the base model: use --format merged")
+    tensors = {name: array for name, array in tensors.items() if name not in of_base}
     can_rebuild = all(restored.description.get(key) for key in ("adapters", "architecture"))
-    write = _write_other_adapter if can_rebuild and not is_plain_lora(tensors) else _write_lora
-    with _appearing(out) as temporary, warnings.catch_warnings():
+    # A checkpoint has a tied tensor once, and PEFT expects it under each of its names.
+    tied = any(config.get("ensure_weight_tying") for config in adapters.values()) and options.format != "gguf"
+    write = _write_other_adapter if can_rebuild and (tied or not is_plain_lora(tensors)) else _write_lora
+    with warnings.catch_warnings():
         warnings.filterwarnings("ignore", ".*(tie_word_embeddings|tied)")  # `write_merged` unties an adapted head.
-        write(restored, tensors, temporary, options)
-        add_stop_token(temporary)
-    return sorted(path.name for path in out.iterdir())
+        name = write(restored, tensors, of_base, out, options)
+    if options.format == "merged":
+        write_settings(out, restored, folder_of(restored, name, BESIDE_CONFIG) if name else None)
+        add_stop_token(out)
+    elif options.format == "hf":
+        # PEFT loads every tensor of this file, also those of the base model.
+        for path in out.rglob(ADAPTER_WEIGHTS) if of_base else ():
+            _write_shard(path, load_file(path) | {PREFIX + n.removeprefix(PREFIX): t for n, t in of_base.items()})
+        write_settings(out, restored, options.config and _folder(options.config), adapter=True)
 
 
-def _write_lora(restored: Restored, tensors: Tensors, out: Path, options: ExportOptions) -> None:
+def _folder(path: Path) -> Path:
+    return path if path.is_dir() else path.parent
+
+
+def _write_lora(
+    restored: Restored, tensors: Tensors, of_base: Tensors, out: Path, options: ExportOptions
+) -> str | None:
+    """Write one plain LoRA adapter, and return the name of its base model."""
     task, kept = restored.manifest["spec"].get("task", {}), restored.description.get("adapters")
     weights, described = adapter_of(tensors, task, options.config, kept)
-    name = described["base_model_name_or_path"]
+    name: str | None = described["base_model_name_or_path"]
     if revision := pinned_revision(restored.description, name) or described.get("revision"):
         described["revision"] = revision
     if options.format == "gguf":
         write_gguf(out / FILE, weights, described, _local(name, revision))
-        return
+        return name
     folder = out / "adapter" if options.format == "merged" else out
     folder.mkdir(exist_ok=True)
     _write_shard(folder / ADAPTER_WEIGHTS, weights)
     _write_json(folder / ADAPTER_CONFIG, described)
     if options.format == "merged":
-        base = load_base(name, revision, restored.description.get("architecture") or {})
+        base = load_base(name, revision, restored.description, tensors, of_base)
         write_merged(out, base, load_adapter(base, folder), options.max_shard_mb)
         shutil.rmtree(folder)
+    return name
 
 
-def _write_other_adapter(restored: Restored, tensors: Tensors, out: Path, options: ExportOptions) -> None:
+def _write_other_adapter(
+    restored: Restored, tensors: Tensors, of_base: Tensors, out: Path, options: ExportOptions
+) -> str | None:
     if options.format == "gguf":
         raise UsageError(
             "--format gguf is for one plain LoRA adapter: use --format merged, and convert_hf_to_gguf.py of llama.cpp"
         )
     description = restored.description
     first = next(iter(description["adapters"].values()))
-    name = base_of(restored.manifest["spec"].get("task", {}), options.config, first)
-    base = load_base(name, pinned_revision(description, name) or first.get("revision"), description["architecture"])
+    name = base_of(restored.manifest["spec"].get("task", {}), options.config, first) or description.get("name")
+    base = load_base(name, pinned_revision(description, name) or first.get("revision"), description, tensors, of_base)
     adapted = rebuild(base, description["adapters"], tensors, merging=options.format == "merged")
     if options.format == "merged":
         write_merged(out, base, adapted, options.max_shard_mb)
     else:
         write_rebuilt(out, adapted)
+    return name
 
 
 def _local(model: str | None, revision: str | None) -> Path:
@@ -175,8 +219,7 @@ def _config_of_run(restored: Restored) -> tuple[dict[str, Any], Path | None]:
     """Return the run's stored config, and the model's folder if it exists locally."""
     task = restored.manifest["spec"].get("task", {})
     named = task.get("options", {}).get("model")
-    places = [values.folder(name) for name in _names(restored)]
-    folder = next((place for place in places if (place / CONFIG).is_file()), None)
+    folder = local_base(restored)
     if isinstance(architecture := restored.description.get("architecture"), dict):
         # Training disables the KV cache, which would make generation slow.
         return {key: value for key, value in architecture.items() if key != "use_cache"}, folder
@@ -199,26 +242,8 @@ def _config_of_run(restored: Restored) -> tuple[dict[str, Any], Path | None]:
     )
 
 
-def _names(restored: Restored) -> list[str]:
-    """List the model's folders or hub names, as given by the task and by the first worker."""
-    named = restored.manifest["spec"].get("task", {}).get("options", {}).get("model")
-    return [name for name in (named, restored.description.get("name")) if isinstance(name, str) and name]
-
-
-def _from_hub(restored: Restored, files: Sequence[str]) -> Path | None:
-    """A folder with these files of the base model, if it has a name on the hub."""
-    for name in _names(restored):
-        with suppress(Exception):  # a network error, hub error or invalid name
-            from huggingface_hub import snapshot_download
-
-            revision = pinned_revision(restored.description, name)
-            return Path(snapshot_download(name, revision=revision, allow_patterns=list(files)))
-    return None
-
-
 def _read_config(source: Path) -> tuple[dict[str, Any], Path]:
     """The config, and the folder that it is in."""
-    folder = source if source.is_dir() else source.parent
     path = source / CONFIG if source.is_dir() else source
     try:
         config = json.loads(path.read_bytes())
@@ -226,7 +251,7 @@ def _read_config(source: Path) -> tuple[dict[str, Any], Path]:
         raise UsageError(f"--config {source}: {path.name} cannot be read: {error}") from None
     if not isinstance(config, dict) or not isinstance(config.get("model_type"), str):
         raise UsageError(f"--config {source}: {path.name} has no `model_type`; it is not one of a transformers model")
-    return config, folder
+    return config, _folder(source)
 
 
 def _described(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -255,7 +280,7 @@ def _fitting(tensors: Tensors, config: Mapping[str, Any], restored: Restored, fo
         _check_shape(name, buffers[name], tensors, location)
     needed = [names for names, shape in groups if 0 not in shape]
     if folder is None and any(not tensors.keys() & set(names) for names in needed):
-        folder = _from_hub(restored, WITH_WEIGHTS)
+        folder = from_hub(restored, WITH_WEIGHTS)
     tensors = _completed(tensors, needed, list(buffers), folder, model)
     dropped = set[str]()
     for names, shape in groups:
@@ -263,6 +288,41 @@ def _fitting(tensors: Tensors, config: Mapping[str, Any], restored: Restored, fo
             continue
         dropped |= _check_group([name for name in names if name in tensors], names, shape, tensors, location)
     return _as_saved({name: array for name, array in tensors.items() if name not in dropped}, model)
+
+
+def _fits(tensors: Tensors, config: Mapping[str, Any]) -> bool:
+    """Whether a subclass has trained exactly the tensors of the transformers class that it derives from."""
+    try:
+        model = _architecture(config)
+    except UsageError:  # It derives from no complete model class.
+        return False
+    if model is None:
+        return True
+    groups, buffers = _tensors_of(model)
+    shapes = {name: shape for names, shape in groups for name in names} | buffers
+    complete = all(not tensors.keys().isdisjoint(names) for names, _ in groups)
+    return complete and all(shapes.get(name) == array.shape for name, array in tensors.items())
+
+
+def _with_backbone(
+    tensors: Tensors,
+    config: Mapping[str, Any],
+    backbone: Mapping[str, str] | None,
+    restored: Restored,
+    folder: Path | None,
+) -> Tensors:
+    """Add the frozen tensors of a script's own class from the base model."""
+    if backbone is None:
+        return tensors
+    if (folder := folder or from_hub(restored, WITH_WEIGHTS)) is None:
+        raise UsageError("the run did not train the whole model: name the folder of its base model with --config")
+    model = _architecture({**config, "architectures": [backbone["class"]]})
+    found = published_tensors(model, folder)
+    for names, _ in _tensors_of(model)[0]:  # A tied parameter is saved once.
+        trained = any(backbone["prefix"] + name in tensors for name in names)
+        for name in names[0 if trained else 1 :]:
+            found.pop(name, None)
+    return {backbone["prefix"] + name: array for name, array in found.items()} | tensors
 
 
 def _as_saved(tensors: Tensors, model: Any) -> Tensors:
@@ -309,13 +369,12 @@ def _completed(
     """Add the missing tensors from the base model, as float32 or int64."""
     lacking = {name for names in groups if not any(n in tensors for n in names) for name in names}
     wanted = lacking | {name for name in buffers if name not in tensors}
-    files = sorted(folder.glob("*.safetensors")) if folder is not None else []
-    if not wanted or folder is None or not files:
+    if not wanted or folder is None or not has_weights(folder):
         return tensors
     from safetensors import safe_open
 
     found: Tensors = {}
-    for path in files:
+    for path in sorted(folder.glob("*.safetensors")):
         try:
             with safe_open(path, "pt") as file:
                 held = {name: file.get_tensor(name) for name in file.keys() if name in wanted}  # noqa: SIM118
@@ -323,8 +382,8 @@ def _completed(
         except Exception as error:
             raise UsageError(f"{path} cannot be read: {error}") from None
     if any(not {*tensors, *found} & set(names) for names in groups):  # published under names that transformers knows
-        loaded = type(model).from_pretrained(folder, dtype="float32").state_dict()
-        found = {name: loaded[name].numpy() for name in wanted & loaded.keys()}
+        loaded = published_tensors(model, folder, needed=lacking)
+        found = {name: loaded[name] for name in wanted & loaded.keys()}
     if found:
         log.info("%d tensors that the run did not train (%s …) are taken from %s", len(found), min(found), folder)
     return {**tensors, **found}

@@ -14,7 +14,7 @@ import copy
 import inspect
 import logging
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -28,6 +28,8 @@ log = logging.getLogger("anabranch.worker")
 
 OnAdopt = Callable[[dict[str, torch.Tensor]], object]
 """Receives the float32 change just applied to each parameter (or local shard), by name."""
+
+Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None
 
 _STEPS = 30  # zero-gradient steps in a probe
 _WARM_UP = 2  # steps before the adoption, which create the state
@@ -47,9 +49,10 @@ class Copies:
     optimizer: torch.optim.Optimizer | None = None
     keys: frozenset[str] = frozenset()  # in `optimizer.state[parameter]`
     fixed: dict[torch.nn.Parameter, list[torch.Tensor]] = field(default_factory=dict)
+    others: list[Copies] = field(default_factory=list)  # in the model's other optimizers
 
     def __bool__(self) -> bool:
-        return bool(self.keys or self.fixed)
+        return bool(self.keys or self.fixed or any(self.others))
 
     def of(self, parameter: torch.nn.Parameter) -> Iterator[torch.Tensor]:
         """The copies of one parameter that exist by now."""
@@ -58,6 +61,8 @@ class Copies:
         for key in self.keys:
             if isinstance(kept := state.get(key), torch.Tensor) and kept.shape == parameter.shape:
                 yield kept
+        for other in self.others:
+            yield from other.of(parameter)
 
     def move(self, parameter: torch.nn.Parameter, change: torch.Tensor) -> None:
         """Add the parameter's change to its copies. Non-finite elements are reset to the parameter."""
@@ -99,12 +104,41 @@ class Adopter:
 
 
 def adopter_for(
-    parameters: Mapping[str, torch.nn.Parameter], optimizer: torch.optim.Optimizer | None, on_adopt: OnAdopt | None
+    parameters: Mapping[str, torch.nn.Parameter], optimizer: Optimizers, on_adopt: OnAdopt | None
 ) -> Adopter:
-    """Build an adopter, probing the optimizer unless the user handles copies in `on_adopt`."""
-    if optimizer is None or on_adopt is not None:
+    """Build an adopter, probing the optimizers unless the user handles copies in `on_adopt`."""
+    optimizers, ours = [inner(one) for one in optimizers_of(optimizer)], list(parameters.values())
+    if not optimizers or on_adopt is not None:
         return Adopter(on_adopt=on_adopt)
-    return Adopter(find_copies(list(parameters.values()), inner(optimizer)))
+    # One of several optimizers may train only parameters that stay local.
+    relevant = [one for one in optimizers if {*map(id, _held(one))} & {*map(id, ours)} or _matched(ours, _held(one))]
+    first, *others = (find_copies(ours, one) for one in relevant or optimizers)
+    first.keys = first.keys.union(*(other.keys for other in others))
+    first.others = others
+    return Adopter(first)
+
+
+def optimizers_of(given: Optimizers) -> list[torch.optim.Optimizer]:
+    """List the optimizers of an argument that may be one, several or none."""
+    return list(given) if isinstance(given, Sequence) else [] if given is None else [given]
+
+
+def outside_parameters(
+    parameters: Sequence[torch.nn.Parameter], optimizers: Sequence[torch.optim.Optimizer]
+) -> list[torch.nn.Parameter]:
+    """List the tensors that the optimizers train beside the model's parameters, excluding master weights."""
+    held = {id(tensor): tensor for optimizer in optimizers for tensor in _held(inner(optimizer))}
+    ours = {id(parameter) for parameter in parameters}
+    if ours.isdisjoint(held):  # The optimizers train copies of the model, or another model.
+        return []
+    strange = [t for t in held.values() if id(t) not in ours and t.requires_grad and t.is_floating_point()]
+    masters = _matched([p for p in parameters if p.requires_grad and id(p) not in held], strange)
+    copies = {id(tensor) for [tensor] in masters.values()}
+    return [tensor for tensor in strange if id(tensor) not in copies and tensor.numel() > 0]
+
+
+def _held(optimizer: torch.optim.Optimizer) -> list[torch.nn.Parameter]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def inner(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
@@ -150,7 +184,7 @@ def _masters(
     parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer
 ) -> dict[torch.nn.Parameter, list[torch.Tensor]]:
     """Find master weights: equal-valued tensors that the optimizer holds in place of the parameters."""
-    theirs = [p for group in optimizer.param_groups for p in group["params"]]
+    theirs = _held(optimizer)
     ours = {id(p) for p in parameters}
     known = {id(p) for p in theirs}
     missing = [p for p in parameters if id(p) not in known]
@@ -191,7 +225,7 @@ def _same(tensor: torch.Tensor, parameter: torch.nn.Parameter) -> bool:
 def _collect(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer, roots: set[_State]) -> Copies:
     """Match the tensors at `roots` to parameters. Raises `UsageError` if that fails."""
     found = Copies(optimizer, frozenset(key for where, key in roots if where == "state"))
-    theirs = [p for group in optimizer.param_groups for p in group["params"]]
+    theirs = _held(optimizer)
     for root in sorted(roots):
         kept = [tensor for other, tensor in _elsewhere(optimizer) if other == root]
         if [t.shape for t in kept] == [p.shape for p in theirs]:
@@ -346,7 +380,7 @@ def _is_data(value: Any) -> bool:
 
 def _lift(optimizer: torch.optim.Optimizer, parameters: list[torch.nn.Parameter], offset: float) -> None:
     """Add a constant to everything in a copied optimizer that equals a parameter."""
-    kept = [*(p for group in optimizer.param_groups for p in group["params"]), *(t for _, t in _elsewhere(optimizer))]
+    kept = [*_held(optimizer), *(t for _, t in _elsewhere(optimizer))]
     copies = _matched(parameters, [t for t in kept if all(t is not p for p in parameters)])
     with torch.no_grad():
         for parameter in parameters:

@@ -20,7 +20,7 @@ from safetensors.torch import load, save
 
 from anabranch.errors import StateUnusable
 from anabranch.workers.member.warm_start import Part, Parts, StateStore, WarmStart
-from anabranch.workers.model.optimizer_copies import in_training, inner
+from anabranch.workers.model.optimizer_copies import Optimizers, in_training, inner, optimizers_of
 from anabranch.workers.model.tensors import is_sharded, local, share_in, trainable
 
 log = logging.getLogger("anabranch.worker")
@@ -156,7 +156,7 @@ class OptimizerState:
     def finish(self) -> int:
         """Load the staged state and return the parameter count. On `StateUnusable`, nothing has changed."""
         self._check_is_new()  # it may have made steps since the first part
-        size = sum(parameter.numel() for _, parameter in trainable(self._model))
+        size = sum(parameter.numel() for _, parameter in trainable(self._model) if parameter.requires_grad)
         covered = sum(parameter.numel() for parameter in self._taken)
         if covered < LEAST_COVERED * size:
             raise StateUnusable(f"the peer's state covers only {covered / size:.0%} of the parameters")
@@ -216,15 +216,18 @@ def exchange(
 
 
 def forget_spoilt(
-    optimizer: torch.optim.Optimizer | None,
+    optimizers: Optimizers,
     copies: frozenset[str],
     agree: Callable[[list[bool]], list[bool]] = list,
 ) -> int:
     """Reset non-finite optimizer state, which would corrupt every later step, and return the number of parameters
     affected. `agree` combines per-parameter flags across ranks."""
-    if optimizer is None:
-        return 0
-    optimizer = inner(optimizer)
+    return sum(_forget_spoilt(inner(optimizer), copies, agree) for optimizer in optimizers_of(optimizers))
+
+
+def _forget_spoilt(
+    optimizer: torch.optim.Optimizer, copies: frozenset[str], agree: Callable[[list[bool]], list[bool]]
+) -> int:
     parameters = [(group, parameter) for group in optimizer.param_groups for parameter in group["params"]]
     kept = [optimizer.state.get(parameter, {}) for _, parameter in parameters]
     finite = agree([all(_is_finite(value) for key, value in of.items() if key not in copies) for of in kept])

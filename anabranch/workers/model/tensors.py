@@ -24,8 +24,26 @@ def plain_name(name: str) -> str:
     return ".".join(part for part in name.split(".") if part not in WRAPPERS)
 
 
+class Selection(torch.nn.Module):
+    """A model with the additional parameters that a run synchronizes. `selection.py` chooses them.
+
+    Attributes:
+        extra: The frozen or outside parameters that are synchronized, by name.
+        outside: All parameters that are in an optimizer but not in the model.
+        declared: The names of the frozen parameters that the script asked to synchronize.
+    """
+
+    def __init__(self, model: torch.nn.Module, outside: Mapping[str, torch.nn.Parameter] | None = None) -> None:
+        super().__init__()
+        self.model = model
+        self.outside = dict(outside or {})
+        self.extra: dict[str, torch.nn.Parameter] = {}
+        self.declared: set[str] = set()
+
+
 def trainable(model: torch.nn.Module) -> list[tuple[str, torch.nn.Parameter]]:
-    """List the non-empty trainable parameters, each shared tensor once, named as in the unwrapped model.
+    """List the non-empty trainable parameters, each shared tensor once, named as in the unwrapped model. For a
+    `Selection`, its additional parameters follow.
 
     Raises `UsageError` if there are none, or if one is complex, uninitialized, or sharded by anything but FSDP2.
     """
@@ -44,7 +62,7 @@ def trainable(model: torch.nn.Module) -> list[tuple[str, torch.nn.Parameter]]:
     named = [(name, parameter) for name, parameter in named if parameter.numel() > 0]
     if not named:
         raise UsageError("the model has no parameter with requires_grad=True, so there is nothing to train together")
-    return named
+    return list((dict(named) | model.extra).items()) if isinstance(model, Selection) else named
 
 
 def _unfit(name: str, parameter: torch.Tensor) -> str | None:
@@ -67,9 +85,11 @@ def _unfit(name: str, parameter: torch.Tensor) -> str | None:
 
 
 def unwrapped(model: torch.nn.Module) -> torch.nn.Module:
-    """The model inside of `DistributedDataParallel`, `DataParallel` and `WRAPPERS`, in whatever order."""
+    """The model inside of `Selection`, `DistributedDataParallel`, `DataParallel` and `WRAPPERS`, in any order."""
     while True:
-        if isinstance(model, (torch.nn.parallel.DistributedDataParallel, torch.nn.DataParallel)):
+        if isinstance(model, Selection):
+            model = model.model
+        elif isinstance(model, (torch.nn.parallel.DistributedDataParallel, torch.nn.DataParallel)):
             model = model.module
         elif inner := [module for name, module in model._modules.items() if name in WRAPPERS and module is not None]:
             model = inner[0]

@@ -54,7 +54,7 @@ class TorchStore:
             [(buffers[tensor.name], slice(start - f.weights, stop - f.weights)) for tensor, start, stop in f.buffers]
             for f in layout.fragments
         ]
-        if rounded := [name for name, p in named.items() if p.dtype.itemsize < torch.float32.itemsize]:
+        if rounded := [n for n, p in named.items() if p.requires_grad and p.dtype.itemsize < torch.float32.itemsize]:
             log.warning(
                 "%d parameters are in half precision (%s …): they round global updates, and lose those smaller "
                 "than their spacing; use float32 parameters with autocast", len(rounded), rounded[0],

@@ -56,7 +56,8 @@ class Watch:
         self._named = warn_of_staying(model, synchronized, trains=trains)
         self._synchronized = synchronized
         self._every_s = every_s
-        self._known = {name: (parameter, parameter.dtype) for name, parameter in trainable(model)}
+        own = {id(parameter) for parameter in model.parameters()}
+        self._known = {name: (p, p.dtype) for name, p in trainable(model) if id(p) in own}
         self._buffers = {name: _mark(buffer) for name, buffer in self._staying()}
         self._warned: set[tuple[str, str]] = set()
         self._next_at = time.monotonic() + every_s
@@ -71,7 +72,7 @@ class Watch:
         self._warn(
             "trained here since the session joined, but not synchronized",
             [n for n, p in there.items() if p.requires_grad and n not in self._known and p.numel() > 0],
-            _ADVICE,
+            "declare layers that are unfrozen later with also_sync (or ANABRANCH_ALSO_SYNC), and start a new run",
         )
         self._warn(
             "replaced by other objects since the session joined: the new ones are not synchronized",

@@ -1,0 +1,92 @@
+"""Notices weights that a script loaded or swapped between optimizer steps. They are not this worker's training.
+
+A few values are sampled at each step boundary, and again before the next optimizer step and before leaving. The
+weights count as loaded if most samples changed, and by more than a step changes them. Scripts that clip, prune or
+normalize their weights after every step do not meet these conditions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+
+from anabranch.workers.model.optimizer_copies import inner
+from anabranch.workers.model.tensors import local
+
+_TENSORS = 8  # spread over the model
+_VALUES = 64  # per tensor
+_STEPS = 2.0  # the distance, in steps, from which a change counts as a load
+
+
+class LoadedWeights:
+    """Watches the parameters of one session. Call it in the training thread."""
+
+    def __init__(self, parameters: Sequence[torch.nn.Parameter], optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        trained = [p for p in parameters if p.requires_grad and local(p).numel()]
+        self._parameters = trained[:: -(-len(trained) // _TENSORS)] if trained else []
+        self._optimizers = [inner(optimizer) for optimizer in optimizers]
+        self._hooks = [
+            optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step))  # type: ignore[no-untyped-call]
+            for optimizer in self._optimizers
+            if hasattr(optimizer, "_optimizer_step_pre_hooks")  # A wrapper may skip the constructor of its base.
+        ]
+        self._mark: torch.Tensor | None = None  # the samples at the last boundary, until an optimizer steps
+        self._start: torch.Tensor | None = None  # the samples from which the current step started
+        self._step: torch.Tensor | None = None  # the change of the last step
+        self._writes = self._write_counts()
+        self._dtypes = [parameter.dtype for parameter in self._parameters]
+        self._changed_before = False
+        self._found = False
+
+    def stepped(self) -> bool:
+        """Call after an optimizer step. Returns whether that step started from loaded weights."""
+        found, self._found = self._found, False
+        if self._parameters:
+            self._mark = now = self._sample()
+            if self._start is not None and not found:
+                self._step = now - self._start.to(now.device)
+            self._start, self._writes = now, self._write_counts()
+        return found
+
+    def adopted(self) -> None:
+        """Call after the session itself changed the weights."""
+        if self._parameters:
+            self._start = self._mark = self._sample()
+            self._writes = self._write_counts()
+
+    def close(self) -> bool:
+        """Stop watching. Returns whether the model holds loaded weights."""
+        for hook in self._hooks:
+            hook.remove()
+        # A schedule-free optimizer swaps in its own average for evaluation, which is the result of its training.
+        averages = any(callable(getattr(optimizer, "eval", None)) for optimizer in self._optimizers)
+        return self._found or (not averages and self._step is not None and self._are_loaded())
+
+    def _before_step(self, *_: object) -> None:
+        # Reading samples would wait for an accelerator, so there only writes that torch has counted are examined.
+        if self._mark is not None and (self._mark.device.type == "cpu" or self._writes != self._write_counts()):
+            self._found |= self._are_loaded()
+        self._mark = None
+
+    def _are_loaded(self) -> bool:
+        dtypes, self._dtypes = self._dtypes, [parameter.dtype for parameter in self._parameters]
+        if self._mark is None or dtypes != self._dtypes:
+            return False
+        now, mark = self._sample().cpu(), self._mark.cpu()
+        step = torch.zeros_like(now) if self._step is None else self._step.cpu()
+        habitual, self._changed_before = self._changed_before, not torch.equal(now, mark)
+        if habitual or not self._changed_before:
+            return False
+        moving = step != 0 if step.any() else torch.ones_like(now, dtype=torch.bool)
+        return bool((now != mark)[moving].float().mean() > 0.5 and (now - mark).norm() > _STEPS * step.norm())
+
+    def _write_counts(self) -> list[int]:
+        return [parameter._version for parameter in self._parameters]
+
+    def _sample(self) -> torch.Tensor:
+        tensors = [local(parameter).detach() for parameter in self._parameters]
+        # Flattening would copy a whole tensor that is not contiguous, such as one in channels-last format.
+        flat = [t.view(-1) if t.is_contiguous() else t[(0,) * (t.ndim - 1)] for t in tensors]
+        parts = [values[:: len(values) // _VALUES | 1] for values in flat]
+        return torch.cat([part.to(parts[0].device, torch.float32) for part in parts])

@@ -1,0 +1,60 @@
+"""Weights that a script loads are told from those that it trains, clips or swaps back."""
+
+import copy
+
+import pytest
+import torch
+
+from anabranch.workers.model.loaded_weights import LoadedWeights
+
+
+class Script:
+    def __init__(self):
+        self.model = torch.nn.Linear(16, 16)
+        self.first = copy.deepcopy(self.model)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 1e-3)
+        self.watch = LoadedWeights(list(self.model.parameters()), [self.optimizer])
+
+    def train(self, steps, between=lambda: None):
+        found = []
+        for _ in range(steps):
+            self.optimizer.zero_grad()
+            self.model(torch.ones(16)).sum().backward()
+            self.optimizer.step()
+            found.append(self.watch.stepped())
+            between()
+        return found
+
+    def load(self, source):
+        for parameter, value in zip(self.model.parameters(), source.parameters(), strict=True):
+            parameter.data.copy_(value)
+
+
+def test_a_load_is_noticed_at_the_next_step_and_when_leaving():
+    script = Script()
+    assert not any(script.train(9))
+    script.load(script.first)
+    assert script.train(9) == [True] + [False] * 8
+    script.load(script.first)
+    assert script.watch.close()
+    assert not script.optimizer._optimizer_step_pre_hooks
+
+
+@pytest.mark.parametrize("change", [lambda w: w.clamp_(-0.2, 0.2), lambda w: w.mul_(0.9), lambda w: w.add_(1e-4)])
+def test_changes_after_every_step_are_training(change):
+    script = Script()
+    assert not any(script.train(9, lambda: change(script.model.weight.data))[2:])
+    assert not script.watch.close()
+
+
+def test_weights_that_are_swapped_back_or_adopted_are_not_loaded():
+    script = Script()
+    script.train(9)
+    trained = copy.deepcopy(script.model)
+    script.load(script.first)
+    script.load(trained)
+    assert not any(script.train(1))
+    script.load(script.first)
+    script.watch.adopted()
+    assert not any(script.train(1))
+    assert not script.watch.close()
