@@ -49,6 +49,9 @@ MUTABLE = frozenset(
         "limits.speed_factor",
         "limits.quarantine",
         "data.epochs",
+        "job.exact_epochs",
+        "job.global_batch",
+        "job.micro_batch",
         "evaluation.by",
         "evaluation.patience",
         "evaluation.prompt",
@@ -82,6 +85,9 @@ _SINCE: dict[str, int] = {
     "evaluation.by": 4,
     "evaluation.patience": 4,
     "evaluation.prompt": 4,
+    "job.exact_epochs": 5,
+    "job.global_batch": 5,
+    "job.micro_batch": 5,
 }
 _NEWEST = max(_SINCE.values())
 
@@ -266,6 +272,14 @@ class DataSpec(Section):
     epochs: Annotated[int, Field(ge=1)] | None = None  # None: unlimited
 
 
+class JobSpec(Section):
+    """How the workers divide a job's batch (`core/job/division.py`)."""
+
+    exact_epochs: bool = False  # count every example in full, even if the fleet's batch exceeds the recipe's
+    global_batch: bool = False  # divide the batch of a task, as that of a shared script always is
+    micro_batch: Literal["auto", "divide", "keep"] = "auto"  # "auto": divide it where that keeps the loss
+
+
 class EvaluationSpec(Section):
     """How checkpoints are evaluated (`core/evaluations.py`)."""
 
@@ -321,6 +335,7 @@ class RunSpec(Section):
     leader: LeaderSpec = LeaderSpec()
     checkpoint: CheckpointSpec = CheckpointSpec()
     data: DataSpec = DataSpec()
+    job: JobSpec = JobSpec()
     evaluation: EvaluationSpec = EvaluationSpec()
     serving: ServingSpec = ServingSpec()
     task: TaskSpec = TaskSpec()
@@ -340,7 +355,7 @@ class RunSpec(Section):
         for key in MUTABLE:
             section, field = key.split(".")
             data[section].pop(field)
-        del data["evaluation"]
+        del data["evaluation"], data["job"]
         for key in SCHEDULE:
             data["task"]["options"].pop(key.rpartition(".")[2], None)
         return hashlib.sha256(json.dumps(data, sort_keys=True).encode()).hexdigest()
@@ -437,6 +452,8 @@ class RunSpec(Section):
             if schema < since:
                 section, _, field = key.partition(".")
                 del data[section][field]
+        if schema < 5:
+            del data["job"]
         if schema < 4:
             del data["evaluation"]
         if schema < 2 and self.workers.broadcast == "int4":

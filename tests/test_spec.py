@@ -17,7 +17,7 @@ from anabranch.spec import MUTABLE, RunSpec, parse_spec
 @pytest.mark.parametrize(
     ("data", "words"),
     [
-        ({"colour": 1}, r"colour = 1: unknown key; allowed here: checkpoint, data, evaluation, leader"),
+        ({"colour": 1}, r"colour = 1: unknown key; allowed here: checkpoint, data, evaluation, job, leader"),
         ({"rounds": {"quorums": 2}}, r"rounds\.quorums = 2: unknown key; allowed here: .*quorum"),
         ({"rounds": {"inner_steps": "24"}}, r"rounds\.inner_steps = '24': input should be a valid integer"),
         ({"rounds": {"inner_steps": 2.5}}, r"rounds\.inner_steps = 2\.5"),
@@ -297,6 +297,9 @@ CHANGES: dict[str, object] = {
     "evaluation.by": "evaluators",
     "evaluation.patience": 2,
     "evaluation.prompt": "Why?",
+    "job.exact_epochs": True,
+    "job.global_batch": True,
+    "job.micro_batch": "keep",
     "serving.policy": "random",
     "serving.every_s": 5.0,
     "serving.max_bytes_per_s": 1e6,
@@ -386,6 +389,8 @@ def test_members_of_an_older_schema_are_told_what_they_know():
     """They refuse any other key, and hear of no differences."""
     spec = parse_spec({"rounds": {"quorum": 3}})
     told = spec.model_dump(mode="json")
+    assert spec.to_wire(5) == told
+    del told["job"]
     assert spec.to_wire(4) == told
     del told["evaluation"]
     assert spec.to_wire(3) == told

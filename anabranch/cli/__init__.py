@@ -6,12 +6,12 @@ import io
 import os
 import sys
 
-from anabranch.cli import runs, workers, operators, access, models, studies  # isort: skip  # as `--help` lists them
+from anabranch.cli import runs, workers, launch, operators, access, models, studies  # isort: skip  # as `--help` lists them
 from anabranch._util.loops import fill_standard_descriptors, leaf
 from anabranch.cli import logs
 from anabranch.cli.common import app, is_debugging
 
-__all__ = ["access", "app", "main", "models", "operators", "runs", "studies", "workers"]
+__all__ = ["access", "app", "launch", "main", "models", "operators", "runs", "studies", "workers"]
 
 
 def main() -> None:

@@ -36,6 +36,7 @@ ALLOWED: dict[str, tuple[type[messages.Message], ...]] = {
         messages.Evaluated,
         messages.Farewell,
         messages.Init,
+        messages.JobReport,
         messages.RangeRequest,
         messages.Register,
         messages.StateOffer,

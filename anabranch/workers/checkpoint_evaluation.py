@@ -13,7 +13,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from anabranch.queue.protocol.messages import REASON_LIMIT, SAMPLE_LIMIT, Evaluate, Evaluated
+import torch
+
+from anabranch.queue.protocol.messages import LABEL_LIMIT, REASON_LIMIT, SAMPLE_LIMIT, Evaluate, Evaluated
 from anabranch.workers.background import Background
 from anabranch.workers.member.client import Client
 from anabranch.workers.model.torch_store import TorchStore
@@ -27,6 +29,16 @@ class Measures:
 
     loss: Callable[[], float]
     sample: Callable[[str], str] | None = None
+
+
+def quantization_of(model: torch.nn.Module) -> str:
+    """Name the quantization of a model's frozen weights, or return "". Only equal ones give comparable losses."""
+    if any(type(parameter).__name__ == "Params4bit" for parameter in model.parameters()):
+        return "4 bits"
+    if any(type(parameter).__name__ == "Int8Params" for parameter in model.parameters()):
+        return "8 bits"
+    methods = (getattr(module, "quantization_method", None) for module in model.modules())
+    return next((str(getattr(method, "value", method))[:LABEL_LIMIT] for method in methods if method), "")
 
 
 def answer_request(measures: Measures, client: Client, background: Background, store: TorchStore) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import Self, SupportsInt, TypeVar
 
@@ -11,6 +11,7 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.merge.fragments import Layout
+from anabranch.workers.controls import Controls
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.member.adoption import ParameterStore
 from anabranch.workers.member.warm_start import StateStore
@@ -34,6 +35,7 @@ class Participation(ABC):
     """
 
     notice: Notice
+    _model: torch.nn.Module
     _steps: int = 0
 
     @abstractmethod
@@ -172,6 +174,11 @@ class Participation(ABC):
     def warmth(self) -> float:
         """Alias of `warmup_factor`."""
         return self.warmup_factor
+
+    @abstractmethod
+    def _on_rank_0(self, work: Callable[[Controls], T]) -> T:
+        """Run `work` in the process that holds the connection, between two steps. Every rank calls this, and gets the
+        result and the weights that were adopted meanwhile."""
 
     @abstractmethod
     def __enter__(self) -> Self: ...

@@ -11,7 +11,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
@@ -23,13 +23,14 @@ from anabranch.errors import AnabranchError, LayoutMismatch, MemberRefused, Usag
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
-from anabranch.queue.protocol.messages import LABEL_LIMIT, MOST_LOGGED, MOST_TOKENS
+from anabranch.queue.protocol.messages import LABEL_LIMIT, MOST_LOGGED, MOST_TOKENS, Claim
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec
 from anabranch.workers.arguments import STEP_TOKENS, one_value, real, whole
 from anabranch.workers.background import EXTRA_S, Background
-from anabranch.workers.checkpoint_evaluation import Measures, answer_request
+from anabranch.workers.checkpoint_evaluation import Measures, answer_request, quantization_of
+from anabranch.workers.controls import Controls
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data_order import derive_seed
 from anabranch.workers.export.adapter_checks import check_exportable
@@ -115,9 +116,10 @@ class Session(Participation):
         self.optimizer = optimizer
         self._wake = threading.Event()
         where = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
+        name = name_for(where, name, role)
         self._client = Client(
             where,
-            Identity(name_for(where, name, role), label, role, device, can_init, task, measures is not None),
+            Identity(name, label, role, device, can_init, task, measures is not None, quantization_of(model)),
             on_change=self._wake.set,
             warm_start=warm_start,
             serving=serving,
@@ -147,6 +149,8 @@ class Session(Participation):
         self._loss_at = 0.0
         self._data_seed: int | None = None
         self._feed: DataFeed | None = None
+        self._prepared: tuple[RunRecord, ParameterStore] | None = None
+        self._is_final = False  # The model holds a job's result, which nothing may replace or contribute.
 
     # --- lifecycle ----------------------------------------------------------------------------------------
 
@@ -177,6 +181,8 @@ class Session(Participation):
                 what = self._client.waiting.what or "the server's first answer"
                 raise MemberRefused(f"not joined within timeout_s = {self._timeout_s:g} s: {what}")
         self._client.waiting.over()
+        if self._client.life is None and self._client.job is not None:  # The run has stopped after its job.
+            self._load_final(FINAL_S)
         self.cold = self.cold and self.tokens > 0
         life = self._client.life  # None if the run has stopped
         # The token count tells restarts apart where a restored run gives out an incarnation number again.
@@ -210,8 +216,9 @@ class Session(Participation):
         drain_s, final_s = closing_limits(drain_s, final_s)
         known = self._background.error
         identity, stopped = self._client.identity, self._client.stopped is not None
+        contribute = contribute and not self._is_final
         # A session with a task belongs to `anabranch worker`, which discards its model.
-        loads = self._background.is_there and identity.role == "worker" and not identity.task
+        loads = self._background.is_there and identity.role == "worker" and not (identity.task or self._is_final)
         try:
             if loads and stopped:  # before leaving: the server of a stopped run ends once its workers have left
                 self._load_global_model(final_s, in_order=contribute, left=False)
@@ -239,15 +246,25 @@ class Session(Participation):
             report_local_model("training did not end normally")
         else:
             log.info("waiting at most %g s for the latest global model (final_s=0 skips this)", within_s)
-            fragments = final_fragments(self._client.connection, life, self.layout, within_s, left=left)
             try:
-                for fragment, theta in fragments:
-                    life.learner.store.load(fragment, theta)
-                    self._companion.adopted([fragment])
+                self._load(within_s, left=life if left else None)
             except AnabranchError as error:
                 report_local_model(str(error))
             else:
                 log.info("the local model now holds the latest global version")
+
+    def _load(self, within_s: float, *, left: Incarnation | None = None, published: Claim | None = None) -> None:
+        assert self._prepared is not None
+        assert self.layout is not None
+        (record, store), connection = self._prepared, self._client.connection
+        fragments = final_fragments(connection, record, self.layout, within_s, left=left, published=published)
+        for fragment, theta in fragments:
+            store.load(fragment, theta)
+            self._companion.adopted([fragment])
+
+    def _load_final(self, within_s: float, published: Claim | None = None) -> None:
+        self._is_final = True
+        self._load(within_s, published=published)
 
     def abandon(self, reason: str, drain_s: float) -> bool:
         with self._leaving:
@@ -324,15 +341,32 @@ class Session(Participation):
             if items is not None:
                 client.vitals.idle = client.vitals.waiting_for_data = False
                 yield shards.batch(items.indices, items.epoch)
-                continue
-            # Shutdown was requested, or the session is closed and no data will arrive.
-            if self._rests.hurried or not self._background.is_there:
+            elif not self._await_data(feed.idle):
                 return
-            client.vitals.idle, client.vitals.waiting_for_data = feed.idle, True
-            self._boundary(self._trained_s)  # waiting for data is a step boundary
-            self._evaluate()
-            self._last = time.monotonic()  # and does not count as training time
-            self._background.call_soon(client.progressed)
+
+    def _await_data(self, idle: bool) -> bool:
+        """Run a step boundary without a step. Returns False if shutdown was requested or no data can arrive."""
+        if self._rests.hurried or not self._background.is_there:
+            return False
+        self._client.vitals.idle, self._client.vitals.waiting_for_data = idle, True
+        self._boundary(self._trained_s)
+        self._evaluate()
+        self._restart_clock()
+        self._background.call_soon(self._client.progressed)
+        return True
+
+    def _restart_clock(self) -> None:
+        """Keep the time since the last step out of the training time."""
+        self._last = time.monotonic()
+
+    def _on_rank_0(self, work: Callable[[Controls], T]) -> T:
+        client, background = self._client, self._background
+        return work(
+            Controls(
+                client, background, lambda: self.stopped, self._await_data, self._restart_clock, self._load_final,
+                self._store,
+            )
+        )  # fmt: skip
 
     def step(self, tokens: SupportsInt, loss: torch.Tensor | float | None = None) -> None:
         count, loss = whole("tokens", tokens, most=STEP_TOKENS), one_value("loss", loss)
@@ -508,7 +542,8 @@ class Session(Participation):
             offload_base=self._offload_base,
             adopter=self._adopter,
         )
-        return self._companion.store(own, layout), layout
+        self._prepared = record, self._companion.store(own, layout)
+        return self._prepared[1], layout
 
     def _compare_description(self, record: RunRecord) -> None:
         """Warn about mismatches that the layout does not reveal. Runs in the background thread."""
@@ -530,7 +565,7 @@ class Session(Participation):
 
     def _boundary(self, step_s: float = 0.0) -> list[int]:
         """Run the work that requires a step boundary. The next boundary is expected in `step_s`."""
-        if (life := self._client.life) is None:
+        if (life := self._client.life) is None or self._is_final:
             return []
         self._exchange_state(life.warm_start)
         if self._diary is not None and life is not self._noted:

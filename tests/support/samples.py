@@ -57,8 +57,18 @@ call = st.builds(
     deferred=numbers,
     distant=numbers,
 )
+items = st.integers(1, 2**31)
+recipe = st.builds(messages.Recipe, steps=items, batch=items, epoch_steps=count, start=count, seed=count)
+capacity = st.builds(
+    messages.Capacity, least=items, most=items, grain=items, items_per_s=seconds, alone_per_s=seconds
+)
+JOB_STATUS = {
+    "recipe": recipe, "done": finite, "stage": st.sampled_from(["training", "stopping", "closing", "trained"]),
+    "incarnations": numbers, "batches": numbers, "gains": st.lists(finite, max_size=4), "best": st.none() | claim,
+    "no_best": text,
+}  # fmt: skip
 FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
-    "register": {"evaluates": st.booleans(),
+    "register": {"evaluates": st.booleans(), "quantization": text,
                  "nonce": nonce, "name": name, "label": text, "role": st.sampled_from(["worker", "evaluator"]),
                  "layout_hash": st.none() | text, "can_init": st.booleans(), "device": text, "release": text,
                  "task": text},
@@ -70,7 +80,11 @@ FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
     "farewell": {"incarnation": count, "figures": st.lists(figures, max_size=3), "reason": text,
                  "leases": st.lists(held, max_size=3)},
     "range_request": {"incarnation": count, "items": st.integers(1, 2**53), "wanted": st.integers(1, 64),
-                      "fingerprint": st.from_regex(r"[0-9a-f]{16,64}", fullmatch=True), "after": count},
+                      "fingerprint": st.from_regex(r"[0-9a-f]{16,64}", fullmatch=True), "after": count,
+                      "recipe": st.none() | recipe, "capacity": st.none() | capacity, "own_data": st.booleans()},
+    "job_report": {"incarnation": count, "what": st.sampled_from(["evaluating", "evaluated", "stop", "best"]),
+                   "step": count, "loss": loss, "score": loss, "reason": text},
+    "job_status": JOB_STATUS,
     "evaluate": {"incarnation": count, "tokens": count, "versions": st.lists(count, max_size=3), "prompt": text},
     "evaluated": {"incarnation": count, "tokens": count, "loss": loss, "reason": text, "prompt": text,
                   "sample": text},
@@ -84,6 +98,7 @@ FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
                  "heldout_loss": loss, "measured_tokens": count, "timeline": text, "leased": count,
                  "leases": st.lists(held, max_size=3), "idle": st.booleans(), "diverged": st.booleans(),
                  "evaluating": st.booleans(), "learning_rate": st.none() | st.floats(1e-9, 1),
+                 "capacity": st.none() | capacity,
                  "load": st.none() | load, "logged": st.dictionaries(text, loss, max_size=3)},
     "welcome": {"name": name, "nonce": nonce, "incarnation": count},
     "refused": {"name": name, "nonce": nonce, "reason": text, "retry": st.booleans()},
@@ -109,7 +124,8 @@ FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
     "resume": {},
     "stop": {"reason": text},
     "head": {"timeline": text, "tokens": count, "paused": st.booleans(), "stopped": st.booleans(),
-             "asked_init": count, "calls": st.lists(call, max_size=2)},
+             "asked_init": count, "calls": st.lists(call, max_size=2),
+             "job": st.none() | st.builds(messages.JobStatus, **JOB_STATUS)},
     "fragment": {"version": count, "claim": claim},
     "own": {"nonce": nonce, "outcomes": st.lists(verdict, max_size=3), "leases": st.lists(lease, max_size=2),
             "leave": text},

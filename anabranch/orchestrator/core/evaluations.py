@@ -13,11 +13,21 @@ from anabranch.orchestrator.core.events import Heard
 from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instruction, Note, Tell
 from anabranch.orchestrator.core.rounds import outcomes
 from anabranch.orchestrator.core.state import HELDOUT_KEPT, EvaluationRequest, Member, Sample, State
-from anabranch.queue.protocol.messages import Evaluate, Evaluated
+from anabranch.queue.protocol.messages import Evaluate, Evaluated, Register
 
 MILESTONES = 10  # checkpoints over a run with `data.epochs`, in addition to the first and the timed ones
 LIMIT_S = 600.0
 SAMPLES_KEPT = 3  # the first and the newest ones
+
+
+def is_comparable(state: State, member: Member) -> bool:
+    """Whether this member's losses can be ranked with the earlier ones. Quantized weights and private datasets change
+    a loss by more than checkpoints differ."""
+    scores = state.scores
+    if scores.best is not None and member.register.quantization != scores.quantization:
+        return False
+    private = state.data is None or state.data.in_order
+    return not member.is_worker or member.shares_data or (private and scores.by in ("", member.name))
 
 
 def choose(state: State) -> Member | None:
@@ -26,11 +36,11 @@ def choose(state: State) -> Member | None:
     def is_able(member: Member) -> bool:
         if not member.register.evaluates or not member.live or member.leave or member.evaluation_failed:
             return False
+        if not is_comparable(state, member):
+            return False
         if not member.is_worker:
             return True
-        # Losses on different private datasets cannot be compared.
-        comparable = member.shares_data or (state.data is None and state.scores.by in ("", member.name))
-        return comparable and state.spec.evaluation.by == "any" and member.load is None and not member.standing.aside
+        return state.spec.evaluation.by == "any" and member.load is None and not member.standing.aside
 
     able = filter(is_able, state.members.values())
     return min(able, key=lambda m: (m.is_worker, m.distant, not m.steps, m.step_s), default=None)
@@ -41,6 +51,8 @@ def request(state: State, tokens: int, now: float) -> Iterator[Instruction]:
     if state.evaluating is not None and state.evaluating.incarnation:
         return
     state.evaluating = None
+    if state.job is not None and state.job.evaluated_step >= 0:  # The scripts' own evaluations count.
+        return
     if state.stopped or state.draining or tokens == state.scores.tokens or (member := choose(state)) is None:
         return
     state.evaluating = EvaluationRequest(now, member.incarnation, tokens)
@@ -59,19 +71,34 @@ def answered(state: State, event: Heard, result: Evaluated) -> Iterator[Instruct
         yield _give_up(state, member, result.reason)
         return
     state.evaluating, scores = None, state.scores
-    improved = scores.best is None or result.loss < scores.best
-    scores.best, scores.since_best = (result.loss, 0) if improved else (scores.best, scores.since_best + 1)
-    scores.tokens, scores.by = result.tokens, member.name
-    if member.is_worker:  # An evaluator's heartbeats already draw the curve.
-        add_to_curve(state, result.loss, result.tokens)
     if result.prompt:
         scores.samples.append(Sample(result.tokens, result.prompt, result.sample))
         del scores.samples[1 : 1 - SAMPLES_KEPT]
-    reason = f"held-out loss {result.loss:.4f} at {result.tokens:,} tokens{', the best so far' * improved}"
-    yield Note(reason, "evaluated", {"name": member.name, "tokens": result.tokens, "loss": result.loss})
-    if (patience := state.spec.evaluation.patience) and scores.since_best >= patience and not state.stopped:
-        scores.since_best = 0  # A resumed run gets its full patience again.
-        yield from ending.stop(state, f"stopped early: no better held-out loss (evaluation.patience = {patience})")
+    yield record(state, member.register, result.tokens, result.loss, result.loss)
+    if reason := out_of_patience(state):
+        yield from ending.stop(state, reason)
+
+
+def record(state: State, by: Register, tokens: int, loss: float, score: float) -> Note:
+    """Rank the checkpoint at `tokens` by its `score`, which is its loss unless a script names another metric."""
+    scores = state.scores
+    improved = scores.best is None or score < scores.best
+    scores.best, scores.since_best = (score, 0) if improved else (scores.best, scores.since_best + 1)
+    scores.tokens, scores.by, scores.quantization = tokens, by.name, by.quantization
+    if by.role == "worker":  # An evaluator's heartbeats already draw the curve.
+        add_to_curve(state, loss, tokens)
+    details = {"name": by.name, "tokens": tokens, "loss": loss} | ({} if score == loss else {"score": score})
+    return Note(
+        f"held-out loss {loss:.4f} at {tokens:,} tokens{', the best so far' * improved}", "evaluated", details
+    )
+
+
+def out_of_patience(state: State) -> str:
+    """Return the reason to stop early, or ""."""
+    if not (patience := state.spec.evaluation.patience) or state.scores.since_best < patience or state.stopped:
+        return ""
+    state.scores.since_best = 0  # A resumed run gets its full patience again.
+    return f"stopped early: no better held-out loss (evaluation.patience = {patience})"
 
 
 def _give_up(state: State, member: Member, reason: str) -> Note:
@@ -99,7 +126,7 @@ def review(state: State, now: float) -> Iterator[Instruction]:
 
 def _is_milestone(state: State) -> bool:
     data, epochs, before = state.data, state.spec.data.epochs, state.scores.ranges
-    if data is None or epochs is None or state.spec.checkpoint.every_s is None:
+    if data is None or data.in_order or epochs is None or state.spec.checkpoint.every_s is None:
         return False
     planned = data.ranges * epochs
     return before is None or data.done * MILESTONES // planned > before * MILESTONES // planned

@@ -159,6 +159,14 @@ class Snapshotted:
 
 
 @dataclass(frozen=True)
+class BestPublished:
+    """The best checkpoint is on the server, or the `reason` says why it is not."""
+
+    claim: Claim | None
+    reason: str = ""
+
+
+@dataclass(frozen=True)
 class Troubled:
     """The driver hit a non-fatal error."""
 
@@ -191,6 +199,7 @@ Event = (
     | TimerFired
     | Saved
     | Snapshotted
+    | BestPublished
     | Troubled
     | MemorySeen
     | Draining

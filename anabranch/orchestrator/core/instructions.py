@@ -159,6 +159,11 @@ class Checkpoint(Instruction):
 
 
 @dataclass(frozen=True)
+class PublishBest(Instruction):
+    """Upload the best checkpoint for the job's workers, and answer with `BestPublished`."""
+
+
+@dataclass(frozen=True)
 class Ended(Instruction):
     """The run is stopped, and its last checkpoint is written or cannot be."""
 

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 
 from anabranch.orchestrator.core import ending, evaluations, operators, ranges, timelines
 from anabranch.orchestrator.core.events import (
+    BestPublished,
     Draining,
     Event,
     Fetched,
@@ -42,6 +43,7 @@ from anabranch.orchestrator.core.events import (
     Unreadable,
 )
 from anabranch.orchestrator.core.instructions import AT_ONCE, Consume, Instruction, Note, SetTimer
+from anabranch.orchestrator.core.job import lifecycle, scores
 from anabranch.orchestrator.core.members import (
     agreement,
     deferral,
@@ -145,7 +147,10 @@ class Core:
             case Saved():
                 yield from ending.saved(state, event)
             case Snapshotted():
+                yield from scores.snapshotted(state, event.tokens)
                 yield from evaluations.request(state, event.tokens, now)
+            case BestPublished():
+                yield from scores.published(state, event)
             case Troubled():
                 state.count("troubles")
                 yield Note(event.reason, "trouble")
@@ -180,6 +185,8 @@ class Core:
                 yield from warm_start.given(state, event, message)
             case messages.Evaluated():
                 yield from evaluations.answered(state, event, message)
+            case messages.JobReport():
+                yield from lifecycle.reported(state, event, message)
             case messages.Init():
                 yield from initial_model.offered(state, event, message)
             case messages.Command() if not event.sender:
@@ -224,6 +231,7 @@ class Core:
             yield from opening.call_able(state, state.members.values(), now)
             yield from closing.review_all(state, now)
             yield from leaving.close_finished(state)
+            yield from lifecycle.review(state, now)
             yield from ranges.serve_waiting(state)
             yield from evaluations.review(state, now)
             standstill.watch(state, now)

@@ -7,6 +7,8 @@ ranges (`rounds/eligibility.py`); further requests wait for a merge.
 
 A new release may read the same files as a different dataset. A resumed run switches to it, at the same relative
 position, once no worker holds a lease on the old one.
+
+A script's job (`job/`) uses the same queue `in_order`: its items are positions in the script's own batch order.
 """
 
 from __future__ import annotations
@@ -18,12 +20,14 @@ from anabranch._util.shuffle import Indices, range_order
 from anabranch.orchestrator.core import evaluations
 from anabranch.orchestrator.core.events import Heard
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note, Tell
+from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import DataQueue, LeasedRange, Member, State
 from anabranch.queue.protocol.messages import Farewell, Held, Lease, Leases, RangeRequest
 
 RANGES_WANTED = 512  # per epoch, unless `data.range_items` is set
 LEAST_ITEMS, MOST_ITEMS = 16, 65_536  # bounds of the automatic range size
+MOST_WANTED = 64  # ranges per message (`messages.Leased`)
 FEWEST = 16  # minimum number of ranges, so that every worker gets part of a small dataset
 
 
@@ -33,6 +37,8 @@ def asked(state: State, event: Heard, request: RangeRequest) -> Iterator[Instruc
     member = yield from outcomes.speaker(state, request.incarnation, event.sender)
     if member is None or not member.is_worker or not state.born:
         return
+    if state.data is None and request.recipe is not None and request.recipe.steps:
+        yield from progress.declare_script(state, member, request, request.recipe)
     if state.data is None:
         state.data = _cut(state, request)
         epochs = state.spec.data.epochs
@@ -42,25 +48,36 @@ def asked(state: State, event: Heard, request: RangeRequest) -> Iterator[Instruc
             "data",
             {"items": request.items, "ranges": state.data.ranges},
         )
-    may_change = _is_another(state.data, request) and state.data.reading < _reading(state)
+    may_change = _is_another(state.data, request) and state.data.reading < _reading(state) and state.job is None
     if may_change and not any(other.leases for other in state.members.values()):
         yield from _switch_dataset(state, state.data, request)
     data = state.data
-    if _is_another(data, request):
-        reason = (
-            f"the dataset has {request.items:,} items (fingerprint {request.fingerprint[:12]}), the run's has "
-            f"{data.items:,} ({data.fingerprint[:12]}): every worker needs the same copy, or data of its own "
-            "(--own-data)"
-        )
+    if reason := _refusal(state, data, request):
         message = Leases(incarnation=member.incarnation, timeline=state.timeline, refused=reason)
         yield Tell(f"{member.name}: {reason}", message)
         return
-    if state.revision >= 2 and not member.shares_data:
+    if state.revision >= 2 and not member.shares_data and not request.own_data:
         member.shares_data = True
         state.changed.add(member.incarnation)
+    yield from progress.admit(state, data, member, request)
     unheard = [lease for lease in member.leases.values() if lease.number > request.after]
-    member.wants = min(max(0, request.wanted - len(unheard)), _share(state, data))
+    member.wants = min(max(0, request.wanted - len(unheard)), MOST_WANTED if data.in_order else _share(state, data))
     yield from _grant(state, member, unheard, answer=True)
+
+
+def _refusal(state: State, data: DataQueue, request: RangeRequest) -> str:
+    """Return why the requester cannot take this queue's ranges, or ""."""
+    from_script = request.recipe is not None and request.recipe.steps > 0
+    if from_script != data.in_order:
+        trains = "a script's job" if data.in_order else "a shared dataset without a script's job"
+        return f"the run already trains {trains}: start a new run (`anabranch up --dir NEW`) for this worker"
+    items = state.job.dataset_items if state.job is not None else data.items
+    if (items, data.fingerprint) == (request.items, request.fingerprint) or (from_script and request.own_data):
+        return ""
+    return (
+        f"the dataset has {request.items:,} items (fingerprint {request.fingerprint[:12]}), the run's has "
+        f"{items:,} ({data.fingerprint[:12]}): every worker needs the same copy, or data of its own (--own-data)"
+    )
 
 
 def _reading(state: State) -> int:
@@ -111,6 +128,8 @@ def _grant(state: State, member: Member, again: list[LeasedRange], *, answer: bo
     assert state.data is not None
     fresh = []
     while member.wants > 0 and not eligibility.holds_all_it_may(member) and not state.stopped:
+        if state.data.in_order and not progress.may_lease(state, state.data, member):
+            break
         if (lease := _next(state, state.data)) is None:
             break
         member.leases[lease.number] = lease
@@ -137,12 +156,13 @@ def _next(state: State, data: DataQueue) -> LeasedRange | None:
     if data.returned:
         epoch, range_, start = data.returned.pop(0)
     else:
-        epochs = state.spec.data.epochs
+        epochs = None if data.in_order else state.spec.data.epochs
         if epochs is not None and data.epoch >= epochs and not data.next:  # A started epoch is completed.
             return None
-        if data.next == 0:
+        if data.next == 0 and not data.in_order:
             data.left[data.epoch] = data.ranges
-        epoch, range_, start = data.epoch, int(_order(data.ranges, state.spec.seed, data.epoch)[data.next]), 0
+        range_ = data.next if data.in_order else int(_order(data.ranges, state.spec.seed, data.epoch)[data.next])
+        epoch, start = data.epoch, 0
         data.next += 1
         if data.next == data.ranges:
             data.epoch, data.next = data.epoch + 1, 0
@@ -160,7 +180,7 @@ def to_message(lease: LeasedRange, data: DataQueue) -> Lease:
         number=lease.number,
         epoch=lease.epoch,
         range=lease.range,
-        first=lease.range * data.range_items,
+        first=lease.range * data.range_items + (lease.epoch * data.items if data.in_order else 0),
         start=lease.start,
         stop=lease.stop,
     )
@@ -179,6 +199,7 @@ def reported(state: State, member: Member, leased: int, held: list[Held]) -> Ite
             lease.settled = lease.delivered = lease.stop
         if lease.settled == lease.stop:
             del member.leases[number]
+            progress.count(state, lease.stop - lease.start)
             state.changed.add(member.incarnation)
             yield from _done(state, state.data, lease.epoch)
     if member.wants > 0:  # It may have been at the lease limit.
@@ -200,6 +221,7 @@ def give_back(state: State, member: Member, *, lost: bool) -> Iterator[Instructi
     for number, lease in sorted(member.leases.items()):
         settled = lease.settled if lost else max(lease.settled, lease.parted)
         data.redone += max(0, lease.delivered - settled)
+        progress.count(state, settled - lease.start)
         if lost or lease.delivered > settled:  # it may have been given more than it had time to report
             yield Note(
                 f"{_name(lease)} is redone from position {settled}: {member.name} had trained up to "
@@ -226,6 +248,8 @@ def serve_waiting(state: State) -> Iterator[Instruction]:
 
 def _done(state: State, data: DataQueue, epoch: int) -> Iterator[Instruction]:
     data.done += 1
+    if data.in_order:
+        return
     data.left[epoch] -= 1
     if data.left[epoch]:
         return

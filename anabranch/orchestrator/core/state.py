@@ -15,7 +15,19 @@ from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.rounds.grace import Averages
 from anabranch.orchestrator.core.rounds.stages import TRANSITIONS, Stage
-from anabranch.queue.protocol.messages import OUTCOMES_KEPT, Contribution, Load, Outcome, Progress, Register, Verdict
+from anabranch.queue.protocol.messages import (
+    OUTCOMES_KEPT,
+    Capacity,
+    Claim,
+    Contribution,
+    JobStage,
+    Load,
+    Outcome,
+    Progress,
+    Recipe,
+    Register,
+    Verdict,
+)
 from anabranch.spec import RoundsSpec, RunSpec
 
 ROUNDS_KEPT = 32  # per fragment: to tell `late` from `stale`
@@ -26,8 +38,8 @@ COMMANDS_KEPT = 64
 DROPPED_KEPT = 1000
 
 #: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
-#: recorded it. Revision 1 is every release before 0.3.0, and revision 2 is 0.3.0.
-REVISION = 3
+#: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, and 3 is 0.4.0.
+REVISION = 4
 
 Closed = Literal["all arrived", "grace expired"]
 Huge = Annotated[int, PlainSerializer(str)]  # may pass msgpack's 64 bits
@@ -69,6 +81,7 @@ class DataQueue:
     reading: int = 0  # `ranges._reading` of the release that created the queue; 0 if it had none
     left: dict[int, int] = field(default_factory=dict)  # epoch begun and not done: ranges not settled
     returned: list[tuple[int, int, int]] = field(default_factory=list)  # epoch, range, resume position
+    in_order: bool = False  # The items are positions in a script's job, and an `epoch` is a pass over all of them.
 
     @property
     def ranges(self) -> int:
@@ -76,6 +89,42 @@ class DataQueue:
 
     def length(self, range_: int) -> int:
         return min(self.range_items, self.items - range_ * self.range_items)
+
+
+@dataclass
+class Job:
+    """The job that the workers share (`job/`). Work is counted in items, after any discount."""
+
+    recipe: Recipe
+    dataset_items: int
+    settled: float = 0.0  # work of the leases that have ended
+    done: float = 0.0  # the work that was last announced
+    discount: float = 1.0  # the work that one trained item counts as
+    batches: dict[int, int] = field(default_factory=dict)  # items per step, by incarnation
+    stage: JobStage = "training"
+    reason: str = ""  # why it ends
+    closed: bool = False  # The run has stopped for this job once. Started again, it serves the model.
+    evaluated_step: int = -1  # the newest step at which the scripts evaluate
+
+
+@dataclass
+class ScriptEvaluation:
+    """An evaluation that counts once both its checkpoint and its result are known."""
+
+    step: int
+    tokens: int | None = None
+    result: tuple[Register, float, float] | None = None  # worker, loss, score
+
+
+@dataclass
+class JobEnd:
+    """The parts of a job's end that a new leader begins again."""
+
+    trained_at: float | None = None
+    evaluations: list[ScriptEvaluation] = field(default_factory=list)
+    best: Literal["unwanted", "wanted", "publishing", "answered"] = "unwanted"
+    best_claim: Claim | None = None
+    no_best: str = ""
 
 
 @dataclass
@@ -154,6 +203,7 @@ class Member:
     lately: Lately = field(default_factory=Lately)  # recent token outcomes
     leases: dict[int, LeasedRange] = field(default_factory=dict)  # by number
     shares_data: bool = False  # A range request of this incarnation was accepted.
+    capacity: Capacity | None = None  # None: it does not share the job
     evaluation_failed: bool = False
     wants: int = 0  # ranges requested but not yet granted
     state_from: int = 0  # incarnation that was asked for its optimizer state on this one's behalf
@@ -412,12 +462,13 @@ class Sample:
 class Scores:
     """The results of checkpoint evaluations so far."""
 
-    best: float | None = None  # held-out loss
+    best: float | None = None  # held-out loss, or a script's score
     since_best: int = 0  # evaluations
     tokens: int | None = None  # of the last evaluated checkpoint
     by: str = ""  # the member that evaluated it
     ranges: int | None = None  # data ranges that were done at the last milestone
     samples: list[Sample] = field(default_factory=list)
+    quantization: str = ""  # of the members whose losses are comparable with `best`
 
 
 @dataclass
@@ -467,6 +518,8 @@ class State:
     doubted: dict[str, Standing] = field(default_factory=dict)  # quarantine records of departed workers, by name
     commands: list[str] = field(default_factory=list)  # ids of executed commands
     data: DataQueue | None = None  # None before the first range request
+    job: Job | None = None
+    job_end: JobEnd = field(default_factory=JobEnd)
     changed: set[int] = field(default_factory=set)  # members whose record has to be stored
     removed: set[int] = field(default_factory=set)  # members whose record is to be deleted
     unmarked: list[tuple[int, int]] = field(default_factory=list)  # incarnation, fragment: outcomes not yet stored

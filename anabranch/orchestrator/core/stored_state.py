@@ -41,6 +41,7 @@ STATE_NOT_STORED = {
     "failure": "set by the next failed round",
     "unsaved": "set by the next failed checkpoint",
     "evaluating": "the next checkpoint is evaluated",
+    "job_end": "workers ask for the best model again, and the timeout restarts",
     "draining": "a new leader is not shutting down",
     "changed": "everything is stored at its start",
     "removed": "everything is stored at its start",

@@ -23,7 +23,7 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 4
+SCHEMA = 5
 OLDEST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -124,6 +124,30 @@ class Held(_Body):
     settled: Count  # and below this one nothing is pending in any fragment
 
 
+Items = Annotated[int, Field(ge=1, le=2**31)]  # per step
+Rate = Annotated[float, Field(ge=0, le=1e15, allow_inf_nan=False)]
+
+
+class Recipe(_Body):
+    """A job as one machine would train it. An item is an example, or a micro-batch of a custom batch sampler."""
+
+    steps: Annotated[int, Field(ge=0, le=2**31)]  # 0 for a task, whose length is `data.epochs`
+    batch: Items
+    epoch_steps: Count = 0  # 0 for a stream
+    start: Count = 0  # the step at which the first worker resumed from its own checkpoint
+    seed: Count = 0  # of the data order
+
+
+class Capacity(_Body):
+    """The steps that a job's worker can make, in items, and its measured speed."""
+
+    least: Items  # A smaller step would be unsafe, or hardly faster.
+    most: Items
+    grain: Items  # Steps are multiples of this.
+    items_per_s: Rate = 0.0  # 0 before its first measurement
+    alone_per_s: Rate = 0.0  # with the recipe's whole batch
+
+
 Leased = Annotated[list[Lease], Field(max_length=64)]
 Holding = Annotated[list[Held], Field(max_length=256)]
 
@@ -134,7 +158,7 @@ Holding = Annotated[list[Held], Field(max_length=256)]
 class Register(Message):
     """Asks for an incarnation. `nonce` tells two processes with one name apart."""
 
-    since: ClassVar[dict[str, int]] = {"task": 2, "evaluates": 4}
+    since: ClassVar[dict[str, int]] = {"task": 2, "evaluates": 4, "quantization": 5}
 
     nonce: Nonce
     name: Name
@@ -146,6 +170,7 @@ class Register(Message):
     release: Label = ""
     task: Label = ""  # "" for a custom loop
     evaluates: bool = False  # answers `Evaluate`
+    quantization: Label = ""  # of its frozen weights, which changes the losses that it measures
 
 
 class Contribution(Message):
@@ -200,13 +225,31 @@ class Init(Message):
 
 
 class RangeRequest(Message):
-    """Requests `wanted` more ranges of the shared dataset."""
+    """Requests `wanted` more ranges of the shared dataset. The first `recipe` that arrives becomes the run's job."""
+
+    since: ClassVar[dict[str, int]] = {"recipe": 5, "capacity": 5, "own_data": 5}
 
     incarnation: Count
     items: Annotated[int, Field(ge=1, le=2**53)]
     fingerprint: Annotated[str, Field(pattern=r"^[0-9a-f]{16,64}$")]
     wanted: Annotated[int, Field(ge=1, le=64)]
     after: Count  # newest lease received; later grants were missed
+    recipe: Recipe | None = None
+    capacity: Capacity | None = None
+    own_data: bool = False  # It trains on as many items of its own dataset as the ranges have.
+
+
+class JobReport(Message):
+    """A script's evaluation at a `step` of the job, its early stop, or its request for the best model."""
+
+    introduced = 5
+
+    incarnation: Count
+    what: Literal["evaluating", "evaluated", "stop", "best"]
+    step: Count = 0
+    loss: Loss = None
+    score: Loss = None  # the script's metric for the best model, with a sign that makes lower better
+    reason: Text = ""
 
 
 class StateRequest(Message):
@@ -253,7 +296,9 @@ class Farewell(Message):
 class Progress(Message):
     """A heartbeat with metrics, sent 1 to 10 times per second. Lists have one item per fragment."""
 
-    since: ClassVar[dict[str, int]] = {"transfer_s": 2, "diverged": 2, "evaluating": 4, "learning_rate": 4}
+    since: ClassVar[dict[str, int]] = {
+        "transfer_s": 2, "diverged": 2, "evaluating": 4, "learning_rate": 4, "capacity": 5,
+    }  # fmt: skip
 
     incarnation: Count
     steps: Count
@@ -282,6 +327,7 @@ class Progress(Message):
     diverged: bool = False  # its loss, left out here, is not a number
     evaluating: bool = False  # makes no steps because it evaluates a checkpoint
     learning_rate: Loss = None  # the largest of its optimizer's groups
+    capacity: Capacity | None = None  # None: it does not share a job
 
 
 # --- `broadcast` ------------------------------------------------------------------------------------------
@@ -441,6 +487,24 @@ class Leases(Message):
     refused: Text = ""  # the dataset is not the run's
 
 
+JobStage = Literal["training", "stopping", "closing", "trained"]  # see `orchestrator/core/job/lifecycle.py`
+
+
+class JobStatus(Message):
+    """The job's progress, and each worker's part of its batch. The three lists have one item per worker."""
+
+    introduced = 5
+
+    recipe: Recipe
+    done: float  # items that the whole run has trained, after any discount
+    stage: JobStage = "training"
+    incarnations: list[int] = []
+    batches: list[int] = []  # items per step
+    gains: list[float] = []  # by how much `done` grows while the worker trains one item
+    best: Claim | None = None  # after a request: a msgpack list with the best model's claim for each fragment
+    no_best: Text = ""  # or why there is none
+
+
 class Setting(Message):
     """A mutable setting changed."""
 
@@ -467,12 +531,15 @@ class Stop(Message):
 class Head(Message):
     """The run's current status."""
 
+    since: ClassVar[dict[str, int]] = {"job": 5}
+
     timeline: Label
     tokens: Count  # global tokens applied, parameter-weighted
     paused: bool
     stopped: bool
     asked_init: Count  # incarnation that was asked for version 0; 0: none
     calls: list[Call]  # of the rounds that are open
+    job: JobStatus | None = None
 
 
 class FragmentHead(Message):

@@ -29,6 +29,7 @@ from anabranch.merge.fragments import Layout
 from anabranch.queue.client.url import RunUrl
 from anabranch.spec import MergeSpec
 from anabranch.workers.arguments import STEP_TOKENS, one_value, whole
+from anabranch.workers.controls import Controls
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.distributed.ranks import Ranks
 from anabranch.workers.distributed.sharded_state import ShardedState
@@ -357,6 +358,12 @@ class Island(Participation):
                 error = raised
         for fragment in self._share(error):
             self._spread(fragment)
+
+    def _on_rank_0(self, work: Callable[[Controls], T]) -> T:
+        result = self._ranks.from_rank_0(lambda: cast("Session", self._leader)._on_rank_0(work))
+        for fragment in self._share():
+            self._spread(fragment)
+        return result
 
     def follow(self, models: Callable[[Session], Iterator[int]]) -> Iterator[int]:
         """For evaluators: iterate `models` on rank 0, and yield on all ranks once their weights are updated."""

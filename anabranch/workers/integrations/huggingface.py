@@ -13,6 +13,7 @@ from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers import data_order
 from anabranch.workers.arguments import whole
+from anabranch.workers.integrations import huggingface_job
 from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.predictions import IGNORED as IGNORED  # was released under this module's name
 from anabranch.workers.integrations.predictions import Count, predictions
@@ -47,6 +48,9 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         on_adopt: Updates your own parameter copies; see `join`.
         reseed: Give this worker its own data order and dropout masks.
         final_s: Time limit for loading the global model at the end. 0 keeps the local model.
+        share_job: Divide the script's job among the workers, as `anabranch launch` does. Otherwise every worker
+            makes all of its steps, on its own schedule.
+        own_data: With `share_job`, train on this machine's dataset although it is not the first worker's.
 
     Raises:
         UsageError: Training begins with FSDP1, DeepSpeed, `torch.nn.DataParallel` or `load_best_model_at_end`.
@@ -66,6 +70,8 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         on_adopt: OnAdopt | None = None,
         reseed: bool = True,
         final_s: float = FINAL_S,
+        share_job: bool = False,
+        own_data: bool = False,
     ) -> None:
         super().__init__(
             url,
@@ -77,7 +83,13 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
             on_adopt=on_adopt,
             reseed=reseed,
             final_s=final_s,
+            share_job=share_job,
+            own_data=own_data,
         )
+        if share_job:
+            if learning_rate is not None:
+                raise UsageError("learning_rate= conflicts with share_job=True, where the script's scheduler applies")
+            huggingface_job.install()
         self._count_tokens = tokens
         self._learning_rate = learning_rate
         self._counter: _Counter | None = None
@@ -91,7 +103,7 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
     ) -> None:
         """Join the run and adopt the global model."""
         self._leave("training restarted", contribute=False)  # even if the check below fails
-        _check(args)
+        _check(args, shares_job=self._share_job)
         model = kwargs["model"]
         session = self._join(model, kwargs.get("optimizer"))
         self._counter = _Counter(model, self._count_tokens or predictions(model))
@@ -155,9 +167,9 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         return super()._let_go()
 
 
-def _check(args: TrainingArguments) -> None:
+def _check(args: TrainingArguments, *, shares_job: bool) -> None:
     """Reject configurations whose parameters cannot be synchronized."""
-    if args.load_best_model_at_end:
+    if args.load_best_model_at_end and not shares_job:
         raise UsageError(
             "load_best_model_at_end = True: it must be False, because this worker's last contribution would pull "
             "the global model back to an old checkpoint; track the loss with `anabranch evaluator`"

@@ -12,6 +12,7 @@ from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers import data_order
 from anabranch.workers.arguments import whole
+from anabranch.workers.integrations.lightning_job import SharedLoop
 from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.predictions import Count, predictions
 from anabranch.workers.member.final_model import FINAL_S
@@ -42,6 +43,9 @@ class AnabranchCallback(Membership, Callback):
         on_adopt: Updates your own parameter copies; see `join`.
         reseed: Give this worker its own data order and dropout masks.
         final_s: Time limit for loading the global model at the end. 0 keeps the local model.
+        share_job: Divide the script's job among the workers, as `anabranch launch` does. Otherwise every worker
+            makes all of its steps, on its own schedule.
+        own_data: With `share_job`, train on this machine's dataset although it is not the first worker's.
 
     Raises:
         UsageError: Training begins with several optimizers, or with a strategy that shards the model.
@@ -60,6 +64,8 @@ class AnabranchCallback(Membership, Callback):
         on_adopt: OnAdopt | None = None,
         reseed: bool = True,
         final_s: float = FINAL_S,
+        share_job: bool = False,
+        own_data: bool = False,
     ) -> None:
         super().__init__(
             url,
@@ -71,6 +77,8 @@ class AnabranchCallback(Membership, Callback):
             on_adopt=on_adopt,
             reseed=reseed,
             final_s=final_s,
+            share_job=share_job,
+            own_data=own_data,
         )
         self._tokens = tokens
         self._count: Callable[[Any], Count] = len
@@ -92,6 +100,8 @@ class AnabranchCallback(Membership, Callback):
         if self._join(model, trainer.optimizers[0]).stopped:
             trainer.should_stop = True
         self._prepare_loaders(trainer.fit_loop, data_order.reseed)
+        if self._share_job:
+            SharedLoop(trainer, self, self._heeding)
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         """With `reload_dataloaders_every_n_epochs`, new loaders come with the script's own seeds."""
@@ -105,6 +115,9 @@ class AnabranchCallback(Membership, Callback):
             changed = [reseed(loader, self.session.data_seed) for loader in self._loaders.flattened]
             if any(changed):
                 iter(loop._data_fetcher)  # Lightning has begun to prefetch in the old order, and has no public reset
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        self._steps = trainer.global_step  # A shared job moves this counter between steps.
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         """Count the batch, and synchronize if the optimizer stepped."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from numbers import Real
@@ -16,6 +15,7 @@ from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import DATASET_SIZE
 from anabranch.workers.arguments import real
+from anabranch.workers.job.notes import is_rank_0, show
 from anabranch.workers.joining import join
 from anabranch.workers.member.final_model import FINAL_S
 from anabranch.workers.model.optimizer_copies import OnAdopt
@@ -43,8 +43,14 @@ class Membership:
         offload_base: bool = False,
         reseed: bool = True,
         final_s: float = FINAL_S,
+        share_job: bool = False,
+        own_data: bool = False,
     ) -> None:
-        self._reseed = reseed
+        if own_data and not share_job:
+            raise UsageError("own_data=True needs share_job=True: without a shared job, a worker uses its own data")
+        self._share_job, self._own_data = share_job, own_data
+        self._warned = False
+        self._may_reseed = reseed
         self._final_s = real("final_s", final_s, least=0)
         self.session: Participation | None = None
         self._url = url
@@ -56,10 +62,26 @@ class Membership:
         }  # fmt: skip
         self._heeding = ExitStack()  # holds the signal handlers during training
 
+    def _launch(self, options: Mapping[str, Any], *, own_data: bool) -> None:
+        """Share the job of the run that `anabranch launch` names, with the options that were given to it."""
+        self._share_job, self._own_data = True, self._own_data or own_data
+        self._url, self._options = None, {**self._options, **options}
+
+    @property
+    def _reseed(self) -> bool:
+        """Whether to reseed the loader. The workers of a shared job need one order."""
+        return self._may_reseed and not self._share_job
+
     def _join(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) -> Participation:
         session = self.session = join(self._url, model, optimizer, **self._options)
         self._heeding.enter_context(session.notice.heeded())
         _announce(session)
+        if not self._share_job and not self._warned and is_rank_0():
+            self._warned = True
+            log.warning(
+                "epochs and the learning-rate schedule are per worker, so more machines do not finish sooner. To "
+                "divide one job among them, pass share_job=True to the callback, or use `anabranch launch`"
+            )
         return session
 
     def _report_dataset_size(self, loaders: Iterable[Any]) -> None:
@@ -113,13 +135,5 @@ class Membership:
 
 
 def _announce(session: Participation) -> None:
-    """Report the join once per worker, even in a script that has not configured logging."""
-    distributed = torch.distributed
-    if distributed.is_available() and distributed.is_initialized() and distributed.get_rank() > 0:
-        return
     joined = f"joined the run as {session.name}, after {session.tokens:,} merged tokens"
-    message = f"not training: {session.stopped}" if session.stopped else joined
-    if log.isEnabledFor(logging.INFO) or logging.getLogger("anabranch").level or log.level:
-        log.info("%s", message)
-    elif sys.stderr is not None:
-        sys.stderr.write(f"anabranch: {message}\n")
+    show(f"not training: {session.stopped}" if session.stopped else joined)

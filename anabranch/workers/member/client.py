@@ -14,14 +14,14 @@ from functools import partial
 from typing import Any
 
 from anabranch._util.loops import leaf, run_async
-from anabranch.errors import CommandRefused, MalformedMessage, MemberRefused, ServerError
+from anabranch.errors import CommandRefused, LayoutMismatch, MalformedMessage, MemberRefused, ServerError
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.retries import REPLY_S, STALL
 from anabranch.queue.client.server_errors import NO_ANSWER, out_of_reach, words
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
-from anabranch.queue.protocol.records import RunRecord, no_such_run
+from anabranch.queue.protocol.records import RunRecord, no_such_run, read_view
 from anabranch.serving.readings import Source
 from anabranch.workers.member.adoption import ParameterStore
 from anabranch.workers.member.connection import RunConnection
@@ -29,7 +29,7 @@ from anabranch.workers.member.data_ranges import DataFeed
 from anabranch.workers.member.heartbeat import Heartbeats, Vitals, resident_bytes
 from anabranch.workers.member.incarnation import Incarnation, Over, Process
 from anabranch.workers.member.log_lines import EVERY_S, MemberLog, Waiting
-from anabranch.workers.member.registration import REPEAT_S, Identity, Registration
+from anabranch.workers.member.registration import REPEAT_S, Admission, Identity, Registration
 
 log = logging.getLogger("anabranch.worker")
 
@@ -93,6 +93,11 @@ class Client:
     def tokens(self) -> int:
         """The last known number of globally merged tokens."""
         return self._process.tokens
+
+    @property
+    def job(self) -> messages.JobStatus | None:
+        """The last announcement of the run's job."""
+        return self._process.job
 
     @property
     def paused(self) -> bool:
@@ -203,7 +208,7 @@ class Client:
         """Run one incarnation from registration to its end. Returns False once the run has stopped."""
         # Settings may have changed since `record` was read, and a new leader may use another schema.
         record = await self._same_run(record)
-        admission = await Registration(self.connection, record, self.identity, layout, self.waiting).answer()
+        admission = await self._register(record, layout)
         if isinstance(admission, messages.Stop):
             self._process.stop(admission.reason)
             return False
@@ -225,6 +230,30 @@ class Client:
         self._process.wants_warm_start = not life.warm_start.over
         if over.unknown:
             await life.post(messages.Farewell(incarnation=life.number, reason=str(over)[: messages.REASON_LIMIT]))
+        return True
+
+    async def _register(self, record: RunRecord, layout: Layout) -> Admission | messages.Stop:
+        """Register, unless the run has stopped after its job. Its model can then be read without a synchronizer."""
+        finished = messages.Stop(reason="the run's job is already finished")
+        if await self._job_is_finished():
+            return finished
+        try:
+            answer = await Registration(self.connection, record, self.identity, layout, self.waiting).answer()
+        except MemberRefused as error:
+            if isinstance(error, LayoutMismatch) or not await self._job_is_finished():
+                raise
+            return finished
+        return finished if isinstance(answer, messages.Stop) and await self._job_is_finished() else answer
+
+    async def _job_is_finished(self) -> bool:
+        connection = self.connection
+        try:
+            view = await connection.persist(partial(read_view, connection.redis, connection.keys, 0, 0), "read state")
+        except MalformedMessage:  # A member reports damaged state once it has registered.
+            return False
+        if view is None or not view.head.stopped or view.head.job is None or view.head.job.stage != "trained":
+            return False
+        self._process.job, self._process.tokens = view.head.job, view.head.tokens
         return True
 
     async def _same_run(self, record: RunRecord) -> RunRecord:

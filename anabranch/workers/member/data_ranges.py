@@ -42,15 +42,37 @@ class Items:
 
     epoch: int
     indices: Indices
+    reserved: tuple[tuple[int, int], ...] = ()  # lease numbers and positions that `DataFeed.deliver` has yet to note
+
+
+@dataclass(frozen=True)
+class JobRequest:
+    """The part of a range request with which a worker shares a job."""
+
+    recipe: messages.Recipe
+    capacity: messages.Capacity
+    own_data: bool = False
 
 
 class DataFeed:
     """Thread-safe. One per worker; `restart` for every incarnation."""
 
-    def __init__(self, items: int, fingerprint: str, seed: int, ledger: Ledger, on_low: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        items: int,
+        fingerprint: str,
+        seed: int,
+        ledger: Ledger,
+        on_low: Callable[[], None],
+        job: JobRequest | None = None,
+        clock: Callable[[], float] = lambda: time.monotonic(),
+    ) -> None:
         """`seed` is the run's seed. `on_low` is called in the training thread when more ranges are needed."""
         self.items = items
         self.fingerprint = fingerprint
+        self._job = job
+        self._in_order = job is not None and job.recipe.steps > 0  # positions in a script's job
+        self._clock = clock
         self._seed = seed
         self._on_low = on_low
         self._changed = Condition()
@@ -79,12 +101,16 @@ class DataFeed:
         with self._changed:
             self.exhausted, self._refused = exhausted, refused
             for lease in leases:
-                if lease.first + lease.stop > self.items or lease.start >= lease.stop:
+                if (lease.first + lease.stop > self.items and not self._in_order) or lease.start >= lease.stop:
                     self._refused = f"range {lease.range} does not lie within the dataset's {self.items:,} items"
                 elif self._ledger.lease(lease):
-                    order = item_order(lease.stop, self._seed, lease.epoch, lease.range)
-                    self._open.append(_Open(lease, lease.start, order))
+                    self._open.append(_Open(lease, lease.start, self._order(lease)))
             self._changed.notify_all()
+
+    def _order(self, lease: Lease) -> Indices:
+        if self._in_order:
+            return np.arange(lease.stop, dtype=np.int64)
+        return item_order(lease.stop, self._seed, lease.epoch, lease.range)
 
     def keep(self, leases: Iterable[Lease]) -> None:
         """Keep only the leases that the run still records under a new timeline."""
@@ -110,7 +136,7 @@ class DataFeed:
 
     def _measure(self) -> None:
         """Update the time per item, assuming that the previous batch has just been trained."""
-        now, (at, items) = time.monotonic(), self._taken
+        now, (at, items) = self._clock(), self._taken
         if items and (item_s := (now - at) / items) > 0:
             self._item_s += (FACTOR if self._item_s else 1.0) * (item_s - self._item_s)
 
@@ -118,6 +144,16 @@ class DataFeed:
     def after(self) -> int:
         """Number of the newest lease taken."""
         return self._ledger.leased
+
+    def request(self, incarnation: int, wanted: int) -> messages.RangeRequest:
+        return messages.RangeRequest(
+            incarnation=incarnation,
+            items=self.items,
+            fingerprint=self.fingerprint,
+            wanted=wanted,
+            after=self.after,
+            **(vars(self._job) if self._job is not None else {}),
+        )
 
     # --- the training thread ------------------------------------------------------------------------------
 
@@ -127,8 +163,11 @@ class DataFeed:
         with self._changed:
             return self.exhausted and not self._open
 
-    def next(self, count: int, timeout_s: float) -> Items | None:
-        """Take up to `count` items of one epoch, or None on timeout. Raises `DatasetMismatch`."""
+    def next(self, count: int, timeout_s: float, *, reserve: bool = False) -> Items | None:
+        """Take up to `count` items of one epoch, or None on timeout. Raises `DatasetMismatch`.
+
+        Items that a loader only prefetches are taken with `reserve`, and passed to `deliver` when their step begins.
+        """
         with self._changed:
             self._measure()
             self._batch = count
@@ -137,24 +176,35 @@ class DataFeed:
             if self._refused:
                 raise DatasetMismatch(self._refused)
             taken: list[Indices] = []
+            reserved: list[tuple[int, int]] = []
             epoch = self._open[0].lease.epoch if self._open else 0
             while count > 0 and self._open and self._open[0].lease.epoch == epoch:
-                part = self._take(self._open[0], count)
+                part = self._take(self._open[0], count, reserved if reserve else None)
                 taken.append(part)
                 count -= part.size
                 if self._open[0].position >= self._open[0].lease.stop or not part.size:
                     self._open.pop(0)
-            self._taken = time.monotonic(), sum(part.size for part in taken)
+            self._taken = self._clock(), sum(part.size for part in taken)
             is_low = len(self._open) < AHEAD or self._missing() > 0
         if is_low:
             self._on_low()
         indices = np.concatenate(taken) if taken else np.empty(0, np.int64)
-        return Items(epoch, indices) if indices.size else None
+        return Items(epoch, indices, tuple(reserved)) if indices.size else None
 
-    def _take(self, item: _Open, count: int) -> Indices:
+    def deliver(self, items: Items) -> None:
+        for number, position in items.reserved:
+            self._ledger.deliver(number, position)
+
+    def pass_over(self) -> None:
+        """Note that no step will follow the delivered items."""
+        self._ledger.pass_over()
+
+    def _take(self, item: _Open, count: int, reserved: list[tuple[int, int]] | None) -> Indices:
         """The next items of one range; none if the range is no longer ours."""
         stop = min(item.position + count, item.lease.stop)
-        if not self._ledger.deliver(item.lease.number, stop):
+        if reserved is not None:
+            reserved.append((item.lease.number, stop))
+        elif not self._ledger.deliver(item.lease.number, stop):
             return np.empty(0, np.int64)
         part = item.lease.first + item.order[item.position : stop]
         item.position = stop
@@ -218,15 +268,7 @@ class RangeRequests:
             if feed is None or not (wanted := feed.wanted):
                 continue
             self._heard.clear()
-            await post(
-                messages.RangeRequest(
-                    incarnation=incarnation,
-                    items=feed.items,
-                    fingerprint=feed.fingerprint,
-                    wanted=wanted,
-                    after=feed.after,
-                )
-            )
+            await post(feed.request(incarnation, wanted))
             await self._answer(feed, heartbeat_s)
 
     async def _answer(self, feed: DataFeed, heartbeat_s: float) -> None:

@@ -25,8 +25,8 @@ from anabranch.merge.codecs import codec_named, decode
 from anabranch.merge.fragments import Fragment, Layout
 from anabranch.merge.version_parts import LACK, complete, join
 from anabranch.queue.protocol.keys import fragment_field, leaders_field
-from anabranch.queue.protocol.messages import FragmentHead
-from anabranch.queue.protocol.records import read_record, read_run, read_view, unpack_claim
+from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, FragmentHead, read_claims
+from anabranch.queue.protocol.records import RunRecord, read_record, read_run, read_view, unpack_claim
 from anabranch.workers.member.adoption import Float32
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.incarnation import Incarnation
@@ -47,9 +47,16 @@ def report_local_model(reason: str, level: int = logging.WARNING) -> None:
 
 
 def final_fragments(
-    member: RunConnection, life: Incarnation, layout: Layout, within_s: float, *, left: bool
+    member: RunConnection,
+    joined: RunRecord,
+    layout: Layout,
+    within_s: float,
+    *,
+    left: Incarnation | None = None,
+    published: Claim | None = None,
 ) -> Iterator[tuple[int, Float32]]:
-    """Yield the index and latest weights of each fragment. If the worker has `left`, wait for its last merge first.
+    """Yield the index and latest weights of each fragment, or those of a `published` checkpoint. For an incarnation
+    that has `left`, wait for its last merge first.
 
     Fragments are fetched one at a time, because a sharded model may not fit on one host. Raises an `AnabranchError`
     if the server fails or `within_s` runs out.
@@ -63,17 +70,18 @@ def final_fragments(
                 connection.close_with(stack)
                 async with asyncio.timeout(ANSWER_S):
                     record = await read_run(connection.redis, connection.keys)
-                if record is None or not record.defines_same(life.record):
+                if record is None or not record.defines_same(joined):
                     raise ServerError("the server no longer has this run")
                 return await work(connection)
         except (RedisError, OSError) as error:
             late = f"it could not be fetched within final_s = {within_s:g} s"
             raise ServerError(late if limit.expired() else "the server does not answer") from error
 
-    if left and not _in_thread(partial(connected, partial(_await_merge, life, MERGE_SHARE * within_s))):
+    if left is not None and not _in_thread(partial(connected, partial(_await_merge, left, MERGE_SHARE * within_s))):
         log.warning("this worker's last contributions are not merged yet: loading the global model without them")
+    fetch = _fetch if published is None else partial(_fetch_published, published)
     for fragment in layout.fragments:
-        yield fragment.index, _in_thread(partial(connected, partial(_fetch, fragment)))
+        yield fragment.index, _in_thread(partial(connected, partial(fetch, fragment)))
 
 
 async def _await_merge(life: Incarnation, within_s: float, connection: RunConnection) -> bool:
@@ -106,6 +114,12 @@ async def _fetch(fragment: Fragment, connection: RunConnection) -> Float32:
         except BlobMissing:
             if await connection.redis.hmget(keys.state, fields) == stored:  # otherwise a newer version replaced it
                 raise
+
+
+async def _fetch_published(listing: Claim, fragment: Fragment, connection: RunConnection) -> Float32:
+    claims = read_claims(bytes(await connection.blobs.get(listing, STATE_LIMIT)), "the best model's fragments")
+    data = await connection.blobs.get(claims[fragment.index], 4 * fragment.size)
+    return decode("fp32", data, fragment.size, fragment.exact)
 
 
 def _in_thread(work: Callable[[], Any]) -> Any:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from anabranch.queue.protocol.messages import Load, Progress
+from anabranch.queue.protocol.messages import Capacity, Load, Progress
 from anabranch.queue.protocol.records import no_such_run
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.learner import Learner
@@ -41,6 +41,7 @@ class Vitals:
     waiting_for_data: bool = False
     evaluating: bool = False
     learning_rate: float | None = None
+    capacity: Capacity | None = None  # of a job's worker
     heldout_loss: float | None = None
     measured_tokens: int = 0
     load: Load | None = None  # inference load on this machine

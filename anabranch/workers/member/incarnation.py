@@ -59,6 +59,7 @@ class Process:
     joined: asyncio.Event = field(default_factory=asyncio.Event)  # stays set after the run stops
     range_requests: RangeRequests = field(default_factory=RangeRequests)
     tokens: int = 0  # global tokens applied
+    job: messages.JobStatus | None = None  # the last announcement
     paused: bool = False
     stopped: str | None = None  # reason, once the run is over
     dismissed: str | None = None  # reason, once an operator wants this process to leave
@@ -142,7 +143,7 @@ class Incarnation:
     async def post(self, message: messages.Message) -> None:
         await self._connection.post(message, self.record.schema)
 
-    def send_result(self, result: messages.Evaluated) -> None:
+    def send_result(self, result: messages.Evaluated | messages.JobReport) -> None:
         if not self._sending.done() and not self._sending.cancelling():  # otherwise the incarnation has ended
             self._do_aside("send an evaluation", self.post(result))
 
@@ -215,6 +216,8 @@ class Incarnation:
             case messages.Evaluate() if message.incarnation == self.number:
                 self.evaluation = message
                 process.on_change()
+            case messages.JobStatus():
+                process.job = message
             case messages.Setting() if message.key in JOB:
                 self.settings = self.settings.changed(message.key, message.value)
             case messages.SendState() | messages.PeerState():
@@ -279,7 +282,7 @@ class Incarnation:
             raise Over(reason, unknown=snapshot.own is not None)
 
     def _hear_head(self, head: messages.Head) -> None:
-        self._process.tokens, self._process.paused = head.tokens, head.paused
+        self._process.tokens, self._process.paused, self._process.job = head.tokens, head.paused, head.job
         if head.stopped:
             self._process.stop("the run has stopped")
 

@@ -177,10 +177,18 @@ class Ledger:
             for page in self._pages:
                 page.tokens += tokens
                 page.steps += 1
-            for lease in self._leases.values():
-                if lease.delivered > lease.stepped:
-                    lease.stepped = lease.delivered
-                    lease.marks.append((self.processed, lease.delivered))
+            self._mark_delivered()
+
+    def pass_over(self) -> None:
+        """Count delivered data that no step will follow, as after a skipped step, so that its range can end."""
+        with self._lock:
+            self._mark_delivered()
+
+    def _mark_delivered(self) -> None:
+        for lease in self._leases.values():
+            if lease.delivered > lease.stepped:
+                lease.stepped = lease.delivered
+                lease.marks.append((self.processed, lease.delivered))
 
     def deliver(self, lease: int, position: int) -> bool:
         """Note that the data of a lease up to `position` goes to the training loop; False if it is no longer ours."""

@@ -49,6 +49,7 @@ class Identity:
     can_init: bool = True  # whether its model may become version 0
     task: str = ""  # as in `task.name`; "" for a custom loop
     evaluates: bool = False  # whether it can evaluate checkpoints
+    quantization: str = ""  # of its frozen weights
 
     def __post_init__(self) -> None:
         if not re.fullmatch(ID_PATTERN, self.name) or self.name.startswith(SYNCHRONIZER):
@@ -105,6 +106,7 @@ class Registration:
             release=VERSION,
             task=identity.task[:LABEL_LIMIT],
             evaluates=identity.evaluates,
+            quantization=identity.quantization,
         )
         self._broadcast = Broadcast(connection)
         self._heartbeat_s = record.spec.workers.heartbeat_s

@@ -31,6 +31,8 @@ from anabranch.orchestrator.core.state import (
     Earlier,
     EvaluationRequest,
     Fragment,
+    Job,
+    JobEnd,
     Joiner,
     Lately,
     LeasedRange,
@@ -39,6 +41,7 @@ from anabranch.orchestrator.core.state import (
     Round,
     Sample,
     Scores,
+    ScriptEvaluation,
     Serving,
     Standing,
     State,
@@ -68,6 +71,7 @@ BLANK: dict[type, Any] = {  # what each field has if nobody says anything
     Account: Account(),
     Serving: Serving(),
     Standing: Standing(),
+    Job: Job(msg.Recipe(steps=0, batch=1), 0),
 }
 
 
@@ -78,6 +82,17 @@ def an_offer() -> Offer:
     bench = Bench()
     bench.worker("a")
     return bench.offer("a", 0, base=3)
+
+
+def a_capacity() -> msg.Capacity:
+    return msg.Capacity(least=2, most=16, grain=2, items_per_s=40.0, alone_per_s=50.0)
+
+
+def a_job() -> Job:
+    return Job(
+        msg.Recipe(steps=5, batch=5, epoch_steps=3, start=1, seed=9), dataset_items=14, settled=7.0, done=9.0,
+        discount=0.5, batches={7: 4}, stage="stopping", reason="early", closed=True, evaluated_step=3,
+    )  # fmt: skip
 
 
 def a_report() -> msg.Progress:
@@ -109,6 +124,7 @@ def a_report() -> msg.Progress:
         diverged=True,
         evaluating=True,
         learning_rate=0.5,
+        capacity=a_capacity(),
     )
 
 
@@ -124,6 +140,7 @@ def a_register() -> msg.Register:
         release="1.2.3",
         task="hf",
         evaluates=True,
+        quantization="4 bits",
     )
 
 
@@ -178,6 +195,7 @@ def a_member() -> Member:
         last_round=11,
         leases={5: a_lease()},
         shares_data=True,
+        capacity=a_capacity(),
         evaluation_failed=True,
         twins={0: "b"},
         wants=2,
@@ -238,6 +256,7 @@ def a_queue() -> DataQueue:
         reading=7,
         left={0: 1, 1: 3},
         returned=[(0, 2, 1)],
+        in_order=True,
     )
 
 
@@ -317,6 +336,8 @@ def a_state() -> State:
         earlier={"a": an_earlier()},
         commands=["c1c1c1c1"],
         data=a_queue(),
+        job=a_job(),
+        job_end=JobEnd(NOW - 1.0, [ScriptEvaluation(3, 300, (a_register(), 2.0, -0.5))], "answered", None, "none"),
         changed={7},
         removed={6},
         unmarked=[(7, 1)],
@@ -429,7 +450,7 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
     [
         (
             stored_state.STATE_NOT_STORED,
-            "spec nonce revision members init_given init_reading orphaned due_at memory full unsaved draining "
+            "spec nonce revision members init_given job_end init_reading orphaned due_at memory full unsaved draining "
             "init_requests "
             "evaluating "
             "changed removed unmarked committing unmerged_since failure joiners",

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from anabranch.orchestrator.core import evaluations, ranges, timelines
 from anabranch.orchestrator.core.instructions import Instruction, Note
+from anabranch.orchestrator.core.job import lifecycle
 from anabranch.orchestrator.core.ledger import imbalance
 from anabranch.orchestrator.core.members import deferral, joining, leaving
 from anabranch.orchestrator.core.rounds import credit, eligibility, opening, outcomes
@@ -40,6 +41,8 @@ def progressed(state: State, sender: str, message: Progress, now: float) -> Iter
             yield from deferral.look(state, member, earlier, max(0.0, now - before), now)
         if _able(member, state, now) != could:
             yield from opening.became_able(state, member, now)
+        if member.idle:
+            yield from lifecycle.finish_training(state, now)
         if fetched and not joining.is_fetching(member, now):
             yield from joining.let_in_the_next(state, now)
     if message.heldout_loss is not None and not member.is_worker:
@@ -70,6 +73,8 @@ def _look_for_a_lost_run(state: State, member: Member, message: Progress) -> Ite
 
 def _take_figures(state: State, member: Member, message: Progress) -> Iterator[Instruction]:
     member.report = message
+    if member.capacity is not None:  # Only an accepted range request makes it one of the job's workers.
+        member.capacity = message.capacity or member.capacity
     for index, discarded in enumerate(message.discarded):
         member.learn(index, message.processed, discarded)
     if message.timeline == state.timeline:  # Otherwise it reports outcomes and leases that were rolled back.

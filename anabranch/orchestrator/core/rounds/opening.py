@@ -19,6 +19,8 @@ def open_due(state: State, now: float) -> Iterator[Instruction]:
     """Open due rounds, at most τ and on different fragments. A round stays due until enough workers can answer."""
     if not state.born or state.paused or state.stopped or state.full or state.draining:
         return
+    if state.job is not None and state.job.stage in ("closing", "trained"):  # All workers must end on one model.
+        return
     while len(state.rounds) < state.spec.rounds.in_flight:
         pacer = _pacer(state, now)
         if pacer is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from anabranch.orchestrator.core import ranges
+from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.rounds import opening
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.queue.protocol.messages import MOST_TOKENS, Head, Own, Verdict
@@ -16,6 +17,7 @@ def head(state: State) -> Head:
         stopped=state.stopped,
         asked_init=state.asked_init,
         calls=[opening.call_of(round_, state) for _, round_ in sorted(state.rounds.items())],
+        job=progress.status(state, state.job) if state.job is not None else None,
     )
 
 

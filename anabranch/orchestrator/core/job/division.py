@@ -1,0 +1,47 @@
+"""Divides a recipe's batch among workers, and discounts the work of a fleet whose batch exceeds it.
+
+Each worker gets a part in proportion to its speed, so all make about the recipe's number of steps. Where the parts
+cannot be small enough, the fleet's batch is k times the recipe's, and an item counts as 1/√k (docs/launch.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from statistics import fmean
+
+from anabranch.queue.protocol.messages import Capacity
+
+TOLERATED = 1.3  # Rounding makes the fleet's batch up to this much larger, which needs no extra passes.
+STICKY = 0.7  # grains by which the ideal part must differ before a part changes, since speeds are noisy
+
+
+def shares(workers: Mapping[int, Capacity]) -> dict[int, float]:
+    """Return each worker's share of the fleet's speed. A worker without a measurement counts as average."""
+    usual = fmean([one.items_per_s for one in workers.values() if one.items_per_s] or [1.0])
+    speeds = {number: one.items_per_s or usual for number, one in workers.items()}
+    total = sum(speeds.values())
+    return {number: speed / total for number, speed in speeds.items()}
+
+
+def divide(batch: int, workers: Mapping[int, Capacity], before: Mapping[int, int]) -> dict[int, int]:
+    """Return each worker's items per step."""
+    parts = {}
+    for number, share in shares(workers).items():
+        worker, ideal = workers[number], share * batch
+        part = before.get(number, 0)
+        if not part or part % worker.grain or abs(part - ideal) > STICKY * worker.grain:
+            part = round(ideal / worker.grain) * worker.grain
+        parts[number] = min(worker.most, max(worker.least, part))
+    return parts
+
+
+def oversize(batch: int, workers: Mapping[int, Capacity], parts: Mapping[int, int]) -> float:
+    """Return the items that the fleet trains during one step of its fastest worker, in recipe batches."""
+    if not workers:
+        return 1.0
+    number, share = max(shares(workers).items(), key=lambda item: item[1])
+    return parts[number] / share / batch
+
+
+def discount(oversize: float) -> float:
+    return 1.0 if oversize <= TOLERATED else round(oversize**-0.5, 2)

@@ -1,0 +1,120 @@
+"""The stages of a script's job.
+
+- `training`: ranges are leased.
+- `stopping`: a script stopped early, and the work that was already trained is merged.
+- `closing`: all work is merged. No round opens, and the open ones end.
+- `trained`: the global model is final. The run stops when the last worker has loaded it and left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from anabranch.orchestrator.core import ending, evaluations, ranges
+from anabranch.orchestrator.core.events import Heard
+from anabranch.orchestrator.core.instructions import Consume, Instruction, Note
+from anabranch.orchestrator.core.job import progress, scores
+from anabranch.orchestrator.core.rounds import eligibility, outcomes
+from anabranch.orchestrator.core.state import DataQueue, Job, Member, State
+from anabranch.queue.protocol.messages import JobReport
+
+STUCK_S = 30.0  # without a step, after which waiting workers take over a worker's ranges
+FIRST_STEP_S = 600.0  # likewise for a first step, which may compile the model
+LINGER_S = 1800.0  # for the workers' last evaluation and download
+
+
+def reported(state: State, event: Heard, report: JobReport) -> Iterator[Instruction]:
+    yield Consume("job report read", event.sender, (event.entry,))
+    member = yield from outcomes.speaker(state, report.incarnation, event.sender)
+    if member is None or (job := state.job) is None or not job.recipe.steps:
+        return
+    match report.what:
+        case "evaluating":
+            yield from scores.begun(state, job, member, report.step)
+        case "evaluated":
+            yield from scores.measured(state, member, report)
+        case "stop":
+            yield from _stop_early(state, job, f"{member.name} stopped the job early: {report.reason}")
+        case "best" if job.stage == "trained":
+            yield from scores.best_wanted(state)
+
+
+def _stop_early(state: State, job: Job, reason: str) -> Iterator[Instruction]:
+    if job.stage == "training":
+        job.stage, job.reason = "stopping", reason
+        yield Note(reason, "job")
+        yield from progress.announce(state, job, always=True)
+
+
+def review(state: State, now: float) -> Iterator[Instruction]:
+    if (job := state.job) is None or state.stopped:
+        return
+    if job.stage == "trained":
+        yield from _close(state, job, now)
+        return
+    yield from progress.announce(state, job)
+    if not job.recipe.steps:
+        return
+    if reason := evaluations.out_of_patience(state):
+        yield from _stop_early(state, job, reason)
+    if any(member.live and member.idle for member in state.members.values()):
+        for member in [m for m in state.members.values() if m.leases and _is_stuck(m, state, now)]:
+            state.changed.add(member.incarnation)
+            yield from ranges.give_back(state, member, lost=True)
+    yield from finish_training(state, now)
+
+
+def _is_stuck(member: Member, state: State, now: float) -> bool:
+    """Whether a worker still sends heartbeats, but holds back ranges that others wait for."""
+    if not member.live or member.idle or member.evaluating:
+        return False
+    if member.stepped_at is None:
+        return now - member.joined_at > FIRST_STEP_S
+    return now - member.stepped_at > max(STUCK_S, eligibility.stuck_after_s(member, state))
+
+
+def finish_training(state: State, now: float) -> Iterator[Instruction]:
+    """Announce the final model once nothing is left to train or to merge."""
+    job, data = state.job, state.data
+    if job is None or data is None or not data.in_order or job.stage == "trained":
+        return
+    if job.stage != "closing" and not _is_merged(state, data, job, now):
+        return
+    job.stage = "closing"
+    if state.rounds:
+        return
+    job.stage, job.reason = "trained", job.reason or f"the job's {job.recipe.steps:,} steps are done"
+    yield Note(f"the final model is ready: {job.reason}", "job")
+    yield from progress.announce(state, job, always=True)
+
+
+def _is_merged(state: State, data: DataQueue, job: Job, now: float) -> bool:
+    holders = [member for member in state.members.values() if member.leases]
+    if any(not member.idle or not member.live for member in holders):
+        return False
+    leases = [lease for member in holders for lease in member.leases.values()]
+    if job.stage == "training" and (
+        progress.needs_more(state, data, job) or any(x.delivered < x.stop for x in leases)
+    ):
+        return False
+    return all(lease.settled >= lease.delivered for lease in leases) or _misses_the_quorum(state, now)
+
+
+def _misses_the_quorum(state: State, now: float) -> bool:
+    """Whether the last steps were made by too few workers to be merged, although enough workers are there."""
+    quorum = state.spec.rounds.quorum
+    if quorum in ("all", 1) or state.rounds or state.verifying or len(progress.workers(state)) < int(quorum):
+        return False
+    current = [fragment.version for fragment in state.fragments]
+    if any(member.adopted != current for member in state.members.values() if member.leases):
+        return False
+    return all(len(eligibility.able_for(fragment, state, now)) < int(quorum) for fragment in state.fragments)
+
+
+def _close(state: State, job: Job, now: float) -> Iterator[Instruction]:
+    end = state.job_end
+    end.trained_at = now if end.trained_at is None else end.trained_at
+    waiting = any(member.live and member.capacity is not None for member in state.members.values())
+    if not job.closed and (not waiting or now - end.trained_at > LINGER_S):
+        job.closed = True
+        yield from ending.stop(state, f"finished: {job.reason}")

@@ -1,0 +1,135 @@
+"""Declares a run's job, counts its trained work, and announces that with each worker's part of the batch.
+
+Work counts when a worker has trained it, not when it is merged, and is taken back if that worker dies first. It is
+derived from the leases, so a new leader counts nothing twice. Without a discount, every position of the job is
+leased once, apart from the work of dead workers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from anabranch.orchestrator.core.instructions import Instruction, Note, Tell
+from anabranch.orchestrator.core.job import division
+from anabranch.orchestrator.core.state import DataQueue, Job, Member, State
+from anabranch.queue.protocol.messages import Capacity, JobStatus, RangeRequest, Recipe
+
+RANGES = 1024  # per job, up to twice as many; a range has a whole number of the recipe's steps
+AHEAD_SHARE = 1 / 16  # of a worker's remaining work that it may hold, so that all workers end together
+AHEAD_STEPS, AHEAD_S = 2, 0.5  # It may always hold this much, to hide the time that a request takes.
+RESOLUTION = 4096  # announcements per job that only report progress, at most
+
+
+def declare_script(state: State, member: Member, request: RangeRequest, recipe: Recipe) -> Iterator[Instruction]:
+    """Make a script's recipe the run's job."""
+    range_steps = max(1, recipe.steps // RANGES)
+    data = DataQueue(recipe.steps * recipe.batch, request.fingerprint, range_steps * recipe.batch, in_order=True)
+    data.epoch, data.next = divmod(recipe.start // range_steps, data.ranges)
+    before = float(data.epoch * data.items + data.next * data.range_items)
+    state.data, state.job = data, Job(recipe, request.items, before, before)
+    reason = f"{member.name} declared the job: {recipe.steps:,} steps with a batch of {recipe.batch:,}"
+    if recipe.start:
+        reason += f", resumed at step {recipe.start:,}"
+    if state.spec.data.epochs:
+        reason += f"; data.epochs = {state.spec.data.epochs} does not apply to a script's job"
+    yield Note(reason, "job", {"steps": recipe.steps, "batch": recipe.batch, "items": request.items})
+
+
+def admit(state: State, data: DataQueue, member: Member, request: RangeRequest) -> Iterator[Instruction]:
+    """Give a worker its part of the batch before its first ranges."""
+    if request.recipe is None or request.capacity is None or member.capacity is not None:
+        return
+    if state.job is None:  # A task's dataset may have been in use before `job.global_batch` was set.
+        before = float(data.done * data.items // data.ranges)
+        state.job = Job(request.recipe, data.items, before, before)
+    member.capacity = request.capacity
+    state.changed.add(member.incarnation)
+    yield from announce(state, state.job, always=True)
+
+
+def workers(state: State) -> dict[int, Capacity]:
+    return {n: m.capacity for n, m in state.members.items() if m.capacity is not None and m.live and not m.leave}
+
+
+def length(state: State, job: Job) -> int | None:
+    """Return the job's work in items, or None for a task without an end."""
+    if job.recipe.steps:
+        return job.recipe.steps * job.recipe.batch
+    return None if (epochs := state.spec.data.epochs) is None else epochs * job.dataset_items
+
+
+def count(state: State, items: int) -> None:
+    """Count the items that a lease had settled when it ended."""
+    if (job := state.job) is not None:
+        job.settled += job.discount * items
+
+
+def trained(state: State, job: Job) -> float:
+    held = (lease.delivered - lease.start for member in state.members.values() for lease in member.leases.values())
+    return job.settled + job.discount * sum(held)
+
+
+def needs_more(state: State, data: DataQueue, job: Job) -> bool:
+    """Whether the job is longer than the ranges that have been leased."""
+    held = (lease.stop - lease.start for member in state.members.values() for lease in member.leases.values())
+    return job.settled + job.discount * sum(held) < data.items - 0.5
+
+
+def may_lease(state: State, data: DataQueue, member: Member) -> bool:
+    """Whether a script's worker gets another range now."""
+    job, capacity = state.job, member.capacity
+    if job is None or capacity is None or job.stage != "training":
+        return False
+    part = job.batches.get(member.incarnation, capacity.most)
+    remaining = (data.items - job.done) * min(1.0, part / max(1, sum(job.batches.values())))
+    allowed = max(AHEAD_STEPS * part, AHEAD_S * capacity.items_per_s, AHEAD_SHARE * remaining)
+    if sum(lease.stop - lease.delivered for lease in member.leases.values()) >= allowed:
+        return False
+    return bool(data.returned) or needs_more(state, data, job)
+
+
+def announce(state: State, job: Job, *, always: bool = False) -> Iterator[Instruction]:
+    """Divide the batch again, and broadcast the job's status if it has changed."""
+    fleet, done = workers(state), trained(state, job)
+    batches = division.divide(job.recipe.batch, fleet, job.batches)
+    oversize = division.oversize(job.recipe.batch, fleet, batches)
+    exact = state.spec.job.exact_epochs or not job.recipe.steps
+    discount = 1.0 if exact else division.discount(oversize) if fleet else job.discount
+    if (discount < 1) != (job.discount < 1) and job.stage == "training":
+        yield Note(_explain(oversize, discount), "job", {"discount": discount})
+    advanced = abs(done - job.done) * RESOLUTION > (length(state, job) or job.dataset_items)
+    if always or advanced or (batches, discount) != (job.batches, job.discount):
+        job.batches, job.discount, job.done = batches, discount, done
+        yield Tell(f"the job has trained {done:,.0f} items", status(state, job))
+
+
+def _explain(oversize: float, discount: float) -> str:
+    if discount == 1:
+        return "the workers' batches add up to the recipe's batch again, and every example counts in full"
+    return (
+        f"the workers' batches add up to {oversize:.1f} times the recipe's batch and cannot be smaller, so an "
+        f"example counts as {discount:.2f}. It now takes four times as many machines to halve the time "
+        "(job.exact_epochs turns this off)"
+    )
+
+
+def status(state: State, job: Job) -> JobStatus:
+    fleet = {number: one for number, one in workers(state).items() if number in job.batches}
+    shares, end = division.shares(fleet), state.job_end
+    return JobStatus(
+        recipe=job.recipe,
+        done=job.done,
+        stage=job.stage,
+        incarnations=list(fleet),
+        batches=[job.batches[number] for number in fleet],
+        gains=[job.discount / shares[number] for number in fleet],
+        best=end.best_claim,
+        no_best=end.no_best,
+    )
+
+
+def speedup(state: State, job: Job) -> float | None:
+    """Estimate how many times sooner the live workers finish than the fastest of them would alone."""
+    fleet = workers(state).values()
+    alone = max((one.alone_per_s for one in fleet), default=0.0)
+    return job.discount * sum(one.items_per_s for one in fleet) / alone if alone else None

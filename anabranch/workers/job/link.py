@@ -1,0 +1,163 @@
+"""A worker's conversation with the run about its job. It runs in the training thread of rank 0."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from anabranch.errors import AnabranchError, UsageError
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.messages import JobStatus, Recipe
+from anabranch.workers.controls import Controls
+from anabranch.workers.member.data_ranges import DataFeed, Items, JobRequest
+from anabranch.workers.member.job_share import JobShare
+from anabranch.workers.member.step_sizes import StepSizes
+
+SCHEMA = 5  # the first message schema with jobs
+POLL_S = 0.02
+MERGES_S = 10.0  # before an evaluation
+RESULT_S = 1800.0  # to wait for the final or the best model, and to download it
+ASK_AGAIN_S = 10.0  # A new leader has forgotten a request for the best model.
+
+
+@dataclass(frozen=True)
+class Turn:
+    """What all ranks need to know before a step."""
+
+    plans: list[Any]  # of newly reserved steps
+    goes_on: bool
+    done: float  # the job's trained work, in items
+
+
+class JobLink:
+    def __init__(
+        self, controls: Controls, recipe: Recipe, sizes: StepSizes, items: int, fingerprint: str, *, own_data: bool
+    ) -> None:
+        client, background = controls.client, controls.background
+        life = client.life
+        assert life is not None
+        if life.record.schema < SCHEMA:
+            raise UsageError(
+                f"the run uses message schema {life.record.schema}, which has no shared jobs: restart its "
+                "synchronizer with this release while no worker is live"
+            )
+        self._controls, self._vitals = controls, client.vitals
+        wake = partial(background.call_soon, client.range_requests.wake)
+        request = JobRequest(recipe, sizes.capacity, own_data)
+        feed = DataFeed(items, fingerprint, life.record.spec.seed, life.ledger, wake, request)
+        self.share = JobShare(feed, sizes, lambda: client.job, lambda: client.incarnation)
+        self._reserved: deque[tuple[Items, Any]] = deque()
+        self._current: Items | None = None
+        self._began: float | None = None
+        background.call_soon(partial(client.feed, feed))
+
+    def admission(self) -> JobStatus | None:
+        """Wait for a part of the batch, or return None if the worker must stop. Raises `DatasetMismatch`."""
+        while not self.share.is_admitted:
+            self.share.feed.next(0, POLL_S)
+            if not self._wait(idle=False):
+                return None
+        return self.share.status
+
+    def turn(self, plan: Callable[[Items], Any], ahead: int = 0) -> Turn:
+        """End the previous step, and wait for the next. A step whose `plan` is empty is passed over."""
+        share, plans = self.share, []
+        self._end_step()
+        while not self._controls.stopped():
+            if not share.is_training:
+                self._reserved.clear()
+            while len(self._reserved) <= ahead and (items := share.reserve(0 if self._reserved else POLL_S)):
+                self._reserved.append((items, plan(items)))
+                plans.append(self._reserved[-1][1])
+            if self._reserved:
+                if self._begin_step():
+                    return Turn([one for one in plans if one], True, share.done)
+            elif self.is_trained or not self._wait(idle=share.idle):
+                break
+        return Turn([], False, share.done)
+
+    def _begin_step(self) -> bool:
+        self._current, plan = self._reserved.popleft()
+        self._vitals.idle = self._vitals.waiting_for_data = False
+        self.share.begin(self._current)
+        self._began = time.monotonic() if plan else None
+        if not plan:
+            self._end_step()
+        return bool(plan)
+
+    def _end_step(self) -> None:
+        if self._current is not None:
+            self.share.end(self._current, None if self._began is None else time.monotonic() - self._began)
+            self._vitals.capacity, self._current = self.share.sizes.capacity, None
+
+    def _wait(self, *, idle: bool) -> bool:
+        self._controls.background.check()
+        self.share.feed.pass_over()
+        return not self._controls.stopped() and self._controls.await_data(idle)
+
+    @property
+    def is_trained(self) -> bool:
+        return (status := self.share.status) is not None and status.stage == "trained"
+
+    # --- evaluation and the end ---------------------------------------------------------------------------
+
+    def await_merges(self) -> None:
+        """Wait briefly until the local model is the global one, so that its loss describes the run's checkpoint."""
+        controls, deadline = self._controls, time.monotonic() + MERGES_S
+        while (life := controls.client.life) is not None and any(map(life.ledger.holds, range(len(life.ledger)))):
+            if controls.stopped() or controls.client.paused or time.monotonic() > deadline:
+                break
+            controls.await_data(True)
+            time.sleep(POLL_S)
+        self._vitals.idle = self._vitals.waiting_for_data = False
+
+    def pause(self, paused: bool) -> None:
+        """Keep an evaluation or a save out of the speed, and tell the run that this worker is not stuck."""
+        self._vitals.evaluating, self._began = paused, None
+        self._controls.restart_clock()
+        self._controls.background.call_soon(self._controls.client.progressed)
+
+    def report(self, what: str, **fields: Any) -> None:
+        client = self._controls.client
+        if (life := client.life) is not None and client.stopped is None:
+            message = messages.JobReport.model_validate({"incarnation": life.number, "what": what, **fields})
+            self._controls.background.call_soon(partial(life.send_result, message))
+
+    def stop(self, reason: str) -> None:
+        """Stop the job for all workers, and wait until their last updates are merged."""
+        self._current, ask_at = None, 0.0
+        self._reserved.clear()
+        while not self.is_trained and self._wait(idle=True):
+            if self.share.is_training and time.monotonic() >= ask_at:
+                self.report("stop", reason=reason[: messages.REASON_LIMIT // 2])
+                ask_at = time.monotonic() + ASK_AGAIN_S
+            time.sleep(POLL_S)
+
+    def load_final(self) -> bool:
+        """Load the job's final model, unless this worker stops before the job does."""
+        if not self.is_trained or self._controls.stopped() not in (None, self._controls.client.stopped):
+            return False
+        self._controls.load_final(RESULT_S, None)
+        return True
+
+    def load_best(self) -> str:
+        """Load the run's best checkpoint. Returns "", or why that is not possible."""
+        deadline, ask_at = time.monotonic() + RESULT_S, 0.0
+        while (status := self.share.status) is None or not (status.best or status.no_best):
+            if (stopped := self._controls.stopped()) or time.monotonic() > deadline:
+                return stopped or "the run does not answer"
+            if time.monotonic() >= ask_at:
+                self.report("best")
+                ask_at = time.monotonic() + ASK_AGAIN_S
+            self._controls.background.check()
+            time.sleep(POLL_S)
+        if status.best is not None:
+            try:
+                self._controls.load_final(RESULT_S, status.best)
+            except AnabranchError as error:
+                return str(error)
+        return status.no_best

@@ -1,0 +1,1 @@
+"""`anabranch launch`: makes an unchanged training program a worker of the run's job."""

@@ -1,0 +1,63 @@
+"""Gives the trainers of a launched program the callback that shares the job.
+
+This module is imported while the trainer's library still is, so it imports the callbacks only when training begins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+from anabranch.errors import UsageError
+from anabranch.workers.integrations.patching import wrap_class
+from anabranch.workers.launch.options import LaunchOptions, launched, note_start
+
+_trained: list[bool] = []  # not empty once a trainer of this process has finished
+
+
+def attach(module: ModuleType) -> None:
+    if launched() is None:
+        return
+    if module.__name__.startswith("transformers"):
+        wrap_class(module.Trainer, "train", _train)
+    else:
+        wrap_class(module.Trainer, "fit", _fit)
+
+
+def _train(train: Callable[[], Any], trainer: Any) -> Any:
+    from anabranch.workers.integrations.huggingface_job import share
+
+    _add_callback(trainer.callback_handler.callbacks, "huggingface")
+    result = share(train, trainer)
+    _trained.append(True)
+    return result
+
+
+def _fit(fit: Callable[[], Any], trainer: Any) -> Any:
+    with _add_callback(trainer.callbacks, "lightning"):
+        result = fit()
+    if trainer.global_step:  # Lightning's tuner calls `fit` too, and resets the step afterwards.
+        _trained.append(True)
+    return result
+
+
+def _add_callback(callbacks: list[Any], integration: str) -> Any:
+    """Return the callback. One that the script has already keeps its arguments, so that the worker joins once."""
+    from anabranch.workers.integrations.membership import Membership
+
+    if _trained:
+        raise UsageError("the program trains a second time, but a run has one job: launch each stage in its own run")
+    options = launched()
+    assert options is not None
+    note_start()
+    defaults = asdict(LaunchOptions(options.started, own_data=options.own_data))
+    given = {key: value for key, value in asdict(options).items() if value != defaults[key]}
+    callback = next((one for one in callbacks if isinstance(one, Membership)), None)
+    if callback is None:
+        callback = import_module(f"anabranch.workers.integrations.{integration}").AnabranchCallback(None)
+        callbacks.insert(0, callback)
+    callback._launch(given, own_data=options.own_data)
+    return callback

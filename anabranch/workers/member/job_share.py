@@ -1,0 +1,80 @@
+"""A worker's share of the run's job: the items of its next step, and the progress of the whole job.
+
+The run announces its progress twice a second at most. In between, and during an outage, the worker extrapolates from
+its own steps. A worker that trains alone therefore counts exactly the recipe's steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from anabranch.queue.protocol.messages import JobStatus
+from anabranch.workers.member.data_ranges import DataFeed, Items
+from anabranch.workers.member.step_sizes import StepSizes
+
+LAG_S = 0.25  # by which an announcement may trail the training
+
+
+class JobShare:
+    """Used by the training thread only."""
+
+    def __init__(
+        self, feed: DataFeed, sizes: StepSizes, status: Callable[[], JobStatus | None], incarnation: Callable[[], int]
+    ) -> None:
+        self.feed, self.sizes = feed, sizes
+        self._status, self._incarnation = status, incarnation
+        self._seen: JobStatus | None = None
+        self._part: int | None = None
+        self._gain = 1.0
+        self._done = 0.0
+        self._since = 0.0  # the fleet's estimated work since the last announcement
+        self._step = 0.0  # and during this worker's last step
+
+    @property
+    def status(self) -> JobStatus | None:
+        if (status := self._status()) is not None and status is not self._seen:
+            self._seen, self._since = status, 0.0
+            if (incarnation := self._incarnation()) in status.incarnations:
+                place = status.incarnations.index(incarnation)
+                self._part, self._gain = status.batches[place], status.gains[place]
+        return self._seen
+
+    @property
+    def is_admitted(self) -> bool:
+        """Whether the run has assigned this worker a part of the batch."""
+        return self.status is not None and self._part is not None
+
+    @property
+    def is_training(self) -> bool:
+        return (status := self.status) is None or status.stage == "training"
+
+    @property
+    def idle(self) -> bool:
+        return self.feed.idle or not self.is_training
+
+    @property
+    def done(self) -> float:
+        """The job's trained work in items. It never falls, although the run takes back a dead worker's work."""
+        if (status := self.status) is not None:  # Announcements include the steps that are under way.
+            self._done = max(self._done, status.done - self._step)
+        return self._done
+
+    def reserve(self, timeout_s: float) -> Items | None:
+        """Take the items of a later step, or None if there are none yet. Raises `DatasetMismatch`."""
+        trains = self.is_admitted and self.is_training
+        size = self.sizes.next(self._part or 0) if trains else 0
+        return self.feed.next(size, timeout_s, reserve=True)
+
+    def begin(self, items: Items) -> None:
+        self._step = self._gain * items.indices.size
+        self.feed.deliver(items)
+
+    def end(self, items: Items, seconds: float | None) -> None:
+        """Count a step. `seconds` is None for a step that says nothing about the worker's speed."""
+        if seconds is not None:
+            self.sizes.record(items.indices.size, seconds)
+        told = status.done if (status := self.status) is not None else 0.0
+        self._step = self._gain * items.indices.size
+        self._since += self._step
+        slack = max(self._step, LAG_S * self._gain * self.sizes.capacity.items_per_s)
+        self._done = max(self._done, min(self._done + self._step, told + self._since + slack))
