@@ -106,3 +106,20 @@ def test_without_numba_the_plain_kernels_are_used_with_a_warning(monkeypatch, ca
     monkeypatch.delitem(sys.modules, "anabranch.merge.kernels.compiled", raising=False)
     assert kernels._load.__wrapped__("compiled").__name__.endswith(".plain")
     assert "cannot load numba" in caplog.text
+
+
+@pytest.mark.parametrize(("suffix", "kept_bytes"), [("nbi", 0), ("nbi", 30), ("nbc", 0), ("nbc", 500)])
+def test_a_truncated_cache_file_is_replaced(tmp_path, monkeypatch, suffix, kept_bytes):
+    compiled = kernels._load("compiled")
+
+    def build():
+        return compiled._compiled("f4:1 u2:1", "f4:1")(compiled.subtract.py_func)
+
+    monkeypatch.setattr("numba.config.CACHE_DIR", str(tmp_path))
+    build()
+    [file] = tmp_path.rglob(f"*.{suffix}")
+    file.write_bytes(file.read_bytes()[:kept_bytes])
+    out = np.zeros(1, np.float32)
+    build()(np.full(1, 3, np.float32), np.full(1, 0x3F80, np.uint16), out)
+    assert out == 2
+    assert build().stats.cache_hits

@@ -19,6 +19,6 @@ def kernels_for(size: int) -> ModuleType:
 def _load(name: str) -> ModuleType:
     try:
         return import_module(f"{__name__}.{name}")
-    except (ImportError, OSError) as error:
+    except Exception as error:  # A caller would blame the update that it is decoding.
         logging.getLogger("anabranch").warning("cannot load numba (%s): quantization will be slower", error)
         return import_module(f"{__name__}.plain")

@@ -29,7 +29,10 @@ def _compiled(inputs: str, outputs: str) -> Callable[[Kernel], Kernel]:
 
     def compile_now(function: Kernel) -> Kernel:
         build = partial(numba.njit, [signature], nogil=True, error_model="numpy")
-        with suppress(RuntimeError, OSError):  # There may be no writable folder for the cache.
+        with suppress(Exception):  # A damaged cache file raises whatever unpickling it does.
+            return cast("Kernel", build(cache=True)(function))
+        with suppress(Exception):  # There may be no writable folder for the cache.
+            cast("Any", numba.njit(cache=True)(function)).recompile()  # empties the function's cache index
             return cast("Kernel", build(cache=True)(function))
         return cast("Kernel", build()(function))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import shutil
 import zipfile
 from collections.abc import Sequence
@@ -97,4 +98,8 @@ def _unpack(packed: Path, place: Path) -> None:
             archive.extractall(unfinished)
     except zipfile.BadZipFile as error:
         raise BlobCorrupt(f"the shared data cannot be unpacked ({error}): {_SHARE_AGAIN}") from None
+    for path in unfinished.rglob("*"):  # A crash must not leave empty files in a folder that counts as complete.
+        if path.is_file():
+            with path.open("ab") as file:
+                os.fsync(file.fileno())
     unfinished.rename(place)
