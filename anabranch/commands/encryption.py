@@ -78,6 +78,9 @@ class Front:
         """Restart the proxy whenever it exits. Members reconnect automatically."""
         while True:
             assert self._process is not None
+            assert self._process.stdout is not None
+            async for line in self._process.stdout:  # Its troubles, until it exits.
+                self.tell(f"{self.title} {line.decode(errors='replace').strip()}" if line.strip() else None)
             status = await self._process.wait()
             log.warning("%s exited with status %d: restarting it", self.title, status)
             wait_s = FIRST_WAIT_S

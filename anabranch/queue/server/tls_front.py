@@ -1,7 +1,8 @@
 """A TLS proxy: `python -m anabranch.queue.server.tls_front FOLDER HOST PORT:SERVER-PORT…`.
 
 It is a separate process, so encryption never blocks the synchronizer. It holds no password and no state but its
-certificate, so it can be restarted. Its first output line lists the listening ports (0 picks a free one).
+certificate, so it can be restarted. Its first output line lists the listening ports (0 picks a free one), and
+later lines come from `open_files.report_shortage`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch._util.loops import run_async
+from anabranch.queue.server import open_files
 
 CERTIFICATE = "certificate.pem"  # with its key
 HANDSHAKE_S = 10.0
@@ -86,6 +88,8 @@ def certificate(folder: Path) -> str:
         new.unlink(missing_ok=True)
         with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out:
             out.write(_made())
+            out.flush()
+            os.fsync(out.fileno())
         new.replace(file)
     public = file.read_text(encoding="ascii").partition(_KEY_END)[2]
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(public)).hexdigest()
@@ -148,10 +152,11 @@ async def _serve(folder: Path, host: str, places: list[tuple[int, int]]) -> None
             stack.callback(serving.close)
         sys.stdout.write(f"{' '.join(map(str, ports))}\n")
         sys.stdout.flush()
-        await asyncio.Event().wait()
+        await open_files.report_shortage()
 
 
 def main(folder: str, host: str, *places: str) -> None:
+    open_files.raise_limit()
     pairs = [place.partition(":") for place in places]
     run_async(_serve(Path(folder), host, [(int(port), int(server)) for port, _, server in pairs]))
 

@@ -20,6 +20,7 @@ from aiohttp import web
 
 from anabranch._util.loops import run_async
 from anabranch.queue.client.url import TUNNEL_PATHS, Address
+from anabranch.queue.server import open_files
 from anabranch.queue.server.tls_front import listen, server_context
 from anabranch.queue.tunnel.endpoint import serve_tunnel
 from anabranch.queue.tunnel.page_proxy import PageProxy
@@ -59,9 +60,10 @@ async def _serve(folder: str, host: str, ports: str, *servers: str) -> None:
     async with serve_gateway(Path(folder), (host, port), page_port, addresses) as port:
         sys.stdout.write(f"{port}\n")
         sys.stdout.flush()
-        await asyncio.Event().wait()
+        await open_files.report_shortage()
 
 
 if __name__ == "__main__":
     logging.getLogger("aiohttp").setLevel(logging.CRITICAL)  # Malformed requests must not fill the disk.
+    open_files.raise_limit()
     run_async(_serve(*sys.argv[1:]))
