@@ -274,7 +274,8 @@ async def _stream(request: web.Request) -> web.StreamResponse:
     """Stream `status` snapshots, changed member `names` and new `tape` events, resuming by Last-Event-ID.
 
     Streams beyond `MOST_HERE` would exhaust a browser's connections, so they end with `again` after one snapshot and
-    the page polls. So do those beyond `MOST_STREAMS`, because detecting a dead reader takes minutes.
+    the page polls. So do those beyond `MOST_STREAMS`, because detecting a dead reader takes minutes. A page
+    asks for this with `poll=1` if a proxy holds streams back.
     """
     synchronizer, streams, frames = request.app[SYNCHRONIZER], request.app[STREAMS], request.app[FRAMES]
     if len(streams) >= MOST_ANSWERED:
@@ -282,6 +283,7 @@ async def _stream(request: web.Request) -> web.StreamResponse:
     task, loop = asyncio.current_task(), asyncio.get_running_loop()
     assert task is not None
     held = len(streams) < MOST_STREAMS and list(streams.values()).count(request.remote) < MOST_HERE
+    held = held and request.query.get("poll") != "1"
     streams[task] = request.remote
     sent = _resume(synchronizer, request.headers.get("Last-Event-ID", ""))
     names: dict[int, str] = {}

@@ -1,4 +1,4 @@
-// The connection: one stream of server-sent events, reopened when it falls silent.
+// The connection: one stream of server-sent events, reopened when it falls silent, or polling where streams do not pass.
 
 import { $, announce, text } from "./dom.js";
 import { clock, duration } from "./format.js";
@@ -6,11 +6,14 @@ import { known } from "./known.js";
 
 const STALE_MS = 3000; // the server writes at least twice per second
 const REOPEN_MS = 10000;
+const HELD_BACK_MS = 5000; // a stream that neither delivers nor fails for so long is being buffered by a proxy
 const RETRY_MS = 1500;
 
 let handlers = {};
 let stream = null;
 let openedAt = 0;
+let answered = false; // whether the current stream has delivered a snapshot or failed
+let polling = false; // the server then ends each stream after one snapshot, and the browser asks again
 let heardAt = 0; // performance.now() of the last status snapshot
 let lastHeard = null; // wall clock, for people
 
@@ -19,7 +22,11 @@ export function follow(takers) {
   handlers = takers;
   setInterval(() => {
     drawLink();
-    if (performance.now() - openedAt > REOPEN_MS) connect(); // a connection that stays silent is dead
+    const silentMs = performance.now() - openedAt;
+    if (!polling && !answered && silentMs > HELD_BACK_MS) {
+      polling = true;
+      connect();
+    } else if (silentMs > REOPEN_MS) connect(); // a connection that stays silent is dead
   }, 500);
   connect();
 }
@@ -27,10 +34,12 @@ export function follow(takers) {
 function connect() {
   stream?.close();
   openedAt = performance.now();
-  const mine = new EventSource("api/stream");
+  answered = false;
+  const mine = new EventSource(polling ? "api/stream?poll=1" : "api/stream");
   stream = mine;
   const read = (event) => [JSON.parse(event.data), event.lastEventId.split("-")[0]];
   mine.addEventListener("status", (event) => {
+    answered = true;
     lastHeard = Date.now();
     openedAt = performance.now();
     const picture = read(event);
@@ -43,6 +52,7 @@ function connect() {
   let asksAgain = false; // the server ends streams that would take a browser's last connection to it
   mine.addEventListener("again", () => (asksAgain = true));
   mine.addEventListener("error", () => {
+    answered = true;
     if (asksAgain && mine.readyState === EventSource.CONNECTING) {
       asksAgain = false;
       return;
