@@ -98,6 +98,19 @@ def test_both_sides_have_a_unit() -> None:
     assert [path.name for path in UNITS] == ["anabranch-up.service", "anabranch-worker@.service"]
 
 
+def test_the_host_unit_signals_only_up_and_waits_for_it():
+    [line] = re.findall(r"^ExecStop=(.+)$", UNITS[0].read_text(), re.MULTILINE)
+    stop = shlex.split(line.replace("$$", "$"))
+    assert subprocess.run(stop, env={}, check=False).returncode == 0, "after a crash, there is no main process"
+    slow = "trap 'echo signalled; read line; exit 7' TERM; echo; while :; do sleep 0.05; done"
+    with subprocess.Popen(["sh", "-c", slow], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as main:
+        main.stdout.readline()
+        with subprocess.Popen(stop, env={**os.environ, "MAINPID": str(main.pid)}) as stopping:
+            said, waiting = main.stdout.readline(), stopping.poll() is None
+            main.stdin.close()
+            assert (said, waiting, main.wait(), stopping.wait()) == ("signalled\n", True, 7, 0)
+
+
 def test_each_systemd_worker_takes_its_own_gpu():
     assert "\nEnvironment=CUDA_VISIBLE_DEVICES=%i\n" in UNITS[1].read_text()
 
