@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from anabranch.checkpoints import reading
-from anabranch.checkpoints.place import FOLDER, Place, below, log, open_place
+from anabranch.checkpoints.lookup import location_of
+from anabranch.checkpoints.place import Place, log, open_place
 from anabranch.errors import CheckpointError
 
 EVALUATION = "evaluation.json"
@@ -26,22 +27,29 @@ class Listed(NamedTuple):
     best: bool = False
 
 
-def listed(place: Place) -> list[Listed]:
-    """Return the complete checkpoints that this release can read, oldest first."""
+def listed(place: Place, directory: str | Path | None = None) -> list[Listed]:
+    """Return the complete checkpoints that this release can read, oldest first. With the run `directory`, those that
+    it left in former locations come first."""
     found = []
     for name in place.names():
         with suppress(CheckpointError):  # It is incomplete, or a live run has just removed it.
             manifest = reading.load_manifest(place, name)
             if reading.is_readable(manifest) and reading.is_complete(place, name):
-                found.append(Listed(name, place.location(name), manifest["tokens"], _loss(place, name)))
-    _, best = min(((one.loss, one.name) for one in found if one.loss is not None), default=(0, ""))
-    return [one._replace(best=one.name == best) for one in found]
+                found.append((place, name, manifest))
+    if found and directory is not None:
+        earlier = reading.earlier(directory, place, found[-1][2]["run"])
+        found[:0] = sorted(earlier, key=lambda item: reading.rank(item[1], item[2]))
+    rows = [Listed(name, at.location(name), manifest["tokens"], _loss(at, name)) for at, name, manifest in found]
+    best = min((one for one in rows if one.loss is not None), key=lambda one: one.loss or 0.0, default=None)
+    return [one._replace(best=one is best) for one in rows]
 
 
 def list_checkpoints(where: str | Path) -> list[Listed]:
     """List a run directory or a folder of checkpoints. Raises `CheckpointError` if it has none."""
     try:
-        found = listed(open_place(below(where, FOLDER))) or listed(open_place(where))
+        if not (found := listed(place := open_place(location_of(where)), where)):
+            reading.check_not_moved(where, place)
+            found = listed(open_place(where))
     except OSError as error:
         raise CheckpointError(f"{where}: cannot be read: {error}") from error
     if not found:
@@ -51,7 +59,11 @@ def list_checkpoints(where: str | Path) -> list[Listed]:
 
 def best_checkpoint(where: str | Path) -> Listed:
     """Return the checkpoint with the lowest held-out loss. Raises `CheckpointError` if none was evaluated."""
-    if (best := next((one for one in list_checkpoints(where) if one.best), None)) is None:
+    return best_of(list_checkpoints(where), str(where))
+
+
+def best_of(checkpoints: list[Listed], where: str) -> Listed:
+    if (best := next((one for one in checkpoints if one.best), None)) is None:
         raise CheckpointError(f"{where}: no checkpoint has a held-out loss; leave out --best to use the newest")
     return best
 

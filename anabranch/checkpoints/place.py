@@ -82,6 +82,7 @@ class Folder:
     def __init__(self, path: Path) -> None:
         self._path = path.absolute()
         self.where = _printable(self._path)
+        self.identity = os.path.realpath(self._path)  # the same for all spellings
 
     def names(self) -> list[str]:
         """Names of all checkpoints, complete or not, oldest first; [] if the folder does not exist."""
@@ -194,6 +195,7 @@ class ObjectStore:
 
     def __init__(self, where: str) -> None:
         self.where = _PASSWORD.sub(r"\1***@", where)  # the status page shows where checkpoints are
+        self.identity = where.rstrip("/")
         self._fs, self._root = _file_system(where)
 
     def names(self) -> list[str]:

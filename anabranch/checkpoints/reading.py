@@ -9,13 +9,15 @@ from __future__ import annotations
 import errno
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 from anabranch._version import VERSION
-from anabranch.checkpoints.place import FOLDER, MANIFEST, Place, above, below, log, number_of, open_place
+from anabranch.checkpoints.lookup import left_behind, location_of
+from anabranch.checkpoints.place import MANIFEST, Place, above, log, number_of, open_place
 from anabranch.checkpoints.tensors import HashedSource, Source, drain, read_all, read_tensors
 from anabranch.errors import CheckpointError, MalformedMessage
 from anabranch.merge.fragments import Layout
@@ -76,9 +78,11 @@ def read_checkpoint(where: str | Path, *, momenta: bool = True) -> Restored:
             place, name = open_place(upper[0]), upper[1]
             if name and place.size(name, MANIFEST) is not None:
                 return _read_named(place, name, momenta)
-        for folder in (below(where, FOLDER), where):
-            if (restored := newest(open_place(folder), momenta=momenta)) is not None:
-                return restored
+        if (restored := newest(place := open_place(location_of(where)), momenta=momenta)) is not None:
+            return newest_left_behind(where, place, restored.manifest["run"], restored, momenta=momenta) or restored
+        check_not_moved(where, place)
+        if (restored := newest(open_place(where), momenta=momenta)) is not None:
+            return restored
     except OSError as error:
         raise CheckpointError(f"{where}: cannot be read: {error}") from error
     raise CheckpointError(f"{where}: neither a checkpoint ({MANIFEST}) nor a run directory or folder that has one")
@@ -105,6 +109,39 @@ def newest(place: Place, *, momenta: bool = True) -> Restored | None:
     return None
 
 
+def newest_left_behind(
+    directory: str | Path, current: Place, run: str, than: Restored | None, *, momenta: bool = True
+) -> Restored | None:
+    """Return the run's newest intact checkpoint in a former location, if it is further along `than` that one."""
+    least = rank("0", than.manifest) if than is not None else ()
+    found = [(rank("0", manifest), place, name) for place, name, manifest in earlier(directory, current, run)]
+    for progress, place, name in sorted(found, key=lambda item: item[0], reverse=True):
+        if progress > least and (restored := _newest_of(place, [name], momenta)) is not None:
+            return restored
+    return None
+
+
+def earlier(directory: str | Path, current: Place, run: str | None) -> list[tuple[Place, str, dict[str, Any]]]:
+    """List the complete checkpoints of a run (None: of any) in former locations, with their manifests."""
+    found = []
+    for place, name in left_behind(directory, current):
+        with suppress(CheckpointError):
+            manifest = load_manifest(place, name)
+            if is_readable(manifest) and run in (None, manifest["run"]) and is_complete(place, name):
+                found.append((place, name, manifest))
+    return found
+
+
+def check_not_moved(directory: str | Path, empty: Place) -> None:
+    """Refuse to fall back on a former location, because the current one may merely be unmounted."""
+    if found := earlier(directory, empty, None):
+        place, name, _ = max(found, key=lambda item: rank(item[1], item[2]))
+        raise CheckpointError(
+            f"{directory} writes its checkpoints to {empty.where}, which has none: mount that location, or name an "
+            f"older checkpoint such as {place.location(name)}"
+        )
+
+
 def _newest_of(place: Place, names: list[str], momenta: bool) -> Restored | None:
     found: list[tuple[tuple[int, ...], str, dict[str, Any]]] = []
     for name in reversed(names):
@@ -116,7 +153,7 @@ def _newest_of(place: Place, names: list[str], momenta: bool) -> Restored | None
         if is_readable(manifest):
             found.append((rank(name, manifest), name, manifest))
         elif not found:
-            raise _too_new(place.location(name), manifest)
+            raise too_new(place.location(name), manifest)
     for _, name, manifest in sorted(found, key=lambda item: item[0], reverse=True):
         try:
             return _read(place, name, manifest, momenta)
@@ -187,7 +224,7 @@ def _read_named(place: Place, name: str, momenta: bool) -> Restored:
             return _read(place, name, manifest, momenta)
     except CheckpointError as error:
         raise CheckpointError(f"{location} is damaged: {error}") from None
-    raise _too_new(location, manifest)
+    raise too_new(location, manifest)
 
 
 def _read(place: Place, name: str, manifest: dict[str, Any], momenta: bool) -> Restored:
@@ -248,7 +285,7 @@ def _file_entry(manifest: dict[str, Any], file: str) -> dict[str, Any]:
     raise CheckpointError(f"{MANIFEST}: files has no {file!r} with `sha256` and `bytes`")
 
 
-def _too_new(location: str, manifest: dict[str, Any]) -> CheckpointError:
+def too_new(location: str, manifest: dict[str, Any]) -> CheckpointError:
     return CheckpointError(
         f"{location} has format {manifest['format']}, this release ({VERSION}) reads formats up to {FORMAT}: "
         f"upgrade to release {manifest.get('release', '(unknown)')} or later"

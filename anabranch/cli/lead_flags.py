@@ -14,6 +14,10 @@ import typer
 from anabranch._util.values import folder
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
 
+DRAIN_S = 10.0
+#: The defaults of `up`, which tell an omitted flag from one that was given.
+OMITTED = dict.fromkeys(("page_host", "payloads", "drain_s", "journal_mb", "tape_mb", "archive_mb"))
+
 PagePort = Annotated[int, typer.Option(help="Port of the status page. 0 picks a free port.", min=0, max=65535)]
 
 
@@ -23,7 +27,7 @@ class LeadFlags:
 
     page_host: Annotated[
         str | None,
-        typer.Option(help="Address that the status page listens on (initially 127.0.0.1). `up` remembers it."),
+        typer.Option(help="Address that the status page listens on (initially 127.0.0.1)."),
     ] = "127.0.0.1"
     page_port: PagePort = 0
     page_names: Annotated[
@@ -39,28 +43,32 @@ class LeadFlags:
     init: Annotated[Path | None, typer.Option(help="Safetensors file with the initial weights.")] = None
     checkpoints: Annotated[
         str | None,
-        typer.Option(
-            help="Folder or fsspec URL (s3://bucket/run) for checkpoints. Default (or ''): inside --dir. "
-            "`up` remembers it."
-        ),
+        typer.Option(help="Folder or fsspec URL (s3://bucket/run) for checkpoints. Default (or ''): inside --dir."),
     ] = None
     payloads: Annotated[
         str | None,
         typer.Option(
             help="Separate, diskless server for contribution payloads: a URL, a port on the main server's host, "
-            "memory (started by `up`, and its default), or none (use the main server). `up` remembers it.",
+            "memory (started by `up`, and its default), or none (use the main server).",
             metavar="SERVER",
         ),
     ] = ""
-    drain_s: Annotated[float, typer.Option(help="Seconds to finish in-flight work after SIGTERM.", min=0.0)] = 10.0
+    drain_s: Annotated[
+        float | None, typer.Option(help="Seconds to finish in-flight work after SIGTERM (initially 10).", min=0.0)
+    ] = DRAIN_S
     journal_mb: Annotated[
-        int, typer.Option(help="Size limit of the decision journal in --dir. 0 disables it.", min=0)
+        int | None,
+        typer.Option(help="Size limit of the decision journal in --dir (initially 128). 0 disables it.", min=0),
     ] = LeadOptions.journal_mb
     tape_mb: Annotated[
-        int, typer.Option(help="Size limit of the event log (tape.jsonl and rotated files). 0: unlimited.", min=0)
+        int | None,
+        typer.Option(
+            help="Size limit of the event log, tape.jsonl and rotated files (initially 256). 0: unlimited.", min=0
+        ),
     ] = LeadOptions.tape_mb
     archive_mb: Annotated[
-        int, typer.Option(help="Size limit of the merge archive in --dir, for `replay merges`. 0 disables it.", min=0)
+        int | None,
+        typer.Option(help="Size limit of the merge archive in --dir, for `replay merges`. 0 disables it.", min=0),
     ] = 0
     alert_url: Annotated[
         str | None,
@@ -92,14 +100,24 @@ class LeadFlags:
     def options_of_up(self, directory: Path, public_url: str | None) -> LeadOptions:
         """Like `options`, with the run directory's previous values for omitted flags."""
         from anabranch.commands.publishing import parse_public_url
-        from anabranch.commands.remembered import recall, recall_page_host
+        from anabranch.commands.remembered import Remembered
 
+        before = Remembered(directory)
+        alert_urls = before.several("alert-url", None if self.alert_url is None else [self.alert_url])
         return replace(
             self,
-            page_host=recall_page_host(directory, self.page_host),
-            checkpoints=recall(directory, "checkpoints", self.checkpoints) or None,
-            payloads=recall(directory, "payloads", self.payloads, MEMORY),
-        ).options(public_url=parse_public_url(recall(directory, "public-url", public_url)))
+            page_host=before.address("page-host", self.page_host, "the status page is local"),
+            page_names=before.several("page-name", self.page_names),
+            price=before.number("price-per-hour", self.price, 0.0) or None,
+            checkpoints=before.text("checkpoints", self.checkpoints) or None,
+            payloads=before.text("payloads", self.payloads, MEMORY),
+            drain_s=before.number("drain-s", self.drain_s, DRAIN_S),
+            journal_mb=before.number("journal-mb", self.journal_mb, LeadOptions.journal_mb),
+            tape_mb=before.number("tape-mb", self.tape_mb, LeadOptions.tape_mb),
+            archive_mb=before.number("archive-mb", self.archive_mb, LeadOptions.archive_mb),
+            alert_url=next(iter(alert_urls), None),
+            sinks=before.several("sink", self.sinks),
+        ).options(public_url=parse_public_url(before.text("public-url", public_url)))
 
 
 def _sink(text: str) -> str:

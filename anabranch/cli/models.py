@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import json
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Annotated, Literal
 
 import typer
 
 from anabranch._util.loops import run_async
-from anabranch.cli.common import HOME, AsJson, Overrides, SpecPath, app, folder_of, running_url
+from anabranch._util.values import unquoted
+from anabranch.cli.common import HOME, AsJson, Overrides, SpecPath, app, folder_of, run_url, running_url
 from anabranch.cli.workers import Lora, Model, TaskName, task_options
-from anabranch.errors import AnabranchError
+from anabranch.errors import AnabranchError, UsageError
+from anabranch.queue.client.url import SCHEMES, RunUrl
 
 log = logging.getLogger("anabranch.export")
 
 CheckpointPath = Annotated[
     str,
     typer.Argument(
-        help="Checkpoint, or run directory (uses its newest checkpoint), as a path or fsspec URL.",
+        help="Checkpoint, or run directory (uses its newest checkpoint), as a path or fsspec URL; or a run URL.",
         metavar="CHECKPOINT",
     ),
 ]
@@ -30,13 +35,16 @@ Best = Annotated[bool, typer.Option("--best", help="Use the checkpoint with the 
 
 @app.command()
 def checkpoints(
-    where: Annotated[str, typer.Argument(help="Run directory or folder of checkpoints.", metavar="DIR")] = str(HOME),
+    where: Annotated[
+        str, typer.Argument(help="Run directory, folder of checkpoints or run URL.", metavar="DIR")
+    ] = str(HOME),
     as_json: AsJson = False,
 ) -> None:
     """List a run's checkpoints with their held-out losses."""
     from anabranch.checkpoints.listing import list_checkpoints
+    from anabranch.commands.remote_checkpoints import list_remote
 
-    found = list_checkpoints(where)
+    found = run_async(list_remote(run_url(where))) if _is_run_url(where) else list_checkpoints(where)
     if as_json:
         typer.echo(json.dumps([one._asdict() for one in found]))
         return
@@ -46,12 +54,37 @@ def checkpoints(
         typer.echo(f"{one.name:<22}{one.tokens:>18,}{loss:>16}{'  best' * one.best}")
 
 
-def _best(where: str) -> str:
-    from anabranch.checkpoints.listing import best_checkpoint
+def _is_run_url(where: str) -> bool:
+    scheme, separator, _ = unquoted(where).partition("://")
+    return bool(separator) and scheme.lower() in SCHEMES
 
-    best = best_checkpoint(where)
-    log.info("the best checkpoint has a held-out loss of %.4f, at %s tokens", best.loss, f"{best.tokens:,}")
-    return best.location
+
+@contextmanager
+def _checkpoint(where: str, *, best: bool, current: bool = False) -> Iterator[str | Path]:
+    """Yield a checkpoint to read during the block. With `current`, a live run's directory gives its current model."""
+    from anabranch.checkpoints.listing import best_checkpoint
+    from anabranch.commands import model_source
+
+    if _is_run_url(where):
+        with TemporaryDirectory(prefix="anabranch-") as scratch:
+            yield run_async(model_source.download(run_url(where), Path(scratch), use_best=best))
+    elif best:
+        yield model_source.announce_best(best_checkpoint(where))
+    elif current and (url := _server_of(where)) is not None:
+        with TemporaryDirectory(prefix="anabranch-") as scratch:
+            yield run_async(model_source.current(url, where, Path(scratch)))
+    else:
+        yield where
+
+
+def _server_of(where: str) -> RunUrl | None:
+    """Return the URL of a run directory's server, unless that is known to be down."""
+    try:
+        if (folder := folder_of(where)) is not None and (folder / "url").is_file():
+            return running_url(where)
+    except AnabranchError as error:
+        log.info("using the newest existing checkpoint: %s", error)
+    return None
 
 
 @app.command()
@@ -91,9 +124,9 @@ def sample(
     from anabranch.commands.output.terminal import busy
     from anabranch.workers.export.sample import sample_checkpoint
 
-    where, options = _best(where) if best else where, task_options(model, None, lora)
-    with busy(f"reading {where}, generating text"):
-        text = sample_checkpoint(where, prompt, length, temperature, seed, task=task, options=options)
+    options = task_options(model, None, lora)
+    with _checkpoint(where, best=best) as source, busy(f"reading {source}, generating text"):
+        text = sample_checkpoint(source, prompt, length, temperature, seed, task=task, options=options)
     typer.echo(text)
 
 
@@ -118,27 +151,13 @@ def export(
 ) -> None:
     """Export a checkpoint in a format that other tools load.
 
-    The directory of a live run first gets a checkpoint of the current model.
+    A live run first gets a checkpoint of the current model. With the run's URL, the model is downloaded to TMPDIR.
     """
     from anabranch.commands.output.terminal import busy
     from anabranch.workers.export.model_folder import ExportOptions, export_checkpoint
 
-    if best:
-        where = _best(where)
-    elif (folder := folder_of(where)) is not None and (folder / "url").is_file():
-        run_async(_checkpoint_if_live(where))
-    with busy(f"reading {where}, checking it, writing {out}"):
-        written = export_checkpoint(where, out, ExportOptions(format_, config, max_shard_mb))
+    if _is_run_url(where) and out.exists() and (not out.is_dir() or any(out.iterdir())):  # before a long download
+        raise UsageError(f"{out} exists and is not an empty folder: choose a new one")
+    with _checkpoint(where, best=best, current=True) as source, busy(f"reading {source}, checking it, writing {out}"):
+        written = export_checkpoint(source, out, ExportOptions(format_, config, max_shard_mb))
     typer.echo(f"{out}: {', '.join(written)}")
-
-
-async def _checkpoint_if_live(where: str) -> None:
-    from anabranch.commands.operate import obeyed, status
-
-    try:
-        url = running_url(where)
-        shown = await status(url)
-        if shown["leader"] and shown["phase"] not in ("starting", "stopped"):
-            await obeyed(url, "checkpoint", log.info)
-    except AnabranchError as error:
-        log.info("using the newest existing checkpoint: %s", error)

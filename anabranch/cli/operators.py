@@ -193,8 +193,29 @@ def _command_to_member(action: Action) -> None:
         _command(url, action, wait=wait, key=name)
 
 
+def checkpoint(
+    url: Url = "",
+    wait: Wait = True,
+    to: Annotated[
+        str | None,
+        typer.Option(help="New folder or fsspec URL for this and all later checkpoints. Needs the DIR of `up`."),
+    ] = None,
+) -> None:
+    if to is None:
+        _command(url, "checkpoint", wait=wait)
+        return
+    from anabranch.commands.local_socket import ask
+    from anabranch.commands.remembered import absolute
+
+    if (folder := folder_of(url)) is None or not to or not wait:
+        raise UsageError("--to needs a location and the run directory of `up` on this machine, and always waits")
+    typer.echo(f"checkpoint: {run_async(ask(folder, absolute(to)))}")
+
+
 for _action, _kind in ACTIONS.items():
-    if _kind.takes != "setting":
+    if _action == "checkpoint":
+        app.command(help=_kind.help)(checkpoint)
+    elif _kind.takes != "setting":
         {"nothing": _command_of, "member": _command_to_member}[_kind.takes](_action)
 
 

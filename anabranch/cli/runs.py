@@ -8,7 +8,7 @@ import logging
 import os
 import re
 import time
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -30,12 +30,12 @@ from anabranch.cli.common import (
     run_url,
 )
 from anabranch.cli.errors import require
-from anabranch.cli.lead_flags import LeadFlags, PagePort, leads
+from anabranch.cli.lead_flags import OMITTED, LeadFlags, PagePort, leads
 from anabranch.commands.output.terminal import plain_console
 from anabranch.commands.signals import set_on_signals
 from anabranch.errors import ServerError
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
-from anabranch.spec import ID_PATTERN
+from anabranch.spec import ID_PATTERN, JOB
 
 if TYPE_CHECKING:
     from anabranch.commands.up import Up
@@ -54,6 +54,9 @@ PublicUrl = Annotated[
 ]
 ShareData = Annotated[
     bool, typer.Option("--share-data", help="Let members download the run's dataset, as `anabranch share` does.")
+]
+Stay = Annotated[
+    bool, typer.Option("--stay", help="Keep running after the run stops, for its page and `anabranch export URL`.")
 ]
 
 
@@ -106,7 +109,7 @@ def demo(
 
 
 @app.command()
-@leads(page_host=None, payloads=None)
+@leads(**OMITTED)
 def up(
     flags: LeadFlags,
     directory: Directory = HOME,
@@ -137,6 +140,7 @@ def up(
     ] = None,
     public_url: PublicUrl = None,
     share_data: ShareData = False,
+    stay: Stay = False,
     write_budget_gb: Annotated[
         float | None,
         typer.Option(
@@ -154,13 +158,19 @@ def up(
     patience: job_flags.Patience = None,
     prompt: job_flags.Prompt = None,
 ) -> None:
-    """Start or resume a run: embedded server, synchronizer and status page."""
+    """Start or resume a run: embedded server, synchronizer and status page.
+
+    The run directory remembers the options, except --init and --stay. `none` resets --alert-url, --sink and
+    --page-name.
+    """
     from anabranch.commands.definition import named, run_in, warn_ignored
     from anabranch.commands.job import Job, changes
+    from anabranch.commands.remembered import Remembered
     from anabranch.commands.run_directory import has_begun
 
     job = Job(model, data, lora, epochs, learning_rate, patience, prompt)
-    settings = job.settings(spec, overrides or (), new=not has_begun(directory))
+    typed = job.typed(spec, overrides or ())
+    settings = job.settings(spec, overrides or (), new=not has_begun(directory), before=Remembered(directory).job())
     if (run := name or run_in(directory)) is not None:
         settings = named(settings, run, "" if name else f"as stored in {directory}; use --name to start another run")
     elif "name" not in settings.model_fields_set and re.fullmatch(ID_PATTERN, directory.name):
@@ -172,49 +182,73 @@ def up(
     goes_on = has_begun(directory) and spec is None and not overrides and job == Job()
     if goes_on:
         warn_ignored(settings.name)
-    options = replace(
-        flags.options_of_up(directory, public_url),
-        write_budget_gb=write_budget_gb,
-        applied=frozenset(changes(directory, settings)),
-    )
-    run_async(_keep_up(directory, None if goes_on else settings, settings.name, options, host, port, tls, share_data))
+    implied = JOB.intersection(settings.explicit()).difference(typed.explicit())  # ignored without a warning
+    applied = frozenset({*changes(directory, typed), *implied})
+    options = replace(flags.options_of_up(directory, public_url), write_budget_gb=write_budget_gb, applied=applied)
+    given = None if goes_on else settings
+    run_async(_keep_up(_Start(directory, given, typed, settings.name, options, (host, port, tls), share_data, stay)))
 
 
-async def _keep_up(
-    directory: Path,
-    settings: RunSpec | None,
-    name: str,
-    options: LeadOptions,
-    host: str | None,
-    port: int | None,
-    tls: bool | None,
-    share_data: bool = False,
-) -> None:
-    """Run until a signal arrives or the run stops. Raises `ServerError` if the embedded server exits."""
-    from anabranch.commands import job
-    from anabranch.commands.remembered import remember
-    from anabranch.commands.up import bring_up, members_left
+@dataclass(frozen=True)
+class _Start:
+    """The arguments of `up`."""
+
+    directory: Path
+    settings: RunSpec | None  # None: those of the existing run
+    typed: RunSpec  # without the values that job options imply
+    name: str
+    options: LeadOptions
+    address: tuple[str | None, int | None, bool | None]  # host, port and TLS
+    share_data: bool
+    stay: bool
+
+
+async def _keep_up(start: _Start) -> None:
+    """Run until a signal arrives or the run stops, and the model is on disk. Raises `ServerError` if the embedded
+    server exits."""
+    from anabranch.commands.job import closing_lines
+    from anabranch.commands.local_socket import answering
+    from anabranch.commands.safekeeping import Safekeeping
+    from anabranch.commands.up import bring_up
 
     ending = asyncio.Event()
     with set_on_signals(ending):
-        async with bring_up(directory, settings, name, options, host, port, tls) as running:
-            # Print the join command only after the run exists on the server.
-            await _first_of(ending, running.synchronizer.known, running.task, running.supervisor)
-            if share_data:
-                await _share(running, ending)
-            _print_addresses(directory, options, running)
-            await _first_of(ending, running.synchronizer.loaded, running.task, running.supervisor)
-            if running.synchronizer.loaded.is_set():  # Options that prevent a start are not kept.
-                remember(directory, options)
-            async with job.applying(directory, running.synchronizer, running.url, settings):
-                await _first_of(ending, running.synchronizer.stopped, running.task, running.supervisor)
+        async with bring_up(start.directory, start.settings, start.name, start.options, *start.address) as running:
+            safekeeping = Safekeeping(start.directory, running)
+            async with answering(start.directory, safekeeping.move):
+                try:
+                    await _lead(start, running, ending)
+                finally:
+                    await safekeeping.finish(start.options.drain_s, ending)
             if running.synchronizer.stopped.is_set():
-                await members_left(running.synchronizer)
-                for line in job.closing_lines(running.synchronizer):
+                for line in closing_lines(running.synchronizer):
                     typer.echo(line)
-            if running.supervisor.done():
-                running.supervisor.result()
-                raise ServerError(f"the embedded server exited unexpectedly; its log:\n{running.server.log_tail()}")
+
+
+async def _lead(start: _Start, running: Up, ending: asyncio.Event) -> None:
+    from anabranch.commands.job import applying
+    from anabranch.commands.remembered import Remembered
+    from anabranch.commands.up import members_left
+
+    synchronizer, works = running.synchronizer, (running.task, running.supervisor)
+    # Print the join command only after the run exists on the server.
+    await _first_of(ending, synchronizer.known, *works)
+    if start.share_data:
+        await _share(running, ending)
+    _print_addresses(start.directory, start.options, running)
+    await _first_of(ending, synchronizer.loaded, *works)
+    if synchronizer.loaded.is_set():  # Options that prevent a start are not kept.
+        Remembered(start.directory).store_flags(start.options)
+    async with applying(start.directory, synchronizer, running.url, start.typed if start.settings else None):
+        await _first_of(ending, synchronizer.stopped, *works)
+    if synchronizer.stopped.is_set():
+        await members_left(synchronizer)
+        if start.stay:
+            logging.getLogger("anabranch.run").info("the run has stopped; serving its checkpoints until Ctrl-C")
+            await _first_of(ending, asyncio.Event(), *works)
+    if running.supervisor.done() and not ending.is_set():
+        running.supervisor.result()
+        raise ServerError(f"the embedded server exited unexpectedly; its log:\n{running.server.log_tail()}")
 
 
 async def _share(running: Up, ending: asyncio.Event) -> None:
@@ -278,7 +312,9 @@ def orchestrator(
     if print_config:
         typer.echo(settings.to_toml(), nl=False)
         return
+    from anabranch.commands.remembered import Remembered
     from anabranch.commands.run_directory import RunDirectory
+    from anabranch.commands.safekeeping import check_final_checkpoint
     from anabranch.commands.up import lead
 
     options = flags.options(page=page)
@@ -293,7 +329,11 @@ def orchestrator(
             async with lead(where, given, folder, options) as led:
                 if led.page:
                     typer.echo(f"status page: {led.page}")
+                await _first_of(ending, led.synchronizer.loaded, led.task)
+                if folder is not None and led.synchronizer.loaded.is_set():
+                    Remembered(folder.path).store_checkpoints(options.checkpoints or "")
                 await _first_of(ending, led.synchronizer.stopped, led.task)
+            check_final_checkpoint(led.synchronizer)
 
     run_async(run())
 

@@ -19,7 +19,8 @@ from anabranch._util import values
 from anabranch._util.values import duration_text, rate_text, size_text
 from anabranch.commands import sizing
 from anabranch.commands.operate import operator, status
-from anabranch.commands.run_directory import has_begun, pinned_settings, write_budget_gb
+from anabranch.commands.remembered import Remembered
+from anabranch.commands.run_directory import has_begun
 from anabranch.commands.sizing import folder_needed, memory_needed, merging_needed
 from anabranch.errors import AnabranchError, CommandRefused, UsageError
 from anabranch.merge.codecs import encoded_bytes
@@ -378,7 +379,8 @@ def _writes(
     info: dict[str, Any], spec: RunSpec, size: int, senders: int, step_s: float | None, embedded: Path | None
 ) -> Check:
     """Estimate disk writes. `senders` workers upload to this server, and `embedded` is the folder of `up`."""
-    budget, pinned = (write_budget_gb(embedded) * GB, pinned_settings(embedded)) if embedded else (0.0, frozenset())
+    options = Remembered(embedded) if embedded else None
+    budget, pinned = (options.write_budget_gb() * GB, options.pinned()) if options else (0.0, frozenset())
     every_s = interval_s(spec, size, budget, pinned | spec.pinned(stored=True))
     saved = sizing.checkpoint_writes(spec, size, every_s)
     cycle = sizing.version_bytes(spec, size) + senders * encoded_bytes(spec.workers.codec, size)
@@ -416,18 +418,31 @@ def _cycle(spec: RunSpec) -> str:
 
 
 def _disk(folder: Path, spec: RunSpec, size: int | None, step_s: float | None) -> Check:
-    existing = next(path for path in [folder.absolute(), *folder.absolute().parents] if path.exists())
-    free = shutil.disk_usage(existing).free
+    """Compare the run's needs with the folder's disk, and with that of its checkpoints if they are on another."""
+    free = shutil.disk_usage(_existing(folder)).free
     says = f"{size_text(free)} are free in {folder}"
     if size is None:
         return Check("disk", True, says)
-    parts = folder_needed(spec, size, step_s)
+    options, taken, elsewhere, fits = Remembered(folder), _taken(folder), "", True
+    parts = folder_needed(spec, size, step_s, options.size_limits())
+    if "://" in (location := options.text("checkpoints")):
+        elsewhere = f"; checkpoints take up to {size_text(parts.pop('checkpoints'))} in the object store"
+    elif location and _existing(there := Path(location)).stat().st_dev != _existing(folder).stat().st_dev:
+        wanted, left = parts.pop("checkpoints"), shutil.disk_usage(_existing(there)).free
+        elsewhere = f"; checkpoints take up to {size_text(wanted)} in {there}, where {size_text(left)} are free"
+        fits = left + _taken(there) >= wanted
+    elif location and not Path(location).is_relative_to(folder.absolute()):
+        taken += _taken(Path(location))
     needed = sum(parts.values())
     details = ", ".join(f"{name} {size_text(part)}" for name, part in parts.items())
-    says += f"; the run takes up to {size_text(needed)} there ({details})"
-    if free + _taken(folder) < needed:
+    says += f"; the run takes up to {size_text(needed)} there ({details}){elsewhere}"
+    if free + taken < needed or not fits:
         return Check("disk", False, says, "free some space, or put --checkpoints elsewhere")
     return Check("disk", True, says)
+
+
+def _existing(folder: Path) -> Path:
+    return next(path for path in [folder.absolute(), *folder.absolute().parents] if path.exists())
 
 
 def _taken(folder: Path) -> int:

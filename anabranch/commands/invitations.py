@@ -13,6 +13,7 @@ from anabranch.errors import ServerError, UsageError
 from anabranch.installation import install_command
 from anabranch.queue.client import access
 from anabranch.queue.client.connection import connect, plainly, url_of, whole_cluster
+from anabranch.queue.client.durability import NotStored
 from anabranch.queue.client.url import Invitation, RunUrl
 from anabranch.queue.payloads.routing import ANSWER_S
 from anabranch.queue.protocol.keys import Keys
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from redis.asyncio import Redis
 
 FORGETS = "the server has no file for its users (aclfile), so they are lost when it restarts"
+UNSAVED = "the server did not save its users (ACL SAVE): if a file defines this one, remove it there too"
 MASKED, SOMEBODY = "PASSWORD", "NAME"
 
 
@@ -37,10 +39,10 @@ async def invite(url: RunUrl, name: str, lasts_s: float | None) -> tuple[Invitat
         until = await access.clock(servers[0]) + math.ceil(lasts_s) if lasts_s is not None else None
         invitation = Invitation(url.run, name, until)
         for redis in servers:
-            await access.end(redis, [i for i in await access.invited(redis, url.run) if i.name == name])
+            await access.delete(redis, [i for i in await access.invited(redis, url.run) if i.name == name])
             await access.set_user(redis, invitation.user, password, access.member_rules(Keys(url.run), name))
-            if not await access.keep_users(redis) and FORGETS not in notes:
-                notes.append(FORGETS)
+        if not await _keep(servers, f"a restart could restore an earlier invitation of {name}"):
+            notes.append(FORGETS)
     return invitation, password, notes
 
 
@@ -67,7 +69,10 @@ async def revoke(url: RunUrl, name: str) -> list[str]:
             there = await access.invited(redis, url.run)
             theirs = [invitation for invitation in there if invitation.name == name]
             found = found or bool(theirs)
-            await access.end(redis, theirs)
+            await access.delete(redis, theirs)
+        # Also without an invitation: this may be a second attempt, after the first could not be stored.
+        if not await _keep(servers, f"{name} is locked out now, but could log in again after a restart"):
+            notes.append(UNSAVED)
     if not found:
         names = ", ".join(invitation.name for invitation in there) or "nobody"
         raise UsageError(f"{name!r} is not invited to run {url.run}; invited: {names}")
@@ -96,9 +101,17 @@ async def install_roles(url: RunUrl) -> tuple[dict[str, RunUrl], list[str]]:
             for redis in servers:
                 await access.set_user(redis, user, password, rules)
             made[role] = url.with_user(user, password)
-        if not all([await access.keep_users(redis) for redis in servers]):
+        if not await _keep(servers, "a restart could restore the previous passwords"):
             notes.append(FORGETS)
     return made, notes
+
+
+async def _keep(servers: list[Redis], otherwise: str) -> bool:
+    """Persist the users, and return whether all servers can. `otherwise` is the consequence of a failed write."""
+    try:
+        return all([await access.keep_users(redis) for redis in servers])
+    except NotStored as error:
+        raise NotStored(f"{error}: {otherwise}; free disk space on the host and repeat the command") from None
 
 
 @asynccontextmanager

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -15,7 +15,7 @@ from typing import Any
 from anabranch._util.loops import end_tasks
 from anabranch._util.values import folder
 from anabranch.commands.operate import obeyed
-from anabranch.commands.run_directory import RunDirectory
+from anabranch.commands.remembered import Remembered
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.web.answers import export_command
@@ -29,7 +29,6 @@ log = logging.getLogger("anabranch.run")
 
 EPOCHS = 3  # as in the transformers Trainer
 LORA_RATE = 2e-4  # the usual rate for adapters; the task's default is for full fine-tuning
-GIVEN = "job.json"  # in the run directory: the `JOB` settings that `up` was last given
 
 _KEYS = {
     "model": "task.options.model", "data": "task.options.data", "lora": "task.options.lora_r",
@@ -48,18 +47,27 @@ class Job:
     patience: int | None = None
     prompt: str | None = None
 
-    def settings(self, path: Path | None, overrides: Sequence[str], *, new: bool) -> RunSpec:
-        """Load the settings. The options override the file, but the values that they imply override nothing."""
+    def typed(self, path: Path | None, overrides: Sequence[str]) -> RunSpec:
+        """Load only the settings that were given. The options override the file."""
+        return load_spec(path, overrides=self._overrides(overrides))
+
+    def settings(
+        self, path: Path | None, overrides: Sequence[str], *, new: bool, before: Mapping[str, Any] | None = None
+    ) -> RunSpec:
+        """Add the values that the options imply. These override nothing, not even job settings given `before`."""
+        spec = self.typed(path, overrides)
+        if self.learning_rate is not None:
+            spec.changed(_KEYS["learning_rate"], self.learning_rate)  # Refuse it before a worker has to.
+        implied = {key: value for key, value in self._implied(spec, new) if key not in spec.explicit()}
+        implied |= {key: value for key, value in (before or {}).items() if key in implied}
+        return load_spec(path, overrides=[*self._overrides(overrides), *_as_overrides(implied)]) if implied else spec
+
+    def _overrides(self, overrides: Sequence[str]) -> list[str]:
         given = {_KEYS[name]: value for name, value in vars(self).items() if value is not None}
         for name, key in _KEYS.items():
             if key in given and any(item.partition("=")[0].strip() == key for item in overrides):
                 raise UsageError(f"--{name.replace('_', '-')} and --set {key} are the same setting: give only one")
-        typed = [*overrides, *_as_overrides(given)]
-        spec = load_spec(path, overrides=typed)
-        if self.learning_rate is not None:
-            spec.changed(_KEYS["learning_rate"], self.learning_rate)  # Refuse it before a worker has to.
-        implied = {key: value for key, value in self._implied(spec, new) if key not in spec.explicit()}
-        return load_spec(path, overrides=[*typed, *_as_overrides(implied)]) if implied else spec
+        return [*overrides, *_as_overrides(given)]
 
     def _implied(self, spec: RunSpec, new: bool) -> Iterator[tuple[str, Any]]:
         task = spec.explicit().get("task.name", "hf" if self.model else "gpt")
@@ -82,7 +90,9 @@ class Job:
 
 
 def _as_overrides(values: dict[str, Any]) -> list[str]:
-    return [f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items()]
+    return [
+        f"{key}={'none' if value is None else json.dumps(value, ensure_ascii=False)}" for key, value in values.items()
+    ]
 
 
 def _check_exists(option: str, name: str) -> None:
@@ -102,11 +112,11 @@ def _has_records(data: str) -> bool:
     return sum(one.stat().st_size * (1 if one.suffix.lower() in {*RECORDS, ".arrow"} else -1) for one in files) > 0
 
 
-def changes(directory: Path, spec: RunSpec) -> dict[str, Any]:
-    """Return the job settings that differ from the last start, so that a repeated command does not undo a `set`."""
-    before = _given_before(directory)
+def changes(directory: Path, typed: RunSpec) -> dict[str, Any]:
+    """Return the `typed` job settings that differ from the last start, so that repeating it does not undo a `set`."""
+    before = Remembered(directory).job()
     keys = SCHEDULE if before is None else JOB  # Earlier releases kept no record, but could not change a schedule.
-    return {key: value for key, value in spec.explicit().items() if key in keys and (before or {}).get(key) != value}
+    return {key: value for key, value in typed.explicit().items() if key in keys and (before or {}).get(key) != value}
 
 
 @asynccontextmanager
@@ -127,19 +137,9 @@ async def _apply(directory: Path, synchronizer: Synchronizer, url: RunUrl, given
         for key, value in changes(directory, given).items():
             if (core := synchronizer.core) is None or core.state.spec.mutable().get(key) != value:
                 await obeyed(url, "set", partial(log.debug, "%s"), key=key, value=value, by="up")
-        values = {key: value for key, value in given.explicit().items() if key in JOB}
-        RunDirectory(directory).write(GIVEN, json.dumps({**(_given_before(directory) or {}), **values}))
+        Remembered(directory).store_job({key: value for key, value in given.explicit().items() if key in JOB})
     except AnabranchError as error:
         log.error("the given settings were not all applied: %s", error)
-
-
-def _given_before(directory: Path) -> dict[str, Any] | None:
-    try:
-        return dict(json.loads((directory / GIVEN).read_bytes()))
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-    except (OSError, ValueError, TypeError) as error:
-        raise UsageError(f"{directory / GIVEN} cannot be read ({error}); delete it to continue") from None
 
 
 def closing_lines(synchronizer: Synchronizer) -> Iterator[str]:

@@ -17,6 +17,7 @@ from redis.exceptions import ResponseError
 from anabranch._version import VERSION
 from anabranch.errors import (
     AnabranchError,
+    CheckpointError,
     CommandRefused,
     MalformedMessage,
     MessageError,
@@ -27,7 +28,9 @@ from anabranch.orchestrator.core.status import findings
 from anabranch.orchestrator.core.status.view import ledger_rows
 from anabranch.orchestrator.reporting.history import History
 from anabranch.orchestrator.reporting.tape import ROUTINE
+from anabranch.orchestrator.storage.checkpoint_schedule import NO_MODEL, NO_PLACE
 from anabranch.queue.client.connection import connect, plainly, url_of, whole_cluster
+from anabranch.queue.client.durability import NotStored, confirm_appended
 from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.retries import STALL
 from anabranch.queue.client.runs import Holding, heard_lately, holdings, remove_payloads, remove_run
@@ -81,8 +84,11 @@ async def obeyed(
     key: str = "",
     value: Any = None,
     by: str = "command line",
-) -> None:
-    """Send a command and wait for it, passing progress and results to `report`. Raises `UsageError` if rejected."""
+) -> dict[str, Any]:
+    """Send a command and wait for it, passing progress and results to `report`. Returns its last event.
+
+    Raises `UsageError` if it is rejected, and `CheckpointError` or `NotStored` if its result did not reach the disk.
+    """
     async with operator(url) as redis:
         keys = Keys(url.run)
         newest: Any = await redis.xrevrange(keys.tape, count=1)
@@ -90,20 +96,36 @@ async def obeyed(
         identity = await _send(redis, url, action, key, value, by)
         expected = 2 if action == "stop" else 1  # a stop is announced, then writes a checkpoint
         reported_at, started = time.monotonic(), time.monotonic()
-        while expected:
+        while True:
             # Block instead of polling: the server may exit right after a stop.
             found: Any = await redis.xread({keys.tape: after}, block=LOOK_MS)
             for entry, fields in found[0][1] if found else ():
                 after, event = entry.decode(), read_event(fields)
                 if event is None or event.get("command") != identity:
                     continue
-                if event["kind"] == "refused":
-                    raise UsageError(event["reason"])
+                await _check_outcome(redis, action, event)
                 report(event["reason"] if event["kind"] != "checkpoint" else f"checkpoint: {event['reason']}")
-                expected -= 1
-            if expected and time.monotonic() - reported_at >= SAY_EVERY_S:
+                if not (expected := expected - 1):
+                    return event
+            if time.monotonic() - reported_at >= SAY_EVERY_S:
                 reported_at = time.monotonic()
                 report(f"{await _waits_for(redis, keys)} (for {reported_at - started:.0f} s; Ctrl-C stops waiting)")
+
+
+async def _check_outcome(redis: Redis, action: str, event: dict[str, Any]) -> None:
+    reason = event["reason"]
+    if event["kind"] == "refused":
+        raise UsageError(reason)
+    if event["kind"] == "trouble" and event.get("where") == "":
+        if not reason.endswith((NO_MODEL, NO_PLACE)):
+            raise CheckpointError(f"{reason}; free space, or run `anabranch checkpoint DIR --to FOLDER` on the host")
+        if action == "checkpoint":
+            raise CheckpointError(reason)
+    elif action not in ("checkpoint", "stop"):
+        try:
+            await confirm_appended(redis)
+        except NotStored as error:
+            raise NotStored(f"{reason}, but {error}: free disk space on the host to make it last") from None
 
 
 async def _waits_for(redis: Redis, keys: Keys) -> str:

@@ -1,16 +1,15 @@
 """The run directory (mode 0700) on the synchronizer's machine.
 
 It holds `data/` (the append-only file), `checkpoints/`, `tape.jsonl` (the event log, rotated), `journal/`, `token`
-(for the control API), `url` (for joining), `server-url` (local access), `tls` and `certificate.pem` (with its key).
-`password`, `host`, `port`, `page-port` and `payloads-port` keep the addresses stable across restarts.
-`write-budget-gb` and `pinned` (see `RunSpec.pinned`) keep the storage options, and `options/` the other remembered
-flags. `tunnel-url` is the join URL of a run with `--public-url`.
+(for the control API), `url` (for joining), `server-url` (local access) and `certificate.pem` (with its key).
+`password`, `port`, `page-port` and `payloads-port` keep the addresses stable across restarts. `tunnel-url` is the
+join URL of a run with `--public-url`. `remembered.py` owns the files that hold options.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
-import math
 import os
 import secrets
 import socket
@@ -20,34 +19,16 @@ from pathlib import Path
 
 from anabranch._util import locks
 from anabranch.errors import UsageError
-from anabranch.orchestrator.options import WRITE_BUDGET_GB
 
 log = logging.getLogger("anabranch.server")
 
 LOOPBACK = "127.0.0.1"
+_BLOCK_BYTES = 4096
 
 
 def has_begun(directory: Path) -> bool:
     """Whether `up` ever served a run there. A server that could not be started leaves its folder, and no URL."""
     return (directory / "data").exists() and (directory / "url").exists()
-
-
-def write_budget_gb(directory: Path, given: float | None = None) -> float:
-    """Return the given or remembered write budget. Directories of earlier releases have none, which is 0."""
-    file = directory / "write-budget-gb"
-    if given is None and not file.exists():
-        return 0.0 if has_begun(directory) else WRITE_BUDGET_GB
-    value = file.read_text("utf-8-sig", "replace").strip() if given is None else given
-    with suppress(ValueError):
-        if 0 <= float(value) < math.inf:
-            return float(value)
-    source = file if given is None else "--write-budget-gb"
-    raise UsageError(f"{source}: {value!r:.40} is invalid; pass --write-budget-gb with GB per day, or 0 for no limit")
-
-
-def pinned_settings(directory: Path) -> frozenset[str]:
-    file = directory / "pinned"
-    return frozenset(file.read_text("utf-8-sig", "replace").split() if file.exists() else ())
 
 
 class RunDirectory:
@@ -86,19 +67,6 @@ class RunDirectory:
             self.write(name, text := make())
         return text
 
-    def encrypts(self, host: str, wanted: bool | None) -> bool:
-        """Decide whether to use TLS. A used directory keeps its choice, because its workers already have a URL. Call
-        this before creating anything else there."""
-        outside = not (host in ("localhost", "::1") or host.startswith("127."))
-        if wanted is None and outside and not has_begun(self.path):  # ignore the choice of a failed first start
-            wanted = True
-        if wanted is not None:
-            self.write("tls", "yes" if wanted else "no")
-        encrypted = self.remember("tls", lambda: "no") == "yes"
-        if outside and not encrypted:
-            log.warning("connections are not encrypted: --tls enables encryption and prints a new join command")
-        return encrypted
-
     def _unusable(self, error: OSError) -> UsageError:
         return UsageError(f"--dir {self.path}: {error.strerror or error}; choose a writable folder")
 
@@ -110,6 +78,9 @@ class RunDirectory:
 
     def write(self, name: str, text: str) -> None:
         """Replace a file atomically, so that a full disk cannot truncate it."""
+        with suppress(OSError, ValueError):
+            if (self.path / name).read_text(encoding="utf-8") == text + "\n":
+                return
         new = f"{name}.new"
         descriptor = self._open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         try:
@@ -121,10 +92,20 @@ class RunDirectory:
         except OSError as error:
             raise self._unusable(error) from None
 
-    def stored_host(self) -> str:
-        """Return the previous listening address, so that remote workers can reconnect."""
-        path = self.path / "host"
-        return (path.read_text(encoding="utf-8").strip() if path.exists() else "") or LOOPBACK
+    def overwrite(self, name: str, text: str) -> None:
+        """Like `write`, but on a full disk reuse the block of the existing file."""
+        try:
+            self.write(name, text)
+        except UsageError:
+            data = text.encode() + b"\n"
+            try:
+                with (self.path / name).open("r+b", buffering=0) as file:
+                    if len(data) > _BLOCK_BYTES or file.write(data) != len(data):
+                        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                    file.truncate()
+                    os.fsync(file.fileno())
+            except OSError as error:
+                raise self._unusable(error) from None
 
     def stored_port(self, name: str = "port") -> int | None:
         """Return a previously used port, or None with a warning if it is now taken."""

@@ -12,6 +12,7 @@ from typing import IO, TYPE_CHECKING
 from anabranch._util.values import folder, size_text
 from anabranch.commands.operate import operator
 from anabranch.errors import UsageError
+from anabranch.queue.client.durability import NotStored, confirm_stored
 from anabranch.queue.client.runs import remove_shared_data
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
@@ -45,6 +46,7 @@ async def share(url: RunUrl, data: Path | None = None, task: TaskSpec | None = N
         await redis.set(keys.data_manifest, MANIFEST.dump_json(manifest))  # last, so that all its chunks exist
         chunks = {keys.data_chunk(chunk) for archive in manifest.values() for chunk in archive.chunks}
         await remove_shared_data(redis, keys, keep={keys.data_manifest, *chunks})
+        await _confirm(redis, "the data is shared now, but a restart could bring back what was shared before")
     return lines or ["nothing was uploaded: workers download this dataset from the hub"]
 
 
@@ -52,6 +54,15 @@ async def stop_sharing(url: RunUrl) -> None:
     async with operator(url) as redis:
         await _task(redis, url)
         await remove_shared_data(redis, Keys(url.run))
+        await _confirm(redis, "the data is withdrawn now, but a restart could share it again")
+
+
+async def _confirm(redis: Redis, otherwise: str) -> None:
+    """Only the server holds the shared data, so the synchronizer could not repeat a lost change."""
+    try:
+        await confirm_stored(redis)
+    except NotStored as error:
+        raise NotStored(f"{error}: {otherwise}; free disk space on the host and repeat the command") from None
 
 
 async def _task(redis: Redis, url: RunUrl) -> TaskSpec:

@@ -42,13 +42,17 @@ def merging_needed(spec: RunSpec, size: int, workers: int, mergers: int = 1) -> 
     return round(size * held / mergers + in_flight * (workers * update + MERGE_BYTES * size))
 
 
-def folder_needed(spec: RunSpec, size: int, step_s: float | None = None) -> dict[str, int]:
+def folder_needed(
+    spec: RunSpec, size: int, step_s: float | None = None, options: LeadOptions | None = None
+) -> dict[str, int]:
     """Bound the size of a run directory in bytes, by content."""
+    options = options or LeadOptions()
     held = memory_needed(spec, size, 0, step_s)  # contributions use the diskless server
     return {
-        "checkpoints": checkpoint_bytes(spec, size) * (spec.checkpoint.keep + 1),
+        "checkpoints": checkpoint_bytes(spec, size) * (spec.checkpoint.keep + 2),  # the best, and a new one
         "the server's file": max(rewritten_from(size), 2 * held) + held,  # a rewrite briefly keeps both files
-        "journal and event log": (LeadOptions.journal_mb + LeadOptions.tape_mb) * MB,
+        "journal and event log": (options.journal_mb + options.tape_mb) * MB,
+        **({"merge archive": options.archive_mb * MB} if options.archive_mb else {}),
     }
 
 

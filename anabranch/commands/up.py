@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import shutil
 import socket
@@ -19,9 +18,9 @@ from anabranch.commands.encryption import Front
 from anabranch.commands.operate import status
 from anabranch.commands.output.wording import report
 from anabranch.commands.publishing import publish
-from anabranch.commands.run_directory import LOOPBACK, RunDirectory, pinned_settings, write_budget_gb
+from anabranch.commands.remembered import Remembered
+from anabranch.commands.run_directory import LOOPBACK, RunDirectory
 from anabranch.commands.write_budget import supervise
-from anabranch.errors import ServerError
 from anabranch.orchestrator.options import GB, MEMORY, LeadOptions, PageOptions
 from anabranch.orchestrator.reporting.alerts import check_receiver, send_alerts
 from anabranch.orchestrator.reporting.trackers import fill, parse_sink
@@ -32,14 +31,13 @@ from anabranch.queue.client import access
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
-from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions, address_of, free_port, wait_until_saved
+from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions, address_of, wait_until_saved
 from anabranch.spec import RunSpec
-
-log = logging.getLogger("anabranch.run")
 
 LEAVE_S = 15.0  # for members to hear that the run has stopped, and to leave
 
 _LOOK_S = 0.05
+_SAVE_USERS_S = 2.0
 
 ServePage = Callable[[Synchronizer, PageOptions], AbstractAsyncContextManager[str]]
 
@@ -81,13 +79,14 @@ async def bring_up(
     directory = RunDirectory(path)
     directory.lock()
     try:
-        given, host = host, host or _host_of_last_time(directory)
-        encrypted = directory.encrypts(host, tls)
-        budget_gb = write_budget_gb(directory.path, options.write_budget_gb)
-        pinned = pinned_settings(directory.path) if spec is None or spec.only_adjusts else spec.pinned()
+        before, given = Remembered(directory.path), host
+        host = before.address("host", host, "remote workers cannot join")
+        encrypted = before.encrypts(host, tls)
+        budget_gb = before.write_budget_gb(options.write_budget_gb)
+        pinned = before.pinned() if spec is None or spec.only_adjusts else spec.pinned()
         options = replace(options, write_budget_gb=budget_gb, pinned=pinned)
-        directory.write("write-budget-gb", str(budget_gb))
-        directory.write("pinned", " ".join(sorted(pinned)))
+        before.store("write-budget-gb", budget_gb)
+        before.store("pinned", " ".join(sorted(pinned)))
         await wait_until_saved(directory.path / "data")
         async with AsyncExitStack() as stack:
             server, options, front = await _servers(stack, directory, options, host, port, encrypted=encrypted)
@@ -95,7 +94,7 @@ async def bring_up(
             if front is not None:
                 joining = _through(front, url, host)
             if given:  # store the host only after listening on it has succeeded
-                directory.write("host", given)
+                before.store("host", given)
             directory.write("url", reachable_url(joining, host))
             directory.write("server-url", str(url))
             own = await _synchronizers(url, options.payloads)
@@ -104,10 +103,18 @@ async def bring_up(
                     front.tell = partial(led.synchronizer.outages.note, "encryption")
                 supervising = supervise(server, led.synchronizer, budget_gb * GB)
                 supervisor = asyncio.create_task(supervising, name="supervise the server")
-                stack.push_async_callback(end_tasks, supervisor)
+                saving = asyncio.create_task(_keep_users_saved(server), name="save the server's users")
+                stack.push_async_callback(asyncio.to_thread, server.save_users)
+                stack.push_async_callback(end_tasks, supervisor, saving)
                 yield Up(**{**vars(led), "url": joining}, server=server, supervisor=supervisor, front=front)
     finally:
         directory.unlock()
+
+
+async def _keep_users_saved(server: EmbeddedServer) -> None:
+    while True:
+        await asyncio.sleep(_SAVE_USERS_S)
+        await asyncio.to_thread(server.save_users)
 
 
 def _page_server(directory: RunDirectory, url: RunUrl, options: LeadOptions) -> ServePage:
@@ -115,17 +122,6 @@ def _page_server(directory: RunDirectory, url: RunUrl, options: LeadOptions) -> 
         return partial(publish, directory, url, options.payloads)
     (directory.path / "tunnel-url").unlink(missing_ok=True)
     return serve_page
-
-
-def _host_of_last_time(directory: RunDirectory) -> str:
-    """Return the stored host, or loopback if this machine no longer has that address."""
-    host = directory.stored_host()
-    try:
-        free_port(host)
-    except ServerError as error:
-        log.warning("%s: remote workers cannot join until `up` is given the current address (--host)", error)
-        return LOOPBACK
-    return host
 
 
 @asynccontextmanager

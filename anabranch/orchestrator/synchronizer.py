@@ -38,7 +38,7 @@ from anabranch.orchestrator.replay.journal import Journal
 from anabranch.orchestrator.reporting.metrics import Metrics
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Tape
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored, Snapshot
 from anabranch.orchestrator.storage.loading import load_run
 from anabranch.orchestrator.term import Term
 from anabranch.queue.client.connection import ServerLife, connect
@@ -119,15 +119,16 @@ class Synchronizer:
         self.init = options.init
         keep = (spec or RunSpec()).checkpoint.keep
         where = options.checkpoints or (str(directory / CHECKPOINTS) if directory is not None else None)
-        self.checkpoints = Checkpoints(where, keep) if where is not None else None
+        self.checkpoints = Checkpoints(where, keep, directory, url.run) if where is not None else None
         self.term: Term | None = None  # None: standby, loading, or between two terms
         self.fresh = True  # this process has neither led nor stood by
         self.saw_model = False  # The run had a model, so an empty server means data loss.
-        self._memory: Restored | None = None  # our copy of a run that the server lost
+        self._memory: Restored | None = None  # our copy of a run that the server lost, or whose term has ended
         self._lost = False  # the last term found that the server lost something, or was started again
         self._quick = 0  # terms that ended so one after another, each sooner than `QUICK_S`
         self._standing_still: Finding | None = None  # why no term begins
         self._ending = asyncio.Event()
+        self._hurried = asyncio.Event()  # `end` allows no time to drain
         self._drain_s = 0.0
 
     @property
@@ -216,9 +217,16 @@ class Synchronizer:
             log.debug("the run's definition cannot be read yet: %s", error)
 
     def end(self, drain_s: float = 0.0) -> None:
-        """Ask `run` to return, allowing `drain_s` for merges and saves. The next leader redoes unstored decisions."""
+        """Ask `run` to return, allowing `drain_s` for merges and saves. The next leader redoes unstored decisions.
+        A later call with 0 cuts the drain short."""
         self._drain_s = drain_s
         self._ending.set()
+        if drain_s <= 0:
+            self._hurried.set()
+
+    def last_copy(self) -> Snapshot | None:
+        """Return the run as it was when this process last led it, unless mergers held some of its tensors."""
+        return Snapshot.of(self._memory) if self._memory is not None and not any(self._memory.claims) else None
 
     async def _one_term(self) -> None:
         """From standing by to the end of leading; returns when `end` was called."""
@@ -288,12 +296,13 @@ class Synchronizer:
             if not isinstance(leaf(group), _Ended):
                 raise leaf(group) from group
             if self.term is not None:
+                self._memory = self.term.memory()
                 await self.term.part()
 
     async def _end_term(self) -> None:
         await self._ending.wait()
         if self.term is not None:
-            await self.term.drain(self._drain_s)
+            await self._unless(self._hurried, self.term.drain(self._drain_s), "drain")
             await self.term.rest()
         raise _Ended
 
@@ -306,8 +315,12 @@ class Synchronizer:
 
     async def _unless_ending(self, work: Coroutine[Any, Any, object], name: str) -> bool:
         """Run the work unless `end` is called first, so that an outage cannot delay shutdown. True if it ran."""
+        return await self._unless(self._ending, work, name)
+
+    @staticmethod
+    async def _unless(event: asyncio.Event, work: Coroutine[Any, Any, object], name: str) -> bool:
         working = asyncio.create_task(work, name=f"synchronizer: {name}")
-        ending = asyncio.create_task(self._ending.wait(), name="synchronizer: watch for the end")
+        ending = asyncio.create_task(event.wait(), name="synchronizer: watch for the end")
         try:
             await asyncio.wait({working, ending}, return_when=asyncio.FIRST_COMPLETED)
             if not working.done():

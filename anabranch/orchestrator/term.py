@@ -45,6 +45,7 @@ from anabranch.orchestrator.reporting.tape import ROUTINE
 from anabranch.orchestrator.reporting.tape import Event as TapeEvent
 from anabranch.orchestrator.storage.batch_writer import BatchWriter
 from anabranch.orchestrator.storage.checkpoint_schedule import CheckpointSchedule, interval_s
+from anabranch.orchestrator.storage.checkpoint_service import CheckpointService
 from anabranch.orchestrator.storage.checkpoints import Restored, Snapshot, take_snapshot
 from anabranch.orchestrator.storage.loading import MEMORY, Loaded, pack_stored
 from anabranch.queue.client.retries import STALL
@@ -110,6 +111,7 @@ class Term:
         self._context.spawn(end_expired_invitations(self._context), "end expired invitations")
         shares = PayloadQuotas(self._context, self._events, self.parameters)
         self._context.spawn(shares.watch(), "watch payload shares")
+        self._context.spawn(CheckpointService(self._context).serve(), "serve checkpoints")
         self._homes.begin()
         self._checkpoints.keep(self.checkpoint_every_s)
 

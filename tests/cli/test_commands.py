@@ -219,10 +219,15 @@ def test_up(monkeypatch, stand_in, spec, caplog):
 
     monkeypatch.setattr("anabranch.commands.up.bring_up", bring_up)
     left = stand_in("anabranch.commands.up.members_left", later())
+    stand_in("anabranch.commands.safekeeping.Safekeeping", SimpleNamespace(finish=later(), move=None))
     words = ["--dir=here", "--name=mine", *SETTINGS, "--host=127.0.0.3", "--port=7000", "--tls", *LEADS]
     job = ["--model", "--data", "--lora", "--epochs", "--learning-rate", "--patience", "--prompt"]  # test_job.py
     printed = everything(
-        "up", *words, "--write-budget-gb=50", "--public-url=none", besides=["--print-config", "--share-data", *job]
+        "up",
+        *words,
+        "--write-budget-gb=50",
+        "--public-url=none",
+        besides=["--print-config", "--share-data", "--stay", *job],
     ).out
     assert printed == (
         f"run directory: here\nstatus page:   http://page\njoin with:     ANABRANCH_URL='{URL}' anabranch worker\n"
@@ -231,13 +236,19 @@ def test_up(monkeypatch, stand_in, spec, caplog):
     assert asked.pop() == (Path("here"), mine, "mine", replace(LED, write_budget_gb=50), "127.0.0.3", 7000, True)
     assert len(left) == 1, "a run that was stopped waits for its members"
     monkeypatch.setenv("ANABRANCH_ROUNDS__QUORUM", "5")
-    typed("up", "--dir=here", "--payloads=none", "--page-host=127.0.0.1", "--checkpoints=")
+    typed("up", "--dir=here")
+    again = asked.pop()[3]
+    sinks = (f"tensorboard:{Path('logs').absolute()}", "wandb:mine")
+    assert again == replace(LED, page=replace(LED.page, port=0), init=None, sinks=sinks), "all else is remembered"
+    resets = ["--alert-url=none", "--sink=none", "--page-name=none", "--price-per-hour=0", "--archive-mb=0"]
+    resets += ["--drain-s=10", "--journal-mb=128", "--tape-mb=256"]
+    typed("up", "--dir=here", "--payloads=none", "--page-host=127.0.0.1", "--checkpoints=", *resets)
     assert asked.pop()[1:] == (None, "mine", LeadOptions(drain_s=10.0), None, None, None)
     assert "ANABRANCH_ROUNDS__QUORUM: ignored, because run 'mine' exists" in caplog.text
     ends = "dead"
     assert "exited unexpectedly; its log:\nout of memory" in typed("up", "--dir=here", status=2).error
     assert asked.pop()[3].payloads == "", "the choice is remembered"
-    assert len(left) == 2
+    assert len(left) == 3
     Path("there/data").mkdir(parents=True)  # as a server leaves it whose port was in use
     ends = "stopped"
     typed("up", "--dir=there")
@@ -440,7 +451,7 @@ def test_actions(action, stand_in):
     sent = stand_in("anabranch.commands.operate.command", later())
     assert typed(action, URL, *words).out == "it is done\n"
     assert [call[:2] + call[3:] for call in obeyed] == [(WHERE, action, *([details] if details else []))]
-    assert everything(action, URL, *words, "--no-wait").out == f"{action}: sent to run mine\n"
+    assert everything(action, URL, *words, "--no-wait", besides=["--to"]).out == f"{action}: sent to run mine\n"
     assert sent == [(WHERE, action, *([details] if details else []))]
     assert help_text in " ".join(typed(action, "--help").out.split())
 

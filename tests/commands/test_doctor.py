@@ -162,7 +162,7 @@ def test_what_a_run_needs_in_figures(tmp_path: Path, monkeypatch: pytest.MonkeyP
     travels = "2 GB up and 2 GB down per worker and 8 steps (rounds.inner_steps)"
     assert doctor._traffic(TWO_BYTES, size, None).says == travels
     assert doctor._traffic(TWO_BYTES, size, 0.5).says == "1.8 TB up and 1.8 TB down per worker and hour"
-    parts = {"checkpoints": 32 * size, "the server's file": 36 * size, "journal and event log": 384_000_000}
+    parts = {"checkpoints": 40 * size, "the server's file": 36 * size, "journal and event log": 384_000_000}
     assert doctor.folder_needed(TWO_BYTES, size) == parts
     (tmp_path / "there already").write_bytes(bytes(5000))
     for free, ok in ((sum(parts.values()) - 5000, True), (sum(parts.values()) - 5001, False)):

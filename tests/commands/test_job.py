@@ -8,7 +8,8 @@ import pytest
 from typer.testing import CliRunner
 
 from anabranch.cli import app
-from anabranch.commands.job import Job
+from anabranch.commands.job import Job, changes
+from anabranch.commands.remembered import Remembered
 from anabranch.errors import AnabranchError, SpecError
 from anabranch.orchestrator.storage.stored_run import check_same
 from anabranch.settings import load_spec
@@ -120,3 +121,22 @@ def test_a_job_ends_and_is_restored_with_a_lower_learning_rate(tmp_path, worker)
     with up(folder, *lower) as run:
         wait_until_sync(lambda: "(the run has 1e-06)" in run.log.read_text(), "the same command does not undo `set`")
         assert run.end() == 0
+
+
+def test_a_restart_applies_only_what_was_typed(tmp_path, monkeypatch):
+    starts = []
+
+    async def keep_up(start):
+        starts.append(start)
+
+    monkeypatch.setattr("anabranch.cli.runs._keep_up", keep_up)
+    job = "up", "--dir=run", "--model=o/n", "--data=a.jsonl", "--lora=8"
+    (tmp_path / "run").mkdir()
+    cli(*job)
+    assert changes(tmp_path / "run", starts[-1].typed) == {}, "as in a folder of a release without the record"
+    Remembered(tmp_path / "run").store_job({"data.epochs": 10, "task.options.learning_rate": 2e-5})
+    cli(*job)
+    assert changes(tmp_path / "run", starts[-1].typed) == {}
+    assert (starts[-1].settings.data.epochs, starts[-1].settings.task.options["learning_rate"]) == (10, 2e-5)
+    cli(*job, "--epochs=3")
+    assert changes(tmp_path / "run", starts[-1].typed) == {"data.epochs": 3}

@@ -14,7 +14,7 @@ from redis.asyncio import Redis
 
 from anabranch.commands import operate
 from anabranch.commands.operate import LEFT_OVER, command, curves, obeyed, operator, remove, runs, status, tape
-from anabranch.errors import MemberRefused, ServerUnreachable, SpecError, UsageError
+from anabranch.errors import CheckpointError, MemberRefused, ServerUnreachable, SpecError, UsageError
 from anabranch.orchestrator.core.status import findings as troubles
 from anabranch.orchestrator.reporting.history import RUN, History
 from anabranch.orchestrator.storage import restore as restoring
@@ -248,8 +248,10 @@ async def test_without_a_place_for_checkpoints_that_is_the_answer(run_url: str, 
     async with bench(run_url, make_spec(run_name)) as run:
         run.add("w", QUICK)
         await run.reach(1)
-        await obeyed(RunUrl.parse(run_url), "checkpoint", said.append)
-    assert said == [f"no checkpoint was written: {NO_PLACE}"]
+        with pytest.raises(CheckpointError, match=NO_PLACE):
+            await obeyed(RunUrl.parse(run_url), "checkpoint", said.append)
+        await obeyed(RunUrl.parse(run_url), "stop", said.append)
+    assert said[-1] == f"no checkpoint was written: {NO_PLACE}"
 
 
 async def test_who_waits_for_a_synchronizer_is_told_so(

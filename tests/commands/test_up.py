@@ -23,6 +23,7 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app
 from anabranch.commands import up as leading
+from anabranch.commands.remembered import Remembered
 from anabranch.commands.run_directory import RunDirectory
 from anabranch.commands.up import bring_up, reachable_url
 from anabranch.errors import ServerError, UsageError
@@ -498,12 +499,12 @@ async def test_a_host_on_which_it_cannot_listen_is_not_kept(tmp_path, caplog):
     elsewhere = "192.0.2.1"  # an address for documents: no machine has it
     with pytest.raises(ServerError, match=f"cannot listen on {elsewhere}"):
         await bring_up(tmp_path, make_spec("mine"), "mine", LeadOptions(page=None), elsewhere).__aenter__()
-    assert RunDirectory(tmp_path).stored_host() == "127.0.0.1"
+    assert not Remembered(tmp_path).text("host")
     RunDirectory(tmp_path).write("host", elsewhere)  # the machine is in another network now
     async with bring_up(tmp_path, make_spec("mine"), "mine", LeadOptions(page=None)) as running:
         assert running.server.options.host == "127.0.0.1"
     assert "remote workers cannot join until `up` is given the current address (--host)" in caplog.text
-    assert RunDirectory(tmp_path).stored_host() == elsewhere, "it may come back there"
+    assert Remembered(tmp_path).text("host") == elsewhere, "it may come back there"
 
 
 async def test_it_comes_back_under_the_address_that_others_know(tmp_path):

@@ -12,7 +12,7 @@ import pytest
 import redis
 
 from anabranch.commands import doctor, sizing, write_budget
-from anabranch.commands.run_directory import pinned_settings, write_budget_gb
+from anabranch.commands.remembered import Remembered
 from anabranch.commands.up import bring_up
 from anabranch.errors import UsageError
 from anabranch.orchestrator.model.remote.process import MergerProcess
@@ -111,7 +111,7 @@ async def test_every_merge_is_written_within_the_budget_or_without_checkpoints(t
     async with training(tmp_path, budget_gb, checkpoint={"every_s": every_s}) as running:
         await more_merges(tmp_path)
         assert not running.server.was_suspended
-    assert pinned_settings(tmp_path) == {"checkpoint.every_s"}
+    assert Remembered(tmp_path).pinned() == {"checkpoint.every_s"}
 
 
 async def test_a_merger_turns_the_append_only_file_back_on(tmp_path):
@@ -128,15 +128,15 @@ async def test_a_merger_turns_the_append_only_file_back_on(tmp_path):
 
 
 def test_only_new_directories_have_a_budget(tmp_path):
-    assert write_budget_gb(tmp_path) == 300
+    assert Remembered(tmp_path).write_budget_gb() == 300
     (tmp_path / "data").mkdir()
     (tmp_path / "url").touch()
-    assert write_budget_gb(tmp_path) == 0
+    assert Remembered(tmp_path).write_budget_gb() == 0
     for damaged in (b"", b"nan", b"-1", b"\xff"):
         (tmp_path / "write-budget-gb").write_bytes(damaged)
         with pytest.raises(UsageError, match="is invalid; pass --write-budget-gb"):
-            write_budget_gb(tmp_path)
-    assert write_budget_gb(tmp_path, 5) == 5
+            Remembered(tmp_path).write_budget_gb()
+    assert Remembered(tmp_path).write_budget_gb(5) == 5
 
 
 @pytest.mark.parametrize("size", [40 * 10**6, 124 * 10**6, 500 * 10**6, 7 * 10**9])

@@ -139,10 +139,10 @@ def test_what_is_kept_of_a_run_takes_as_much_room_as_was_said(
 
     assert made(directory=tmp_path, options=LeadOptions(tape_mb=1, journal_mb=2, archive_mb=3)) == {
         "Tape": (tmp_path, 1_000_000), "Journal": (tmp_path, 2_000_000), "Archive": (tmp_path, 3_000_000),
-        "Checkpoints": (str(tmp_path / FOLDER), 7),
+        "Checkpoints": (str(tmp_path / FOLDER), 7, tmp_path, "mine"),
     }  # fmt: skip
     assert made(directory=tmp_path, options=LeadOptions(tape_mb=1, journal_mb=0, checkpoints="s3://bucket")) == {
-        "Tape": (tmp_path, 1_000_000), "Checkpoints": ("s3://bucket", 7),
+        "Tape": (tmp_path, 1_000_000), "Checkpoints": ("s3://bucket", 7, tmp_path, "mine"),
     }  # fmt: skip
     assert made() == {"Tape": (None, LeadOptions.tape_mb * 10**6)}
 

@@ -15,6 +15,7 @@ import pytest
 from anabranch.commands import encryption
 from anabranch.commands.encryption import Front
 from anabranch.commands.operate import status
+from anabranch.commands.remembered import Remembered
 from anabranch.commands.run_directory import LOOPBACK, RunDirectory
 from anabranch.errors import ServerError, UrlError, WrongCertificate
 from anabranch.orchestrator.web.answers import health
@@ -179,7 +180,8 @@ async def test_what_encrypts_is_started_until_it_starts(tmp_path, monkeypatch):
     async def sleep(seconds):
         slept.append(seconds)
 
-    front.tell, front._start, front._process = told.append, start, SimpleNamespace(wait=wait)
+    (output := asyncio.StreamReader()).feed_eof()
+    front.tell, front._start, front._process = told.append, start, SimpleNamespace(wait=wait, stdout=output)
     monkeypatch.setattr(encryption, "LONGEST_WAIT_S", 0.3)
     monkeypatch.setattr(encryption, "asyncio", SimpleNamespace(sleep=sleep))
     with pytest.raises(Over):
@@ -223,9 +225,9 @@ def test_a_new_run_that_others_can_join_is_encrypted_and_an_old_one_stays_as_it_
         directory.write("url", "redis://there/0")
     if before in ("plain", "encrypted", "tried"):
         directory.write("tls", "yes" if before == "encrypted" else "no")
-    assert directory.encrypts(host, asked) is encrypted
+    assert Remembered(tmp_path).encrypts(host, asked) is encrypted
     directory.write("url", "redis://there/0")
-    assert directory.encrypts(host, None) is encrypted, "the next time, too"
+    assert Remembered(tmp_path).encrypts(host, None) is encrypted, "the next time, too"
     said = caplog.text.count("connections are not encrypted: --tls enables")
     assert said == (2 if host in ("0.0.0.0", "10.0.0.5") and not encrypted else 0)
 

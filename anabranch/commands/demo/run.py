@@ -22,6 +22,7 @@ from anabranch._util.loops import end_tasks
 from anabranch.commands.demo.adapter import ASKED, adapter_task, question, write_questions
 from anabranch.commands.demo.display import DemoState
 from anabranch.commands.operate import command
+from anabranch.commands.safekeeping import check_final_checkpoint
 from anabranch.commands.up import Up, bring_up
 from anabranch.errors import AnabranchError
 from anabranch.orchestrator.core.status.view import LEDGER
@@ -143,6 +144,7 @@ class Demo:
         await command(up.url, "stop", by="demo")
         async with asyncio.timeout(_SETTLE_S):
             await up.synchronizer.stopped.wait()
+        check_final_checkpoint(up.synchronizer)
         await asyncio.to_thread(self._wait_children)
         with suppress(AnabranchError):
             await self._until(up, lambda p: p["live"] == 0, 5.0, "a member did not leave", needs_children=False)

@@ -7,17 +7,17 @@ import logging
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 
-from anabranch.errors import CheckpointError, PayloadError, ServerError
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.events import Event, Saved
 from anabranch.orchestrator.model.global_model import GlobalModel
-from anabranch.orchestrator.storage.checkpoints import Snapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, Snapshot
 from anabranch.spec import RunSpec
 
 log = logging.getLogger("anabranch.checkpoint")
 
 DAY_S = 86_400
 BUDGET_SHARE = 0.8  # of the write budget, at most
+NO_MODEL = "there is no model yet"
 NO_PLACE = "this synchronizer has no checkpoint location; pass --dir or --checkpoints"
 
 
@@ -87,21 +87,20 @@ class CheckpointSchedule:
         self, snapshot: Snapshot | None, needed: AbstractAsyncContextManager[None], command: str, last: bool
     ) -> None:
         checkpoints, where = self._context.checkpoints, ""
-        reason = "there is no model yet" if snapshot is None else NO_PLACE
+        reason = NO_MODEL if snapshot is None else NO_PLACE
         if checkpoints is None or snapshot is None:
             if not command and not last:
                 return  # Only requested checkpoints report this.
         else:
-            try:
-                async with needed:
-                    where = str(await checkpoints.write(snapshot))
-            except (
-                OSError,
-                CheckpointError,
-                PayloadError,
-                ServerError,
-            ) as error:  # a full disk, an unreachable store or a refused command must not stop training
-                reason = str(error)
+            where = await checkpoints.attempt(
+                _write(checkpoints, snapshot, needed)
+            )  # A failure never stops training.
+            reason = checkpoints.failure or reason
         if command or last or where != self._last_location:  # Report an unchanged checkpoint only once.
             self._events.put_nowait(Saved(where, reason, command, last))
         self._last_location = where
+
+
+async def _write(checkpoints: Checkpoints, snapshot: Snapshot, needed: AbstractAsyncContextManager[None]) -> str:
+    async with needed:
+        return str(await checkpoints.write(snapshot))

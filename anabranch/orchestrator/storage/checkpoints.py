@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
-from collections.abc import Callable, Mapping, Sequence
+import threading
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -20,18 +21,18 @@ from anabranch._util.faults import fail_at
 from anabranch._util.loops import in_daemon_thread
 from anabranch._version import VERSION
 from anabranch.checkpoints import listing, reading
-from anabranch.checkpoints.place import FOLDER, MANIFEST, Create, Folder, log, number_of, open_place
+from anabranch.checkpoints.place import FOLDER, MANIFEST, Create, Folder, Place, log, number_of, open_place
 from anabranch.checkpoints.reading import FORMAT, MOMENTUM, STATE, THETA, Restored
 from anabranch.checkpoints.tensors import HashedSink, begin_fragments, write_array
-from anabranch.errors import CheckpointError
+from anabranch.errors import CheckpointError, PayloadError, ServerError
 from anabranch.merge.fragments import Layout
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.model.version import Version
 
 __all__ = ["FOLDER", "Checkpoints", "Restored", "Snapshot", "complete_checkpoints", "take_snapshot"]
 
-#: Equal in two snapshots: nothing was merged between them.
-_SAME = ("format", "run", "timeline", "versions", "layout", "spec")
+#: Equal in two snapshots: nothing was merged between them, and no operator changed anything.
+_SAME = ("format", "run", "timeline", "versions", "layout", "spec", "dropped", "paused")
 
 
 @dataclass(frozen=True)
@@ -43,6 +44,14 @@ class Snapshot:
     versions: tuple[Version, ...]
     state: bytes  # the core's records, members and ledger: opaque here
     bring: Callable[[int, Version], Version] | None = None  # fetches remote tensors; called in a thread
+
+    @classmethod
+    def of(cls, copy: Restored) -> Snapshot:
+        """The inverse of `restored`, for a copy that holds all of its tensors."""
+        used = copy.manifest["spec"]["merge"]["outer_momentum"]
+        tensors = zip(copy.thetas, copy.momenta, copy.layout.fragments, strict=True)
+        versions = (Version(theta, momentum if used else None, {}, part.exact) for theta, momentum, part in tensors)
+        return cls(copy.manifest, copy.layout, tuple(versions), copy.state)
 
     def single_use(self) -> Snapshot:
         """Return a snapshot that frees each fragment once it is written, as merges replace them meanwhile."""
@@ -85,6 +94,8 @@ def take_snapshot(
         "layout": layout.to_wire(),
         "description": dict(description or {}),
         "spec": state.spec.model_dump(mode="json"),
+        **({"dropped": sorted(state.dropped)} if state.dropped else {}),
+        **({"paused": True} if state.paused else {}),
     }
     return Snapshot(manifest, layout, tuple(versions), stored, bring)
 
@@ -104,9 +115,14 @@ class Checkpoints:
     manifest and file sizes, because reading all digests would cost more than the save.
     """
 
-    def __init__(self, where: str | Path, keep: int) -> None:
-        """UsageError if `where` is no folder or URL we can write to."""
+    def __init__(self, where: str | Path, keep: int, directory: Path | None = None, run: str = "") -> None:
+        """UsageError if `where` is no folder or URL we can write to. With the `directory` and name of the `run`, its
+        former locations are read too."""
         self._place = open_place(where)
+        self._directory, self._run = directory, run
+        self._idle = threading.Event()  # The latest write's thread has ended, even if nobody waits for it any more.
+        self._idle.set()
+        self.failure: str | None = None  # why the latest attempt wrote nothing
         self.keep = keep
         self._lock = asyncio.Lock()
         self._known: str | None = None  # complete: written or verified by us
@@ -120,9 +136,56 @@ class Checkpoints:
 
         OSError if it could not be written; the checkpoints before it are untouched then.
         """
+        idle = threading.Event()
+
+        def work() -> str:
+            try:
+                return self._write(snapshot)
+            finally:
+                idle.set()
+
         async with self._lock:
-            self.latest = await in_daemon_thread(lambda: self._write(snapshot))
+            self._idle = idle
+            self.latest = await in_daemon_thread(work)
         return self.latest
+
+    async def attempt(self, writing: Awaitable[str]) -> str:
+        """Await a write and return its location, or set `failure` and return "". The first failure is logged."""
+        try:
+            where = await writing
+        except (OSError, CheckpointError, PayloadError, ServerError) as error:
+            if self.failure is None:
+                log.warning("a checkpoint cannot be written to %s: %s", self._place.where, error)
+            self.failure = str(error)
+            return ""
+        if self.failure is not None:
+            log.info("checkpoints can be written again")
+        self.failure = None
+        return where
+
+    async def settle(self) -> None:
+        """Wait for a write that was cut off, so that the next one can reuse its result."""
+        await in_daemon_thread(self._idle.wait)
+
+    @property
+    def place(self) -> Place:
+        return self._place
+
+    async def move(self, place: Place) -> None:
+        """Write later checkpoints to another place."""
+        async with self._lock:
+            self._place, self._known = place, None
+
+    def everywhere(self) -> list[listing.Listed]:
+        """List the checkpoints, including those in former locations. Blocks, and raises OSError."""
+        return listing.listed(self._place, self._directory)
+
+    def find(self, location: str) -> tuple[Place, str] | None:
+        """Return the place and name of one of the run's checkpoints. Blocks, and raises OSError."""
+        found = [(self._place, name) for name in self._place.names()]
+        if self._directory is not None:
+            found += [(place, name) for place, name, _ in reading.earlier(self._directory, self._place, self._run)]
+        return next(((place, name) for place, name in found if place.location(name) == location), None)
 
     async def score(self, tokens: int, loss: float) -> None:
         """Store the held-out loss of the newest checkpoint with these tokens, once that is written."""
@@ -148,9 +211,15 @@ class Checkpoints:
         CheckpointError if all are damaged, the newest is of a later release, or the place cannot be reached.
         """
         try:
-            return await asyncio.to_thread(reading.newest, self._place)
+            return await asyncio.to_thread(self._newest)
         except OSError as error:
             raise CheckpointError(f"{self._place.where}: cannot be read: {error}") from error
+
+    def _newest(self) -> Restored | None:
+        here = reading.newest(self._place)
+        if self._directory is None:
+            return here
+        return reading.newest_left_behind(self._directory, self._place, self._run, here) or here
 
     def _write(self, snapshot: Snapshot) -> str:
         if (unchanged := self._unchanged(snapshot)) is not None:
@@ -172,7 +241,7 @@ class Checkpoints:
             return None
         try:
             manifest = reading.load_manifest(self._place, name)
-            if any(manifest.get(key) != snapshot.manifest[key] for key in _SAME):
+            if any(manifest.get(key) != snapshot.manifest.get(key) for key in _SAME):
                 return None
             if name != self._known:
                 reading.verify(self._place, name)

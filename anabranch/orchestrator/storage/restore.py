@@ -17,6 +17,7 @@ from anabranch.orchestrator.storage.batch_writer import BatchWriter
 from anabranch.orchestrator.storage.loading import put_back
 from anabranch.orchestrator.storage.stored_run import make_room, read_stored
 from anabranch.queue.client.connection import connect, plainly
+from anabranch.queue.client.durability import NotStored, confirm_appended
 from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.retries import STALL
 from anabranch.queue.client.scripts import FencedWriter
@@ -78,4 +79,8 @@ async def restore(url: RunUrl, where: str, *, force: bool = False) -> str:
         assert batch is not None
         transaction, _ = batch_writer.describe(batch, 0.0, opening)
         await writer.write(transaction)
+        try:
+            await confirm_appended(redis)
+        except NotStored as error:
+            raise NotStored(f"{error}, so the restore may not last; free disk space and repeat it") from None
     return f"run {url.run}: {reason}; timeline {core.state.timeline}"

@@ -7,19 +7,25 @@ and the expiry time (`Invitation`), so no other state is needed.
 from __future__ import annotations
 
 import hashlib
+import logging
+import os
 import secrets
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import CommandRefused, ServerError
+from anabranch.queue.client.durability import NotStored
 from anabranch.queue.client.url import Invitation
 from anabranch.queue.protocol.keys import SYNCHRONIZER, Keys
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
+log = logging.getLogger("anabranch.server")
+
 USERS_FILE = "users.acl"
+# Replies to a failed write. A configuration file that is read-only on purpose counts as no file.
+_NOT_WRITTEN = ("error trying to save the ACLs", "No space left", "quota exceeded", "Input/output error")
 # Handshake commands, by category because servers differ. Client tracking would reveal key names.
 _GREETING = ["+@connection", "-@dangerous", "-client|tracking", "+cluster|nodes"]
 
@@ -71,11 +77,20 @@ async def invited(redis: Redis, run: str) -> list[Invitation]:
     return sorted((i for i in found if i is not None and i.run == run), key=lambda invitation: invitation.name)
 
 
-async def end(redis: Redis, invitations: list[Invitation]) -> None:
-    """Delete the invitations' users, which closes their connections."""
+async def delete(redis: Redis, invitations: list[Invitation]) -> None:
+    """Delete the invitations' users, which closes their connections. `keep_users` makes that last."""
     if invitations:
         await _acl(redis, "DELUSER", *(invitation.user for invitation in invitations))
-        await keep_users(redis)
+
+
+async def end(redis: Redis, invitations: list[Invitation]) -> None:
+    """Delete invitations for the synchronizer, which must continue even if the deletion cannot be stored."""
+    if invitations:
+        await delete(redis, invitations)
+        try:
+            await keep_users(redis)
+        except NotStored as error:
+            log.warning("%s, so a restart would restore %s", error, ", ".join(one.user for one in invitations))
 
 
 async def clock(redis: Redis) -> int:
@@ -94,10 +109,15 @@ async def end_expired(redis: Redis, run: str) -> list[Invitation]:
 
 
 async def keep_users(redis: Redis) -> bool:
-    """Persist the users across restarts. Returns False without an ACL file or the permission."""
+    """Persist the users across restarts. Returns False without a file for them or the permission, and raises
+    `NotStored` if the file cannot be written."""
     for command in (("ACL", "SAVE"), ("CONFIG", "REWRITE")):  # an aclfile, or users in the configuration file
-        with suppress(CommandRefused):
+        try:
             await redis.execute_command(*command)  # type: ignore[no-untyped-call]
+        except CommandRefused as error:
+            if any(words in str(error) for words in _NOT_WRITTEN):
+                raise NotStored("the server cannot write its users to disk") from None
+        else:
             return True
     return False
 
@@ -125,6 +145,9 @@ def write_users(directory: Path, password: str) -> Path:
     new = file.with_suffix(".new")
     new.unlink(missing_ok=True)
     new.touch(0o600)
-    new.write_text("\n".join([default, *(line for line in lines if not line.startswith("user default "))]) + "\n")
+    with new.open("w", encoding="utf-8") as out:
+        out.write("\n".join([default, *(line for line in lines if not line.startswith("user default "))]) + "\n")
+        out.flush()
+        os.fsync(out.fileno())
     new.replace(file)
     return file

@@ -26,6 +26,7 @@ _START = re.compile(r"[a-z]+:/*|", re.IGNORECASE)  # a scheme, also one that is 
 _SEVERAL = re.compile(r"(rediss?://(?:[^/?#]*@)?[^/?#,@]+),([^/?#@]*)(?=[/?#]|$)")  # a password may have a comma, too
 
 _WEB_PORTS = {"ws": 80, "wss": 443}
+SCHEMES = frozenset({"redis", "rediss", "unix", *_WEB_PORTS})
 TUNNEL_PATHS = ("/tunnel/queue", "/tunnel/payloads")  # the gateway's routes to the main and the payload server
 
 Address = tuple[str, int]
@@ -59,7 +60,7 @@ class RunUrl:
             parts = urlsplit(text)
         except ValueError as error:  # an unclosed [ of an IPv6 address
             raise UrlError(f"{_redact(text)!r}: {error}; expected {_FORM}") from None
-        if parts.scheme not in {"redis", "rediss", "unix", *_WEB_PORTS}:
+        if parts.scheme not in SCHEMES:
             raise UrlError(
                 f"{_redact(text)!r}: scheme {parts.scheme!r} is not redis, rediss, ws, wss or unix; expected {_FORM}"
             )

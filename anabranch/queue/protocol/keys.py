@@ -20,6 +20,8 @@ one slot of a Redis Cluster), s is the shard. Type and content of each:
 | `mergers` | stream, trimmed, TTL | mergers | see `orchestrator/model/remote/calls.py` |
 | `merger:<name>` | stream, trimmed, TTL | leader | requests to that merger |
 | `knock` | pub/sub channel | joiners | the name of a member with a pending registration |
+| `checkpoints` | pub/sub channel | the owner | a request (`checkpoint_transfer.py`) |
+| `checkpoints:<id>` | pub/sub channel | leader | the reply to it |
 | `blob:<owner>:<id>:<n>` | string | owner | one chunk of a payload |
 | `blob:_data:manifest` | string | `anabranch share` | JSON: the shared archives (`shared_data.py`) |
 | `blob:_data:<digest>` | string | `anabranch share` | one chunk of an archive |
@@ -89,12 +91,16 @@ class Keys:
         self.history = self.prefix + "history"
         self.control = self.prefix + "control"
         self.knock = self.prefix + "knock"
+        self.checkpoint_requests = self.prefix + "checkpoints"
         self.mergers = self.prefix + "mergers"
         self.shared_data = f"{self.prefix}blob:{SYNCHRONIZER}data:"  # Every invitation can read blobs.
         self.data_manifest = self.shared_data + "manifest"
 
     def data_chunk(self, digest: str) -> str:
         return self.shared_data + digest
+
+    def checkpoint_replies(self, client: str) -> str:
+        return f"{self.checkpoint_requests}:{client}"
 
     def contributions(self, worker: str) -> str:
         return f"{self.prefix}contributions:{worker}"

@@ -5,7 +5,8 @@ The owner holds the only write end of a pipe that is this process's stdin. When 
 the kernel also kills the command when this process dies first. The first line on stdout is the command's pid;
 whatever follows is the command's own output. SIGTERM and SIGINT are passed on; the exit status is the
 command's (a command killed by a signal makes this process die of the same signal). If the file MARKER exists,
-the command saves its data on SIGTERM and gets a much longer grace period.
+the command saves its data on SIGTERM and gets a much longer grace period, in which SIGTERM is repeated, because the
+command keeps running when it cannot save.
 
 Standard library only, and few imports: it starts in some 20 ms and stays small.
 """
@@ -20,6 +21,7 @@ import time
 
 KILL_AFTER_S = 3.0
 SAVE_S = 1800.0
+SAVE_AGAIN_S = 2.0
 PARENT_CHECK_S = 0.5
 _PR_SET_PDEATHSIG = 1
 
@@ -67,21 +69,25 @@ def _watch(child: int, wakeup: int, marker: str) -> int:
     """Wait for the child's end, passing signals on; end it when the owner goes. Returns its wait status."""
     owner = os.getppid()
     sources = [0, wakeup]
-    kill_at: float | None = None
+    gone_at = asked_at = float("inf")
     while (status := _child_ended(child)) is None:
         ready, _, _ = select.select(sources, [], [], PARENT_CHECK_S)
+        now, saves = time.monotonic(), bool(marker) and os.path.exists(marker)
         if wakeup in ready:
             for number in os.read(wakeup, 512):
                 if number != signal.SIGCHLD:
                     _signal(child, number)
+                    asked_at = now
         # The parent's pid counts too: a process forked off the owner may still hold the pipe.
-        gone = (0 in ready and not os.read(0, 4096)) or os.getppid() != owner
-        if gone and kill_at is None:
+        if 0 in sources and ((0 in ready and not os.read(0, 4096)) or os.getppid() != owner):
             _signal(child, signal.SIGTERM)
-            kill_at = time.monotonic() + (SAVE_S if marker and os.path.exists(marker) else KILL_AFTER_S)
+            gone_at = asked_at = now
             sources = [wakeup]
-        if kill_at is not None and time.monotonic() >= kill_at:
+        if now - gone_at >= (SAVE_S if saves else KILL_AFTER_S):
             _signal(child, signal.SIGKILL)
+        elif saves and now - asked_at >= SAVE_AGAIN_S:
+            _signal(child, signal.SIGTERM)
+            asked_at = now
     return status
 
 

@@ -19,7 +19,7 @@ import sys
 import tempfile
 import threading
 import time
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
@@ -239,10 +239,12 @@ class EmbeddedServer:
             return
         if not self._dead.done():
             process.send_signal(signal.SIGTERM)  # the watchdog passes it on
-            try:
-                self._dead.result(SAVE_S if (self.options.directory / snapshot.MARKER).exists() else timeout_s)
-            except TimeoutError:
-                self.kill()
+            began, directory = time.monotonic(), self.options.directory
+            while not wait([self._dead], timeout_s).done:
+                if not (directory / snapshot.MARKER).exists() or time.monotonic() - began >= SAVE_S:
+                    self.kill()
+                    break
+                log.warning("waiting for the server to save its data in %s, which needs free space", directory)
         if self._socket_folder is not None:
             shutil.rmtree(self._socket_folder, ignore_errors=True)
             self._socket_folder = None
@@ -289,6 +291,20 @@ class EmbeddedServer:
         with self._client(SAVE_S) as client:
             snapshot.resume_appending(client)
         self.appending = True
+
+    def allow_exit_without_saving(self) -> None:
+        """Let a suspended server exit even if its disk is full, because a checkpoint holds the run. Blocks."""
+        if self.was_suspended and self.running:
+            with contextlib.suppress(RedisError), self._client(STALLED_S) as client:
+                if (self.options.directory / snapshot.MARKER).exists():
+                    snapshot.save_on_exit(client, required=False)
+
+    def save_users(self) -> None:
+        """Repeat a failed ACL SAVE, so that a restart does not undo a revocation. Blocks, and may fail again."""
+        with contextlib.suppress(RedisError, OSError), self._client() as client:
+            users: Any = client.acl_list()
+            if set(users) != set((self.options.directory / access.USERS_FILE).read_text("utf-8").splitlines()):
+                client.acl_save()
 
     def log_tail(self, since: int = 0) -> str:
         """The last lines of the server's log, from a position on."""
@@ -524,7 +540,7 @@ async def wait_until_saved(directory: Path) -> None:
             return
         if now >= log_at:
             log_at = now + SAID_AGAIN_S
-            log.info("waiting for the previous server to save its data in %s", directory)
+            log.info("waiting for the previous server to save its data in %s, which needs free space", directory)
         await asyncio.sleep(_POLL_S)
 
 

@@ -27,9 +27,8 @@ def suspend_appending(client: redis.Redis, data: Path) -> None:
     """Replace the append-only file with a snapshot. Blocks. After an error, call `resume_appending`."""
     folder, name = data / FOLDER, f"snapshot-{secrets.token_hex(4)}"
     (data / MARKER).touch()
-    # A rewrite would replace the manifest. Without `force`, a server that is resuming refuses to exit.
-    client.config_set("shutdown-on-sigterm", "save force", "shutdown-on-sigint", "save force")
-    client.config_set("auto-aof-rewrite-percentage", 0)
+    save_on_exit(client, required=True)
+    client.config_set("auto-aof-rewrite-percentage", 0)  # A rewrite would replace the manifest.
     _when_idle(client)
     outdated = [*folder.glob("*.aof"), *folder.glob("*.rdb")]
     (folder / f"{name}.rdb").symlink_to(Path("..", _DUMP))
@@ -45,6 +44,12 @@ def suspend_appending(client: redis.Redis, data: Path) -> None:
     client.config_set("appendonly", "no")
     for old in outdated:
         old.unlink(missing_ok=True)
+
+
+def save_on_exit(client: redis.Redis, *, required: bool) -> None:
+    """If the snapshot is `required`, a server that cannot write it keeps running, and its watchdog asks again."""
+    how = "save" if required else "save force"
+    client.config_set("shutdown-on-sigterm", how, "shutdown-on-sigint", how)
 
 
 def resume_appending(client: redis.Redis) -> None:

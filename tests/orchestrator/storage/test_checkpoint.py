@@ -295,6 +295,12 @@ async def test_a_moment_that_is_saved_already_is_said_once(tmp_path: Path) -> No
     assert said == [1, 1, 2, 3, 3]
 
 
+def writing_with(write: Any) -> Checkpoints:
+    checkpoints = Checkpoints(memory_url(), 3)
+    checkpoints.write, checkpoints.refresh = write, AsyncMock()
+    return checkpoints
+
+
 async def test_a_slow_place_does_not_pile_up_models() -> None:
     taken, done, tasks = list[Snapshot](), asyncio.Event(), list[asyncio.Task[None]]()
 
@@ -310,7 +316,7 @@ async def test_a_slow_place_does_not_pile_up_models() -> None:
         tasks.append(asyncio.create_task(work))
         return tasks[-1]
 
-    context: Any = SimpleNamespace(checkpoints=SimpleNamespace(write=write, refresh=AsyncMock()), spawn=spawn)
+    context: Any = SimpleNamespace(checkpoints=writing_with(write), spawn=spawn)
     model: Any = SimpleNamespace(store=SimpleNamespace(reading=lambda _: nullcontext()))
     CheckpointSchedule(context, asyncio.Queue(), take, model).keep(lambda: 0.0)
     for _ in range(50):  # it is due each time
@@ -322,7 +328,9 @@ async def test_a_slow_place_does_not_pile_up_models() -> None:
 
 
 @pytest.mark.parametrize("missing", ["model", "place", "room", "right"])
-async def test_whoever_asked_is_told_why_there_is_no_checkpoint(tmp_path: Path, missing: str) -> None:
+async def test_whoever_asked_is_told_why_there_is_no_checkpoint(
+    caplog: pytest.LogCaptureFixture, missing: str
+) -> None:
     """Where one was due, and nobody asked, only trouble is said."""
 
     async def write(moment: Snapshot) -> str:
@@ -331,7 +339,7 @@ async def test_whoever_asked_is_told_why_there_is_no_checkpoint(tmp_path: Path, 
     why = {"model": "there is no model yet", "place": NO_PLACE}.get(missing, f"no {missing}")
     events, moment = asyncio.Queue[Event](), None if missing == "model" else snapshot(1)
     context: Any = SimpleNamespace(
-        checkpoints=None if missing == "place" else SimpleNamespace(write=write),
+        checkpoints=None if missing == "place" else writing_with(write),
         spawn=lambda work, _: asyncio.create_task(work),
     )
     model: Any = SimpleNamespace(store=SimpleNamespace(reading=lambda _: nullcontext()))
@@ -342,6 +350,7 @@ async def test_whoever_asked_is_told_why_there_is_no_checkpoint(tmp_path: Path, 
     told = [events.get_nowait() for _ in range(events.qsize())]
     due = [Saved("", why, "", False)] if missing in ("room", "right") else []
     assert told == [*due, Saved("", why, "asked for", False), Saved("", why, "", True)]
+    assert [record.levelname for record in caplog.records] == ["WARNING"] * len(due), "only the first failure"
 
 
 # --- of a run ---------------------------------------------------------------------------------------------------
