@@ -91,7 +91,7 @@ def _depends_on_seed(sampler: Any, dataset: object) -> bool:
     orders = set()
     try:
         for seed in range(_TRIALS):
-            with _restored_globals():
+            with restored_globals():
                 trial = copy.deepcopy(sampler, {id(part): part for part in data})
                 _reseed_samplers(trial, seed)
                 _reseed_host(seed)
@@ -107,7 +107,8 @@ def _depends_on_seed(sampler: Any, dataset: object) -> bool:
 
 
 @contextmanager
-def _restored_globals() -> Iterator[None]:
+def restored_globals() -> Iterator[None]:
+    """Undo the block's use of the global generators on the host."""
     states = random.getstate(), np.random.get_state(), torch.get_rng_state()
     try:
         yield

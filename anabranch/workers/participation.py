@@ -16,6 +16,7 @@ from anabranch.workers.data.datasets import Shards
 from anabranch.workers.member.adoption import ParameterStore
 from anabranch.workers.member.warm_start import StateStore
 from anabranch.workers.model.optimizer_copies import Adopter
+from anabranch.workers.model.tensors import Selection
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.notice import Notice
 
@@ -193,6 +194,7 @@ class Companion:
     """Hooks through which rank 0's session involves the other ranks. The defaults suit a single process."""
 
     adopter: Adopter | None = None  # set if the optimizer's parameter copies were already found
+    selection: Selection | None = None  # set if the synchronized tensors were already selected
 
     @property
     def has_shares(self) -> bool:

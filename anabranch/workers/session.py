@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Literal, Self, SupportsInt, TypeVar, cast
+from typing import Any, Literal, Self, SupportsInt, TypeVar, cast
 
 import torch
 
@@ -45,8 +45,11 @@ from anabranch.workers.member.outgoing import DeclinedCall, Outgoing
 from anabranch.workers.member.packed import PackedParameters
 from anabranch.workers.member.registration import Identity, name_for
 from anabranch.workers.member.warm_start import WAIT_S, StateStore, WarmStart
-from anabranch.workers.model.description import described, other_revision, other_scale
-from anabranch.workers.model.optimizer_copies import Adopter, OnAdopt, adopter_for
+from anabranch.workers.model.comparison import allowed, compare
+from anabranch.workers.model.description import full_description
+from anabranch.workers.model.loaded_weights import LoadedWeights
+from anabranch.workers.model.optimizer_copies import Adopter, OnAdopt, Optimizers, adopter_for, as_one, optimizers_of
+from anabranch.workers.model.selection import AlsoSync, follow, report, select
 from anabranch.workers.model.store_choice import store_class
 from anabranch.workers.model.tensors import Buffer, buffers_of, layout_of, names_in, trainable, unwrapped
 from anabranch.workers.model.torch_store import TorchStore
@@ -60,6 +63,7 @@ log = logging.getLogger("anabranch.worker")
 
 LOSS_EVERY_S = 0.5  # reading a loss from a GPU waits for it
 JOIN_POLL_S = 0.05
+DESCRIPTION_S = 30.0  # time limit for reading the description of a run that has just received its model
 DATA_POLL_S = 0.05  # interval between checks for calls and versions while waiting for data
 
 T = TypeVar("T")
@@ -89,7 +93,7 @@ class Session(Participation):
         self,
         url: str | RunUrl | None,
         model: torch.nn.Module,
-        optimizer: torch.optim.Optimizer | None = None,
+        optimizer: Optimizers = None,
         *,
         name: str | None = None,
         label: str = "",
@@ -106,33 +110,45 @@ class Session(Participation):
         diary: Diary | None = None,
         serving: Source | None = None,
         measures: Measures | None = None,
+        also_sync: AlsoSync | None = None,
+        processor: object = None,
+        allow_differences: bool = False,
     ) -> None:
-        if warm_start and optimizer is None:
-            raise UsageError("warm_start=True requires the optimizer argument")
+        self._optimizers = optimizers_of(optimizer)
+        if warm_start and len(self._optimizers) != 1:
+            raise UsageError("warm_start=True requires the optimizer argument, with a single optimizer")
         self._timeout_s = timeout_s
         duty = real("duty", duty, above=0, most=1)
         self._offload_base = offload_base
         self._model = model
-        self.optimizer = optimizer
+        self.optimizer = as_one(self._optimizers)
+        self._companion = companion or Companion()
+        # A task's model is rebuilt for samples and replays, which know only its trainable parameters.
+        self._selection = self._companion.selection or select(model, self._optimizers, also_sync, shares=not task)
+        self._processor, self._allow_differences = processor, allowed(allow_differences)
+        self._description: dict[str, Any] = {"extra": []}  # `_prepare` fills it before the client reads it.
+        self._early = False  # whether the run had no model yet when the tensors were selected
+        self._born: RunRecord | None = None
+        self._loaded: LoadedWeights | None = None
         self._wake = threading.Event()
         where = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
         name = name_for(where, name, role)
-        self._client = Client(
+        self._new_client = partial(
+            Client,
             where,
             Identity(name, label, role, device, can_init, task, measures is not None, quantization_of(model)),
             on_change=self._wake.set,
             warm_start=warm_start,
             serving=serving,
-            description=described(model) if can_init else None,
-            on_birth=self._compare_description,
+            description=self._description if can_init else None,
+            on_birth=partial(setattr, self, "_born"),
             awaits_server=timeout_s < math.inf,
         )
-        self._background = Background(self._client, self._prepare, self._wake)
         yields = serving is not None and serving.yields
-        self._rests = Rests(duty, self._client.vitals, self._wake, self._answer, yields=yields)
+        self._new_rests = partial(Rests, duty, yields=yields)
+        self._make_client()
         self._idles = duty < 1 or yields
         self._store: TorchStore | None = None
-        self._companion = companion or Companion()
         self._diary = diary
         self._measures = measures
         self._noted: Incarnation | None = None
@@ -152,6 +168,11 @@ class Session(Participation):
         self._prepared: tuple[RunRecord, ParameterStore] | None = None
         self._is_final = False  # The model holds a job's result, which nothing may replace or contribute.
 
+    def _make_client(self) -> None:
+        self._client = self._new_client()
+        self._background = Background(self._client, self._prepare, self._wake)
+        self._rests = self._new_rests(self._client.vitals, self._wake, self._answer)
+
     # --- lifecycle ----------------------------------------------------------------------------------------
 
     def start(self) -> Self:
@@ -166,11 +187,37 @@ class Session(Participation):
         until = time.monotonic() + self._timeout_s
         if self.optimizer is None and self._on_adopt is None and self._client.identity.role == "worker":
             log.info("no optimizer was given: any parameter copies that it keeps will not receive global updates")
-        parameters = dict(trainable(self._model))
-        self._adopter = self._companion.adopter or adopter_for(parameters, self.optimizer, self._on_adopt)
+        parameters = {name: p for name, p in trainable(self._selection) if p.requires_grad}
+        self._adopter = self._companion.adopter or adopter_for(parameters, self._optimizers, self._on_adopt)
         check_adapters(self._model)
-        self._background.start()
         self.cold = True  # reset below if the run has not trained yet
+        try:
+            self._await_admission(until)
+        except LayoutMismatch:
+            if not self._early or self._companion.has_shares:
+                raise
+            # Another member has supplied the model meanwhile, and may have selected other frozen tensors.
+            self._background.end("joining again with the run's tensors", EXTRA_S)
+            self._make_client()
+            self._await_admission(until)
+        self._compare_with_first()
+        report(self._selection)
+        self._client.waiting.over()
+        if self._client.life is None and self._client.job is not None:  # The run has stopped after its job.
+            self._load_final(FINAL_S)
+        self.cold = self.cold and self.tokens > 0
+        life = self._client.life  # None if the run has stopped
+        # The token count tells restarts apart where a restored run gives out an incarnation number again.
+        self._data_seed = derive_seed(self.name, self.tokens, life and (life.record.spec.seed, life.number))
+        self._await_warmth()
+        identity = self._client.identity
+        self._watch = Watch(self._selection, self._buffers, trains=identity.role == "worker")
+        if identity.role == "worker" and not identity.task:  # Only a user's script loads weights.
+            self._loaded = LoadedWeights([p for _, p in trainable(self._selection)], self._optimizers)
+        self._began = self._last = time.monotonic()
+
+    def _await_admission(self, until: float) -> None:
+        self._background.start()
         while not self._adopted() and not self.stopped:
             self.poll(JOIN_POLL_S)
             if not self._background.is_there:
@@ -180,16 +227,20 @@ class Session(Participation):
             if time.monotonic() > until:
                 what = self._client.waiting.what or "the server's first answer"
                 raise MemberRefused(f"not joined within timeout_s = {self._timeout_s:g} s: {what}")
-        self._client.waiting.over()
-        if self._client.life is None and self._client.job is not None:  # The run has stopped after its job.
-            self._load_final(FINAL_S)
-        self.cold = self.cold and self.tokens > 0
-        life = self._client.life  # None if the run has stopped
-        # The token count tells restarts apart where a restored run gives out an incarnation number again.
-        self._data_seed = derive_seed(self.name, self.tokens, life and (life.record.spec.seed, life.number))
-        self._await_warmth()
-        self._watch = Watch(self._model, self._buffers, trains=self._client.identity.role == "worker")
-        self._began = self._last = time.monotonic()
+
+    def _compare_with_first(self) -> None:
+        """Compare a model that joined before the run had one, so that a differing worker never contributes."""
+        if not self._early or (life := self._client.life) is None:
+            return
+        until = time.monotonic() + DESCRIPTION_S
+        while (record := life.record if life.record.layout is not None else self._born) is None:
+            if self.stopped:
+                return
+            if time.monotonic() > until:
+                log.warning("the run's model description could not be read, so this model is not compared with it")
+                return
+            self.poll(JOIN_POLL_S)
+        compare(self._selection, self._description, record.description, allow=self._allow_differences)
 
     def _await_model(self) -> None:
         there, waiting = [version >= 0 for version in self.versions()], self._client.waiting
@@ -230,6 +281,13 @@ class Session(Participation):
             self._background.check()
 
     def _leave(self, reason: str, drain_s: float, *, contribute: bool) -> None:
+        loaded, self._loaded = self._loaded, None
+        if loaded is not None and loaded.close() and contribute and self._client.stopped is None:
+            contribute = False
+            log.warning(
+                "the model's weights were replaced after the last step, so this worker's unsent work is discarded. "
+                "Close the session before loading other weights, such as a checkpoint or a moving average"
+            )
         with self._leaving:
             if contribute and self._background.is_there:
                 drain_s -= self._hand_over_the_rest(drain_s - farewell_s(drain_s))
@@ -380,6 +438,8 @@ class Session(Participation):
         self._steps += 1
         if self._watch is not None:
             self._watch.look()
+        if self._loaded is not None and self._loaded.stepped():
+            self._discard_loaded()
         self._note_loss(loss, now)
         rates = [group.get("lr") for group in getattr(self.optimizer, "param_groups", ())]
         # Reading a tensor would wait for its device.
@@ -393,6 +453,17 @@ class Session(Participation):
         self._last = done
         self._background.call_soon(self._client.progressed)
         self._evaluate()
+
+    def _discard_loaded(self) -> None:
+        assert self._store is not None
+        assert self._loaded is not None
+        log.warning(
+            "the model's weights were replaced between two steps, which is not a contribution: continuing from the "
+            "global model without the unsent work. Load initial weights before joining"
+        )
+        with self._store.distrusted():
+            self._companion.adopted(self._life().learner.recover())
+        self._loaded.adopted()
 
     def _evaluate(self) -> None:
         if self._measures is None or self._store is None or self.stopped or self._rests.hurried or not self._began:
@@ -523,20 +594,25 @@ class Session(Participation):
 
     def _prepare(self, record: RunRecord) -> tuple[ParameterStore, Layout]:
         """Select the tensors to synchronize. Runs in the background thread while the training thread waits."""
-        self._buffers = buffers_of(self._model, record.spec.merge)
-        layout = layout_of(record.spec, self._model, self._buffers)
+        selection, self._early = self._selection, record.layout is None
+        if record.layout is not None:
+            follow(selection, record.layout, record.description)
+        self._buffers = buffers_of(selection, record.spec.merge)
+        layout = layout_of(record.spec, selection, self._buffers)
         if record.layout is not None and (difference := layout.first_difference(record.layout)) is not None:
             raise LayoutMismatch(f"this model differs from the run's: {difference}")
-        check_exportable(unwrapped(self._model), new_run=record.layout is None)
+        check_exportable(unwrapped(selection), new_run=record.layout is None)
         self.layout = layout
-        self._compare_description(record)
+        self._description.clear()
+        self._description |= full_description(selection, self._processor, self._buffers)
+        compare(selection, self._description, record.description, allow=self._allow_differences)
         if self._buffers:
             size_mb = sum(4 * buffer.shape.numel() for buffer in self._buffers.values()) / 1e6
             log.info("%d buffers are synchronized (%.3g MB; merge.buffers)", len(self._buffers), size_mb)
         if (wished := record.spec.rounds.fragments) > (count := len(layout.fragments)):
             log.info("the model has only %d tensors, each a fragment, although rounds.fragments = %d", count, wished)
-        own = self._store = store_class(self._model, layout, record.spec.workers)(
-            self._model,
+        own = self._store = store_class(selection, layout, record.spec.workers)(
+            selection,
             layout,
             self._buffers,
             offload_base=self._offload_base,
@@ -544,16 +620,6 @@ class Session(Participation):
         )
         self._prepared = record, self._companion.store(own, layout)
         return self._prepared[1], layout
-
-    def _compare_description(self, record: RunRecord) -> None:
-        """Warn about mismatches that the layout does not reveal. Runs in the background thread."""
-        if revision := other_revision(self._model, record.description):
-            log.warning("the base model's revision is %s: restart this worker with the run's revision", revision)
-        if scale := other_scale(self._model, record.description):
-            log.warning(
-                "LoRA scaling differs from the run's: %s. Updates will be mis-scaled; use the same scaling on "
-                "every worker", scale,
-            )  # fmt: skip
 
     def _adopted(self) -> bool:
         return self._client.joined.is_set() and all(v >= 0 for v in self.versions())
@@ -581,6 +647,8 @@ class Session(Participation):
         self._companion.adopted(adopted)
         if adopted:
             self._background.call_soon(self._client.progressed)
+            if self._loaded is not None:
+                self._loaded.adopted()
         if life.learner.spoilt:
             self._forget_spoilt(life)
         return adopted
@@ -590,7 +658,7 @@ class Session(Participation):
 
         life.learner.spoilt = False
         self._companion.recovered()
-        if count := forget_spoilt(self.optimizer, self._adopter.copies.keys, self._companion.agree):
+        if count := forget_spoilt(self._optimizers, self._adopter.copies.keys, self._companion.agree):
             log.warning(
                 "training diverged (NaN or infinity): continuing from the global model, and resetting the "
                 "optimizer state of %d parameters. If this recurs, lower the learning rate or check the data",
@@ -608,7 +676,8 @@ class Session(Participation):
 
         if self._state is None:
             assert self.layout is not None
-            own = OptimizerState(self._model, self.optimizer, names_in(self.layout), self._adopter.copies.keys)
+            only = self._optimizers[0] if len(self._optimizers) == 1 else None
+            own = OptimizerState(self._selection, only, names_in(self.layout), self._adopter.copies.keys)
             self._state = self._companion.state_store(own)
         cold = self.warmup_factor < 1.0 and self._companion.may_take_over()  # otherwise warm-up is complete
         if exchange(warm, self._state, self._background.call_soon, wanted=cold):

@@ -133,8 +133,8 @@ async def test_joining_adopts_the_global_model(run_url: str, run_name: str) -> N
             assert session.versions() == [0, 0]
 
 
-async def test_who_joined_before_there_was_a_model_hears_that_its_adapters_are_scaled_otherwise(
-    run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+async def test_a_worker_that_joined_before_there_was_a_model_is_compared_with_it(
+    run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Then the run has nothing yet to compare them with."""
     models: list[Any] = [tiny(), tiny()]
@@ -150,13 +150,11 @@ async def test_who_joined_before_there_was_a_model_hears_that_its_adapters_are_s
 
         monkeypatch.setattr(Incarnation, "_send_init", send_later)
         joining = [asyncio.to_thread(anabranch.join, run.url, model) for model in models]
-        sessions = await asyncio.gather(*joining)
-        try:
-            await wait_until(lambda: "scaling differs from the run's: lora_alpha = " in caplog.text, "it is said")
-            assert caplog.text.count("scaling differs") == 1, "the model is that of the other one"
-        finally:
-            for session in sessions:
-                await asyncio.to_thread(session.close)
+        results = await asyncio.gather(*joining, return_exceptions=True)
+        for session in (result for result in results if not isinstance(result, BaseException)):
+            await asyncio.to_thread(session.close)
+        [refusal] = [result for result in results if isinstance(result, BaseException)]
+        assert "adapter 'default' has lora_alpha = " in str(refusal)
 
 
 async def test_another_model_is_refused_naming_the_tensor(run_url: str, run_name: str) -> None:
@@ -220,13 +218,14 @@ def test_before_it_joined_there_is_no_step(nobody: str) -> None:
 # --- training ---------------------------------------------------------------------------------------------
 
 
-async def test_only_what_requires_gradients_is_synchronized(run_url: str, run_name: str) -> None:
+async def test_a_large_frozen_layer_stays_local(run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("anabranch.workers.model.selection.MOST_SHARED", 8)
     first, second = tiny(1), tiny(2)
     for model in (first, second):
         model[0].requires_grad_(False)
     own = parameters(second)
     async with bench(run_url, spec_of(run_name)) as run, joined(run, "first", first) as session:
-        async with joined(run, "second", second):
+        async with joined(run, "second", second, allow_differences=True):
             pass
         await train_until(session, first, run, 1)
         assert set(run_model(run)) == {"2.weight", "2.bias"}

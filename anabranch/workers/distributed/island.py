@@ -37,8 +37,9 @@ from anabranch.workers.distributed.sharded_store import ShardedStore
 from anabranch.workers.member.adoption import ParameterStore
 from anabranch.workers.member.final_model import report_local_model
 from anabranch.workers.member.warm_start import Part, StateStore
-from anabranch.workers.model.optimizer_copies import Adopter, OnAdopt, adopter_for
+from anabranch.workers.model.optimizer_copies import Adopter, OnAdopt, Optimizers, adopter_for, as_one, optimizers_of
 from anabranch.workers.model.optimizer_state import OptimizerState, forget_spoilt
+from anabranch.workers.model.selection import AlsoSync, follow, select
 from anabranch.workers.model.tensors import Buffer, buffers_of, is_sharded, names_in, shapes, trainable
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.notice import Notice
@@ -116,6 +117,8 @@ class _Introduction:
     cold: bool
     took_over: bool  # a peer's optimizer state, for a warm start
     data_seed: int = 0
+    layout: Layout | None = None
+    child: str | None = None  # as in `Selection`
 
 
 class _Numbers:
@@ -149,15 +152,17 @@ class Island(Participation):
         self,
         url: str | RunUrl | None,
         model: torch.nn.Module,
-        optimizer: torch.optim.Optimizer | None = None,
+        optimizer: Optimizers = None,
         *,
         group: dist.ProcessGroup | None = None,
         on_adopt: OnAdopt | None = None,
         offload_base: bool = False,
+        also_sync: AlsoSync | None = None,
         **options: Any,
     ) -> None:
         """Prepare; `start` joins. `options` are those of `Session`; `on_adopt` is called on every rank."""
-        self.optimizer = optimizer
+        self._optimizers = optimizers_of(optimizer)
+        self.optimizer = as_one(self._optimizers)
         self._model = model
         self._on_adopt = on_adopt
         self._adopter = Adopter()
@@ -166,6 +171,7 @@ class Island(Participation):
         self._leader: Session | None = None  # rank 0 has one
         self.notice = Notice(self.hurry)  # rank 0 replaces it with its session's
         self._others = _Others()
+        self._selection = self._others.selection = select(model, self._optimizers, also_sync)
         self._offload_base = offload_base
         self._make_leader = partial(
             Session, url, model, optimizer, companion=self._others, on_adopt=on_adopt, offload_base=offload_base,
@@ -184,9 +190,11 @@ class Island(Participation):
         if any(is_sharded(parameter) for _, parameter in trainable(self._model)):
             self._begin_sharded()
         self._introduced = introduction = self._ranks.from_rank_0(self._lead)
+        if self._leader is None and introduction.layout is not None:
+            self._select(introduction.layout, introduction.child)
         if introduction.took_over:
             self._take_over(introduction.fragments)
-        parameters, buffers = dict(trainable(self._model)), buffers_of(self._model, _ANY_BUFFER)
+        parameters, buffers = dict(trainable(self._selection)), buffers_of(self._selection, _ANY_BUFFER)
         fragments = introduction.fragments
         self._parts = [[(name, parameters[name]) for name in names if name in parameters] for names in fragments]
         self._buffers = [[buffers[name] for name in names if name not in parameters] for names in fragments]
@@ -410,16 +418,25 @@ class Island(Participation):
                 + (odd or f"{len(mine)} tensors here, {len(rank_0)} on rank 0")
             )
 
+    def _select(self, layout: Layout, child: str | None = None) -> None:
+        """Select the tensors that rank 0 has selected."""
+        follow(self._selection, layout, {"extra": [tensor.name for tensor in layout.tensors], "trained_child": child})
+
+    def _optimizer_state(self, fragments: list[list[str]]) -> OptimizerState:
+        only = self.optimizer if len(self._optimizers) == 1 else None
+        return OptimizerState(self._selection, only, fragments, self._adopter.copies.keys)
+
     def _begin_sharded(self) -> None:
 
         def own(layout: Layout) -> TorchStore:
-            return TorchStore(self._model, layout, offload_base=self._offload_base, adopter=self._adopter)
+            self._select(layout)
+            return TorchStore(self._selection, layout, offload_base=self._offload_base, adopter=self._adopter)
 
         def forget() -> None:
-            forget_spoilt(self.optimizer, self._adopter.copies.keys, sharded.agree)
+            forget_spoilt(self._optimizers, self._adopter.copies.keys, sharded.agree)
 
         def state(layout: Layout) -> OptimizerState:
-            return OptimizerState(self._model, self.optimizer, names_in(layout), self._adopter.copies.keys)
+            return self._optimizer_state(names_in(layout))
 
         sharded = self._others.sharded = ShardedStore(self._model, self._ranks, own, forget)
         self._others.state = ShardedState(sharded, self._ranks, state)
@@ -429,8 +446,8 @@ class Island(Participation):
         """Find the optimizer's parameter copies on each rank. If one rank fails, all raise."""
         error: UsageError | None = None
         try:
-            parameters = dict(trainable(self._model))
-            self._adopter = self._others.adopter = adopter_for(parameters, self.optimizer, self._on_adopt)
+            parameters = {name: p for name, p in trainable(self._selection) if p.requires_grad}
+            self._adopter = self._others.adopter = adopter_for(parameters, self._optimizers, self._on_adopt)
         except UsageError as raised:
             error = raised
         if self._ranks.sum([float(error is not None)])[0] > 0:
@@ -443,12 +460,13 @@ class Island(Participation):
         leader.start()
         assert leader.layout is not None
         return _Introduction(
-            leader.name, names_in(leader.layout), leader.cold, self._others.begin(), leader.data_seed
-        )
+            leader.name, names_in(leader.layout), leader.cold, self._others.begin(), leader.data_seed,
+            leader.layout, self._selection.child,
+        )  # fmt: skip
 
     def _take_over(self, fragments: list[list[str]]) -> None:
         """Broadcast the warm-start optimizer state from rank 0, one fragment at a time."""
-        own = OptimizerState(self._model, self.optimizer, fragments, self._adopter.copies.keys)
+        own = self._optimizer_state(fragments)
         parts = own.parts() if self._leader is not None else None
         error: PayloadError | None = None
         for number in range(len(fragments)):
@@ -491,7 +509,7 @@ class Island(Participation):
     def _forget_spoilt(self, recovered: bool) -> None:
         """Reset non-finite optimizer state as rank 0 did, since all ranks have the same gradients."""
         if recovered and self._leader is None:
-            forget_spoilt(self.optimizer, self._adopter.copies.keys)
+            forget_spoilt(self._optimizers, self._adopter.copies.keys)
 
     @torch.no_grad()
     def _spread(self, fragment: int) -> None:

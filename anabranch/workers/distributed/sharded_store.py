@@ -25,7 +25,7 @@ from anabranch.errors import IslandBroken, UsageError
 from anabranch.merge.fragments import Fragment, Layout
 from anabranch.workers.distributed.ranks import Ranks, group_beside
 from anabranch.workers.member.adoption import ComingDelta, Float32
-from anabranch.workers.model.tensors import is_sharded, share_in, trainable
+from anabranch.workers.model.tensors import is_sharded, plain_name, reshard, share_in, trainable, unwrapped
 from anabranch.workers.model.torch_store import TorchStore
 
 Place = tuple[slice, ...]
@@ -60,7 +60,9 @@ _UNDER_WAY = 2  # maximum Δ transfers in flight per rank
 
 def places_of(model: torch.nn.Module, ranks: int) -> dict[str, Place]:
     """Locate this rank's shard of each parameter. Raises `UsageError` unless it is sharded over all `ranks`."""
-    found: dict[str, Place] = {}
+    reshard(model)
+    # The run may synchronize frozen parameters too, which is known only after joining.
+    found = {plain_name(name): share_in(p) for name, p in unwrapped(model).named_parameters() if is_sharded(p)}
     for name, parameter in trainable(model):
         dtensor: Any = parameter
         if not is_sharded(parameter):
@@ -73,7 +75,6 @@ def places_of(model: torch.nn.Module, ranks: int) -> dict[str, Place]:
                 f"parameter {name!r} is sharded over {spread} of {ranks} ranks: give fully_shard a mesh of all "
                 "of them (HSDP: of two dimensions), or start torchrun once for each mesh"
             )
-        found[name] = share_in(parameter)
     return found
 
 

@@ -15,7 +15,8 @@ from anabranch.checkpoints.reading import read_checkpoint
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.model import Float32, unflatten
 from anabranch.spec import parse_spec
-from anabranch.workers.model.tensors import Buffer, buffers_of, trainable
+from anabranch.workers.model.selection import follow
+from anabranch.workers.model.tensors import Buffer, Selection, buffers_of, trainable
 from anabranch.workers.model.unsynchronized import warn_of_staying
 from anabranch.workers.tasks.base import Task
 from anabranch.workers.tasks.named import BUILT_IN, load_task
@@ -38,9 +39,10 @@ def load_checkpoint_model(
         options = {**_adapters_of(restored.description.get("adapters")), **(options or {})}
     loaded = load_task(spec, task, with_revision(spec, task, options or {}, restored.description))
     model = loaded.build_model()
-    buffers = buffers_of(model, whole.merge)
-    _fill(model, buffers, unflatten(restored.layout, restored.thetas), restored.location)
-    warn_of_staying(model, buffers, trains=False)
+    follow(selection := Selection(model), restored.layout, restored.description)
+    buffers = buffers_of(selection, whole.merge)
+    _fill(selection, buffers, unflatten(restored.layout, restored.thetas), restored.location)
+    warn_of_staying(selection, buffers, trains=False)
     return loaded, model.eval()
 
 

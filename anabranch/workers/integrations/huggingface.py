@@ -3,23 +3,32 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from typing import Any
 
 import torch
-from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers import data_order
 from anabranch.workers.arguments import whole
 from anabranch.workers.integrations import huggingface_job
+from anabranch.workers.integrations.group_rates import rate_factors
 from anabranch.workers.integrations.membership import Membership
+from anabranch.workers.integrations.patching import wrap
 from anabranch.workers.integrations.predictions import IGNORED as IGNORED  # was released under this module's name
 from anabranch.workers.integrations.predictions import Count, predictions
+from anabranch.workers.integrations.problem_type import predicted_problem_type
+from anabranch.workers.job.notes import show
 from anabranch.workers.member.final_model import FINAL_S
 from anabranch.workers.model.optimizer_copies import OnAdopt
+from anabranch.workers.model.selection import AlsoSync
 from anabranch.workers.participation import Participation
+
+log = logging.getLogger("anabranch.worker")
 
 
 class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # transformers is not followed by mypy
@@ -41,19 +50,24 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         duty: The fraction of time spent training, above 0 and at most 1.
         offload_base: Keep the base weights in host memory; see `join`.
         warm_start: Start from a peer's optimizer state; see `join`.
-        tokens: Counts the tokens of a micro-batch, given the model's arguments by name. The default counts labels
-            other than -100 (shifted for causal models), or else the attention mask, input ids or examples.
-        learning_rate: Maps the run's merged tokens to the learning rate of all groups. It overrides the Trainer's
-            schedule, which counts local steps and is still logged.
+        tokens: Counts the tokens of a micro-batch, given the model's arguments by name, or the batch if the loss
+            calls only parts of the model. The default counts labels other than -100 (shifted for causal models), or
+            else the attention mask, input ids or examples.
+        learning_rate: Maps the run's merged tokens to the learning rate. It overrides the Trainer's schedule, which
+            counts local steps and is still logged. Parameter groups keep their ratios to the Trainer's
+            `learning_rate` if a group has that rate, or else to the highest rate.
         on_adopt: Updates your own parameter copies; see `join`.
         reseed: Give this worker its own data order and dropout masks.
         final_s: Time limit for loading the global model at the end. 0 keeps the local model.
         share_job: Divide the script's job among the workers, as `anabranch launch` does. Otherwise every worker
             makes all of its steps, on its own schedule.
         own_data: With `share_job`, train on this machine's dataset although it is not the first worker's.
+        also_sync: Frozen layers that will be unfrozen; see `join`.
+        processor: The tokenizer or processor to compare and export. The default is the Trainer's.
+        allow_differences: Warn instead of refusing a model that differs from the run's; see `join`.
 
     Raises:
-        UsageError: Training begins with FSDP1, DeepSpeed, `torch.nn.DataParallel` or `load_best_model_at_end`.
+        UsageError: Training begins with FSDP1, DeepSpeed or `torch.nn.DataParallel`.
     """
 
     def __init__(
@@ -72,6 +86,9 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         final_s: float = FINAL_S,
         share_job: bool = False,
         own_data: bool = False,
+        also_sync: AlsoSync | None = None,
+        processor: object = None,
+        allow_differences: bool = False,
     ) -> None:
         super().__init__(
             url,
@@ -85,6 +102,9 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
             final_s=final_s,
             share_job=share_job,
             own_data=own_data,
+            also_sync=also_sync,
+            processor=processor,
+            allow_differences=allow_differences,
         )
         if share_job:
             if learning_rate is not None:
@@ -92,6 +112,7 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
             huggingface_job.install()
         self._count_tokens = tokens
         self._learning_rate = learning_rate
+        self._factors: list[float] = []  # of the learning rate, by parameter group
         self._counter: _Counter | None = None
         self._logged_loss: float | None = None
         self._reseed_again = False
@@ -103,11 +124,21 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
     ) -> None:
         """Join the run and adopt the global model."""
         self._leave("training restarted", contribute=False)  # even if the check below fails
-        _check(args, shares_job=self._share_job)
+        _check(args)
         model = kwargs["model"]
-        session = self._join(model, kwargs.get("optimizer"))
+        trainer, loader = _trainer_of(state), kwargs.get("train_dataloader")
+        own_loss = trainer is None or type(trainer).compute_loss is not Trainer.compute_loss
+        with nullcontext() if own_loss or trainer.compute_loss_func else predicted_problem_type(model, loader):
+            collator = getattr(trainer, "data_collator", None)
+            of_collator = [getattr(collator, name, None) for name in ("processor", "tokenizer")]
+            session = self._join(model, kwargs.get("optimizer"), [kwargs.get("processing_class"), *of_collator])
+        self._factors = []
         self._counter = _Counter(model, self._count_tokens or predictions(model))
-        if (loader := kwargs.get("train_dataloader")) is not None:
+        if trainer is not None:
+            wrap(self._heeding, trainer, "training_step", self._counter.training_step)
+            if not self._share_job:
+                wrap(self._heeding, trainer, "_load_best_model", self._load_best_model)
+        if loader is not None:
             self._report_dataset_size([loader])
             if self._reseed:
                 data_order.reseed(loader, session.data_seed)
@@ -123,8 +154,11 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
             data_order.reseed_globals(self.session.data_seed)
             self._reseed_again = False
         if self.session is not None and self._learning_rate is not None:
-            for group in kwargs["optimizer"].param_groups:
-                group["lr"] = self._learning_rate(self.session.tokens)
+            groups, rate = kwargs["optimizer"].param_groups, self._learning_rate(self.session.tokens)
+            if len(groups) != len(self._factors):
+                self._factors = rate_factors(groups, args.learning_rate)
+            for group, factor in zip(groups, self._factors, strict=True):
+                group["lr"] = factor * rate
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -160,6 +194,12 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         """Leave with a last contribution, and load the latest global model."""
         self._end()
 
+    def _load_best_model(self, load: Callable[[], None]) -> None:
+        """Leave first, so that the last contribution is this worker's training and not an old checkpoint."""
+        self._end()
+        load()
+        show("the Trainer now holds this worker's best checkpoint; `anabranch export` gives the global model")
+
     def _let_go(self) -> Participation | None:
         if self._counter is not None:
             self._counter.remove()
@@ -167,13 +207,18 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         return super()._let_go()
 
 
-def _check(args: TrainingArguments, *, shares_job: bool) -> None:
+def _trainer_of(state: TrainerState) -> Any:
+    """Find the Trainer that calls a hook, since it passes callbacks neither itself nor its batches."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if isinstance(trainer := frame.f_locals.get("self"), Trainer) and trainer.state is state:
+            return trainer
+        frame = frame.f_back
+    return None
+
+
+def _check(args: TrainingArguments) -> None:
     """Reject configurations whose parameters cannot be synchronized."""
-    if args.load_best_model_at_end and not shares_job:
-        raise UsageError(
-            "load_best_model_at_end = True: it must be False, because this worker's last contribution would pull "
-            "the global model back to an old checkpoint; track the loss with `anabranch evaluator`"
-        )
     if args.fsdp and (getattr(args, "fsdp_plugin_args", None) or {}).get("fsdp_version") != 2:
         raise UsageError(
             f"fsdp_config = {args.fsdp_config!r}: only FSDP2 is supported; set "
@@ -198,6 +243,7 @@ class _Counter:
         self._count = count
         self._tokens: Count = 0
         self._loss: torch.Tensor | None = None
+        self._called = self._warned = False
         # Exclude the hook from torch.compile, which would optimize its Python counters away.
         hook = torch.compiler.disable(self._after_forward)  # type: ignore[no-untyped-call]
         self._handle = model.register_forward_hook(hook, with_kwargs=True)
@@ -206,16 +252,34 @@ class _Counter:
         if not (module.training and torch.is_grad_enabled()):
             return  # evaluation
         kwargs = _by_name(module, args, kwargs)
-        tokens = self._count(kwargs)
-        if not isinstance(tokens, torch.Tensor):  # a tensor is read at the end of the step
-            tokens = whole("tokens", tokens, 0)
-        self._tokens = self._tokens + tokens
+        tokens, self._called = self._add(kwargs), True
         loss = output.get("loss") if isinstance(output, Mapping) else None
         if isinstance(loss, torch.Tensor) and loss.numel() == 1:
             # With `num_items_in_batch` the model divided by the tokens of the whole step, else by its own.
             share = kwargs.get("num_items_in_batch")
             total = loss.detach().float() * (tokens if share is None else share)
             self._loss = total if self._loss is None else self._loss + total
+
+    def training_step(self, step: Callable[..., Any], model: Any, inputs: Any, *more: Any, **named: Any) -> Any:
+        """Run the Trainer's `training_step`, and count its batch if the loss bypassed the model's forward pass."""
+        batch = dict(inputs) if isinstance(inputs, Mapping) else {}  # A loss may remove the labels from it.
+        self._called = False
+        loss = step(model, inputs, *more, **named)
+        if not self._called and not isinstance(inputs, huggingface_job._Padding):
+            try:
+                self._add(batch)
+            except UsageError as error:
+                if not self._warned:
+                    log.warning("each step counts as one token: %s", error)
+                self._warned = True
+        return loss
+
+    def _add(self, inputs: Mapping[str, Any]) -> Count:
+        tokens = self._count(inputs)
+        if not isinstance(tokens, torch.Tensor):  # a tensor is read at the end of the step
+            tokens = whole("tokens", tokens, 0)
+        self._tokens = self._tokens + tokens
+        return tokens
 
     def take(self) -> tuple[int, torch.Tensor | None]:
         """Tokens since the last call, and their mean loss (nats per token; None if the model returned none)."""

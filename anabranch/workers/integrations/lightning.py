@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -10,13 +10,17 @@ from pytorch_lightning import Callback  # the package `lightning` has it, too
 
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
+from anabranch.spec import is_running
 from anabranch.workers import data_order
 from anabranch.workers.arguments import whole
 from anabranch.workers.integrations.lightning_job import SharedLoop
 from anabranch.workers.integrations.membership import Membership
+from anabranch.workers.integrations.patching import replace
 from anabranch.workers.integrations.predictions import Count, predictions
 from anabranch.workers.member.final_model import FINAL_S
 from anabranch.workers.model.optimizer_copies import OnAdopt
+from anabranch.workers.model.selection import AlsoSync, declared_names, trained_child
+from anabranch.workers.model.tensors import plain_name
 
 _SHARDED = ("fsdp", "deepspeed", "model_parallel", "modelparallel")
 
@@ -28,8 +32,9 @@ class AnabranchCallback(Membership, Callback):
     `training_step`. The Trainer stops when the run stops. At the end, the callback sends its last contributions and
     loads the latest global model. As a context manager, it also leaves the run if training fails.
 
-    If the module trains a single child (`self.model = ...`), that child is synchronized, so tensor names match those
-    of workers without Lightning. Otherwise the whole module is.
+    If all weights are in one child (`self.model = ...`), or the only trained child is a transformers model, that
+    child is synchronized, so tensor names match those of workers without Lightning. Otherwise the whole module is,
+    including the layers that a fine-tuning callback will unfreeze.
 
     Args:
         url: The run URL, or `None` to read `ANABRANCH_URL`.
@@ -46,9 +51,13 @@ class AnabranchCallback(Membership, Callback):
         share_job: Divide the script's job among the workers, as `anabranch launch` does. Otherwise every worker
             makes all of its steps, on its own schedule.
         own_data: With `share_job`, train on this machine's dataset although it is not the first worker's.
+        also_sync: Frozen layers that will be unfrozen; see `join`.
+        processor: The tokenizer or processor to compare and export. The default is the attribute `processor` or
+            `tokenizer` of the module or its data module.
+        allow_differences: Warn instead of refusing a model that differs from the run's; see `join`.
 
     Raises:
-        UsageError: Training begins with several optimizers, or with a strategy that shards the model.
+        UsageError: Training begins with a strategy that shards the model.
     """
 
     def __init__(
@@ -66,6 +75,9 @@ class AnabranchCallback(Membership, Callback):
         final_s: float = FINAL_S,
         share_job: bool = False,
         own_data: bool = False,
+        also_sync: AlsoSync | None = None,
+        processor: object = None,
+        allow_differences: bool = False,
     ) -> None:
         super().__init__(
             url,
@@ -79,6 +91,9 @@ class AnabranchCallback(Membership, Callback):
             final_s=final_s,
             share_job=share_job,
             own_data=own_data,
+            also_sync=also_sync,
+            processor=processor,
+            allow_differences=allow_differences,
         )
         self._tokens = tokens
         self._count: Callable[[Any], Count] = len
@@ -89,16 +104,19 @@ class AnabranchCallback(Membership, Callback):
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Join, after a checkpoint to resume from was loaded."""
         self._leave("training restarted", contribute=False)
-        if len(trainer.optimizers) != 1:
-            raise UsageError(f"{len(trainer.optimizers)} optimizers: only modules with one optimizer are supported")
         strategy = type(trainer.strategy).__name__
         if any(name in strategy.lower() for name in _SHARDED):
             raise UsageError(f"strategy {strategy} shards the model, which a run cannot synchronize yet: use ddp")
-        model = _model_of(pl_module)
-        self._count = self._tokens or _by_name(model)
+        later = _unfrozen_later(trainer, pl_module, self._options["also_sync"])
+        model = _model_of(pl_module, later)
+        self._count = self._tokens or _by_name(getattr(pl_module, trained_child(pl_module) or "", model))
         self._seen, self._steps = 0, trainer.global_step
-        if self._join(model, trainer.optimizers[0]).stopped:
-            trainer.should_stop = True
+        owners = pl_module, trainer.datamodule
+        processors = [getattr(owner, name, None) for name in ("processor", "tokenizer") for owner in owners]
+        if self._join(model, trainer.optimizers, processors, also_sync=later).stopped:
+            self._stop(trainer)
+        # This callback must leave the run before another one copies a moving average into the model.
+        trainer.callbacks = [self, *(callback for callback in trainer.callbacks if callback is not self)]
         self._prepare_loaders(trainer.fit_loop, data_order.reseed)
         if self._share_job:
             SharedLoop(trainer, self, self._heeding)
@@ -132,7 +150,13 @@ class AnabranchCallback(Membership, Callback):
             loss = loss * trainer.accumulate_grad_batches  # Lightning has divided it by that
         self.session.step(max(1, tokens), loss if isinstance(loss, torch.Tensor) else None)
         if self.session.stopped:
-            trainer.should_stop = True
+            self._stop(trainer)
+
+    def _stop(self, trainer: Any) -> None:
+        """Lightning ignores `should_stop` until `min_epochs` and `min_steps` are reached."""
+        trainer.should_stop = True
+        replace(self._heeding, trainer.fit_loop, "min_epochs", None)
+        replace(self._heeding, trainer.fit_loop.epoch_loop, "min_steps", None)
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         self._report_metrics(trainer.callback_metrics)
@@ -142,11 +166,28 @@ class AnabranchCallback(Membership, Callback):
         self._end()
 
 
-def _model_of(module: torch.nn.Module) -> torch.nn.Module:
-    """Return the only trainable child, or the module itself."""
-    own = any(parameter.requires_grad for parameter in module.parameters(recurse=False))
-    trained = [child for child in module.children() if any(p.requires_grad for p in child.parameters())]
-    return trained[0] if len(trained) == 1 and not own else module
+def _unfrozen_later(trainer: Any, module: Any, also_sync: AlsoSync | None) -> list[torch.nn.Parameter]:
+    """List the frozen parameters that the script declares, or else those that a fine-tuning callback may unfreeze."""
+    frozen = {plain_name(name): p for name, p in module.named_parameters() if not p.requires_grad}
+    kinds = {kind.__name__ for callback in trainer.callbacks for kind in type(callback).__mro__}
+    names = declared_names(module, also_sync)
+    if "BackboneFinetuning" in kinds:
+        names += declared_names(module, module.backbone)
+    elif "BaseFinetuning" in kinds and not names:
+        names = list(frozen)
+    return [frozen[name] for name in names if name in frozen]
+
+
+def _model_of(module: torch.nn.Module, later: Sequence[torch.nn.Parameter] = ()) -> torch.nn.Module:
+    """Return the only trained child if the rest of the module does not belong in the run, or else the module."""
+    if (name := trained_child(module)) is None:
+        return module
+    child = module.get_submodule(name)
+    inside = {id(tensor) for tensor in (*child.parameters(), *child.buffers())}
+    statistics = [buffer for name, buffer in module.named_buffers() if is_running(name)]
+    # An export needs the names of a transformers model, and whatever is frozen beside one is a teacher or a loss.
+    needed = later if hasattr(child, "save_pretrained") else (*module.parameters(), *statistics)
+    return child if all(id(tensor) in inside for tensor in needed) else module
 
 
 def _by_name(model: torch.nn.Module) -> Callable[[Any], Count]:

@@ -18,7 +18,8 @@ from anabranch.workers.arguments import real
 from anabranch.workers.job.notes import is_rank_0, show
 from anabranch.workers.joining import join
 from anabranch.workers.member.final_model import FINAL_S
-from anabranch.workers.model.optimizer_copies import OnAdopt
+from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
+from anabranch.workers.model.selection import AlsoSync
 from anabranch.workers.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
@@ -45,6 +46,9 @@ class Membership:
         final_s: float = FINAL_S,
         share_job: bool = False,
         own_data: bool = False,
+        also_sync: AlsoSync | None = None,
+        processor: object = None,
+        allow_differences: bool = False,
     ) -> None:
         if own_data and not share_job:
             raise UsageError("own_data=True needs share_job=True: without a shared job, a worker uses its own data")
@@ -53,12 +57,12 @@ class Membership:
         self._may_reseed = reseed
         self._final_s = real("final_s", final_s, least=0)
         self.session: Participation | None = None
-        self._url = url
+        self._url, self._processor = url, processor
         self._unshown: set[str] = set()
         duty = real("duty", duty, above=0, most=1)
         self._options: dict[str, Any] = {
             "name": name, "label": label, "duty": duty, "warm_start": warm_start, "on_adopt": on_adopt,
-            "offload_base": offload_base,
+            "offload_base": offload_base, "also_sync": also_sync, "allow_differences": allow_differences,
         }  # fmt: skip
         self._heeding = ExitStack()  # holds the signal handlers during training
 
@@ -72,8 +76,13 @@ class Membership:
         """Whether to reseed the loader. The workers of a shared job need one order."""
         return self._may_reseed and not self._share_job
 
-    def _join(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) -> Participation:
-        session = self.session = join(self._url, model, optimizer, **self._options)
+    def _join(
+        self, model: torch.nn.Module, optimizer: Optimizers, processors: Iterable[Any] = (), **options: Any
+    ) -> Participation:
+        """Join with these `options` of `join`, and the first usable of the script's `processors`."""
+        usable = (one for one in (self._processor, *processors) if hasattr(one, "save_pretrained"))
+        options = {**self._options, **options, "processor": next(usable, None)}
+        session = self.session = join(self._url, model, optimizer, **options)
         self._heeding.enter_context(session.notice.heeded())
         _announce(session)
         if not self._share_job and not self._warned and is_rank_0():

@@ -249,7 +249,8 @@ class Learner:
             self.ledger.adopt(version.fragment, version.version, keep=kept)
             self._digests[version.fragment] = version.digest
             self._forget(version.fragment)
-        return [version.fragment, *(self._recover() if diverged else [])]
+        # Other non-finite fragments would corrupt this one in the next step.
+        return [version.fragment, *(self.recover() if diverged else [])]
 
     def _load(self, version: NewVersion) -> None:
         if isinstance(version.theta, PackedVersion):
@@ -258,8 +259,8 @@ class Learner:
         else:
             self.store.load(version.fragment, version.theta)
 
-    def _recover(self) -> list[int]:
-        """Reset all non-finite fragments to their bases, or the next step would corrupt the one just adopted."""
+    def recover(self) -> list[int]:
+        """Reset all fragments that the store finds unusable to their bases, and discard their unsent work."""
         fragments = [p for p in range(len(self.ledger)) if self.ledger.version(p) >= 0 and self.store.recover(p)]
         for fragment in fragments:
             self.ledger.restart(fragment)

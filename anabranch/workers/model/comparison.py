@@ -152,7 +152,7 @@ def _frozen(selection: Selection, ours: Mapping[str, Any], run: Mapping[str, Any
     certain = [name for name in other if beyond_quantization(named[name], found[name])]
     for name in (certain or other)[:1]:
         yield Difference(
-            f"the frozen tensor {name!r} has other values (one of {len(other)}, off by {100 * found[name]:.2g} %). "
+            f"the frozen tensor {name!r} has other values (one of {len(other)}, off by {100 * found[name]:.1f} %). "
             f"Load the same base model as the first worker{_origin(run)}, or have a new run share the tensor with "
             "also_sync",
             certain=bool(certain) and not _is_rescaled(ours) and not _is_rescaled(run),

@@ -29,13 +29,10 @@ import torch
 from anabranch.queue.protocol import messages
 from anabranch.workers.model import saved_files
 from anabranch.workers.model.fingerprint import constant_buffers, fingerprint, frozen_tensors, vocabulary_of
-from anabranch.workers.model.selection import trained_child
 from anabranch.workers.model.tensors import Selection, plain_name, unwrapped
-from anabranch.workers.tasks.revision import pinned_revision
 
 log = logging.getLogger("anabranch.worker")
 
-_SCALE = ("lora_alpha", "alpha_pattern", "use_rslora")  # PEFT config keys; the rank is visible in the tensors
 _MOST_BUFFERS = 32
 _DISPENSABLE = ("buffers", "frozen", "files", "vocabulary", "extra")  # dropped in this order if space runs out
 
@@ -63,7 +60,7 @@ def full_description(
     buffers = {name: there for name, there in constant_buffers(inner).items() if name not in synchronized_buffers}
     more = {
         "extra": list(selection.extra),
-        "trained_child": trained_child(inner),
+        "trained_child": selection.child,
         "frozen": fingerprint(frozen_tensors(inner)),
         "buffers": fingerprint(buffers, _MOST_BUFFERS),
         **_settings(inner, processor),
@@ -121,24 +118,6 @@ def _for_export(model: torch.nn.Module) -> dict[str, Any]:
         log.info("cannot read the model's config (%s): `anabranch export` will need --config", error)
         return {}
     return description | ({"prefix": prefix} if prefix else {})
-
-
-def other_scale(model: torch.nn.Module, run: Mapping[str, Any]) -> str:
-    """Describe how the model's LoRA scaling differs from the run's, or return ""."""
-    theirs = run.get("adapters")
-    for name, ours in _for_export(model).get("adapters", {}).items():
-        if isinstance(theirs, Mapping) and isinstance(first := theirs.get(name), Mapping):  # from another member
-            for key in _SCALE:
-                if (here := ours.get(key) or 0) != (there := first.get(key) or 0):
-                    return f"{key} = {here} here, {there} in the run"
-    return ""
-
-
-def other_revision(model: torch.nn.Module, run: Mapping[str, Any]) -> str:
-    """Describe how the model's hub commit differs from the run's, or return ""."""
-    ours = _for_export(model)
-    here, there = ours.get("revision"), pinned_revision(run, ours.get("name"))
-    return f"{here} here, {there} in the run" if here and there and here != there else ""
 
 
 def _architecture(model: torch.nn.Module, config: Any) -> dict[str, Any]:

@@ -123,6 +123,20 @@ def optimizers_of(given: Optimizers) -> list[torch.optim.Optimizer]:
     return list(given) if isinstance(given, Sequence) else [] if given is None else [given]
 
 
+@dataclass(frozen=True)
+class _Several:
+    optimizers: Sequence[torch.optim.Optimizer]
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
+
+
+def as_one(optimizers: Sequence[torch.optim.Optimizer]) -> Any:
+    """Return the only optimizer, None, or an object with the `param_groups` of several."""
+    return _Several(optimizers) if len(optimizers) > 1 else next(iter(optimizers), None)
+
+
 def outside_parameters(
     parameters: Sequence[torch.nn.Parameter], optimizers: Sequence[torch.optim.Optimizer]
 ) -> list[torch.nn.Parameter]:

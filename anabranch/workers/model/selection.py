@@ -36,7 +36,7 @@ _Named = dict[str, torch.nn.Parameter]
 def select(
     model: torch.nn.Module,
     optimizers: Sequence[torch.optim.Optimizer] = (),
-    also_sync: AlsoSync = (),
+    also_sync: AlsoSync | None = None,
     *,
     shares: bool = True,
 ) -> Selection:
@@ -44,11 +44,12 @@ def select(
     reshard(model)
     named = _parameters(model)
     frozen = {name: p for name, p in named.items() if not p.requires_grad and is_readable(p)}
-    declared = {name: frozen[name] for name in _declared(named, also_sync) if name in frozen}
+    declared = {name: frozen[name] for name in declared_names(model, also_sync) if name in frozen}
     outside = outside_parameters(list(named.values()), optimizers)
     selection = Selection(model, {f"{OUTSIDE}{place}": parameter for place, parameter in enumerate(outside)})
     shared = _small_and_unpublished(model, {n: p for n, p in frozen.items() if n not in declared}) if shares else {}
     selection.declared = set(declared)
+    selection.child = trained_child(unwrapped(model)) if shares else None
     selection.extra = {**declared, **shared, **selection.outside}
     if any(map(is_sharded, named.values())):  # A sharded store holds only sharded tensors.
         selection.extra = {name: parameter for name, parameter in selection.extra.items() if is_sharded(parameter)}
@@ -58,7 +59,9 @@ def select(
 def follow(selection: Selection, layout: Layout, description: Mapping[str, Any]) -> None:
     """Change the selection to that of an existing run, as far as this model allows."""
     shapes = {tensor.name: tensor.shape for tensor in layout.tensors if not tensor.is_buffer}
-    _match_root(selection, shapes, description.get("trained_child"))
+    selection.child = child if isinstance(child := description.get("trained_child"), str) else None
+    if not (sharded := any(map(is_sharded, selection.parameters()))):
+        _match_root(selection, shapes)
     own = {**_parameters(selection), **selection.outside}
     listed = description.get("extra")
     optional = {*selection.declared, *(listed if isinstance(listed, list) else ())}
@@ -69,8 +72,9 @@ def follow(selection: Selection, layout: Layout, description: Mapping[str, Any])
         if name not in optional:
             continue
         if found is not None and is_readable(found) and (found.shape == shape or name not in selection.outside):
-            extra[name] = found
-        else:  # An evaluator has no loss parameters, for example. It holds the run's values without using them.
+            if is_sharded(found) == sharded:
+                extra[name] = found
+        elif not sharded:  # An evaluator has no loss parameters, for example. It holds their values unused.
             extra[name] = torch.nn.Parameter(torch.zeros(shape, device=device), requires_grad=False)
     selection.extra = extra
 
@@ -92,15 +96,15 @@ def report(selection: Selection) -> None:
         )  # fmt: skip
 
 
-def _match_root(selection: Selection, names: Iterable[str], child: object) -> None:
+def _match_root(selection: Selection, names: Iterable[str]) -> None:
     """Accept a run that names the tensors relative to a module's only trained child, or to that child's parent."""
-    inner, wanted = unwrapped(selection), set(names)
+    inner, wanted, child = unwrapped(selection), set(names), selection.child
     trained = {name for name, parameter in _parameters(inner).items() if parameter.requires_grad}
     if trained <= wanted:
         return
     if (own := trained_child(inner)) and {name.removeprefix(f"{own}.") for name in trained} <= wanted:
         selection.model = inner.get_submodule(own)
-    elif isinstance(child, str) and {f"{child}.{name}" for name in trained} <= wanted:
+    elif child is not None and {f"{child}.{name}" for name in trained} <= wanted:
         selection.model = parent = torch.nn.Module()
         parent._modules[child] = inner
 
@@ -116,23 +120,20 @@ def _parameters(model: torch.nn.Module) -> _Named:
     return {plain_name(name): parameter for name, parameter in unwrapped(model).named_parameters()}
 
 
-def declarations(also_sync: AlsoSync) -> list[Any]:
-    """List the entries of the argument `also_sync`, and those of its environment variable."""
-    single = isinstance(also_sync, str | torch.nn.Module | torch.Tensor)
-    patterns = [part.strip() for part in os.environ.get(ALSO_SYNC_VARIABLE, "").split(",") if part.strip()]
-    return [*([also_sync] if single else also_sync), *patterns]  # type: ignore[misc]
-
-
-def _declared(named: _Named, also_sync: AlsoSync) -> list[str]:
-    found: list[str] = []
-    for entry in declarations(also_sync):
+def declared_names(model: torch.nn.Module, also_sync: AlsoSync | None) -> list[str]:
+    """Resolve the argument `also_sync`, or else its environment variable, to parameter names."""
+    entries: Any = [also_sync] if isinstance(also_sync, str | torch.nn.Module | torch.Tensor) else also_sync
+    if entries is None:
+        entries = [part.strip() for part in os.environ.get(ALSO_SYNC_VARIABLE, "").split(",") if part.strip()]
+    named, found = _parameters(model), list[str]()
+    for entry in entries:
         if isinstance(entry, str):
             names = [name for name in named if fnmatchcase(name, entry) or fnmatchcase(name, f"{entry}.*")]
         else:
             members = {id(p) for p in (entry.parameters() if isinstance(entry, torch.nn.Module) else [entry])}
-            names = [name for name, parameter in named.items() if id(parameter) in members]
-            if not members:
+            if not members:  # An activation function in a list of layers, for example.
                 continue
+            names = [name for name, parameter in named.items() if id(parameter) in members]
         if not names:
             shown = repr(entry) if isinstance(entry, str) else f"a {type(entry).__name__}"
             raise UsageError(

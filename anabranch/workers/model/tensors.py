@@ -31,6 +31,7 @@ class Selection(torch.nn.Module):
         extra: The frozen or outside parameters that are synchronized, by name.
         outside: All parameters that are in an optimizer but not in the model.
         declared: The names of the frozen parameters that the script asked to synchronize.
+        child: The child module that has all trainable parameters, if the run records one.
     """
 
     def __init__(self, model: torch.nn.Module, outside: Mapping[str, torch.nn.Parameter] | None = None) -> None:
@@ -39,6 +40,7 @@ class Selection(torch.nn.Module):
         self.outside = dict(outside or {})
         self.extra: dict[str, torch.nn.Parameter] = {}
         self.declared: set[str] = set()
+        self.child: str | None = None
 
 
 def trainable(model: torch.nn.Module) -> list[tuple[str, torch.nn.Parameter]]:
@@ -190,9 +192,13 @@ def buffers_of(model: torch.nn.Module, settings: MergeSpec) -> dict[str, Buffer]
     are treated as masks and skipped, unless the settings name them. Raises `UsageError` if one is unsupported."""
     inner = unwrapped(model)
     whole = all(parameter.requires_grad for parameter in inner.parameters())
+    child = model.child if isinstance(model, Selection) else None
+    if child not in inner._modules or not all(p.requires_grad for p in inner.get_submodule(child or "").parameters()):
+        child = None
     found: dict[str, Buffer] = {}
     for name, module, there in persistent_buffers(inner):
-        if (kind := _kind(there)) is None or not settings.carries(name, whole=whole):
+        trained = whole or name.partition(".")[0] == child  # A frozen teacher or loss does not make it a base model.
+        if (kind := _kind(there)) is None or not settings.carries(name, whole=trained):
             continue
         if (reason := _unfit(name, there)) is not None:
             raise UsageError(f"buffer {name!r} {reason}")

@@ -45,6 +45,7 @@ class TorchStore:
         whole, layout = layout, _share_of(layout, named)
         self.is_whole = layout == whole
         self._model = model
+        self._trusted = True
         self.agree: Callable[[bool], bool] = bool  # logical AND across ranks
         self._parts = [
             [(tensor.name, named[tensor.name], start, stop) for tensor, start, stop in found if not tensor.is_buffer]
@@ -131,6 +132,15 @@ class TorchStore:
             buffer.put(self._buffer_bases[fragment][place])
         return True
 
+    @contextmanager
+    def distrusted(self) -> Iterator[None]:
+        """Make `recover` reset even finite fragments during the block, on all ranks of a sharded model."""
+        self._trusted = False
+        try:
+            yield
+        finally:
+            self._trusted = True
+
     @torch.no_grad()
     def initial(self, fragment: int) -> Float32:
         result = _room(self._fragments[fragment].size, torch.device("cpu"))
@@ -166,7 +176,7 @@ class TorchStore:
         if not (finite := fragment in self.known_finite):
             finite = _are_finite(self._tensors(fragment, buffers=buffers))
             self._uploading.clear()
-        return self.agree(finite)
+        return self.agree(finite and self._trusted)
 
     def _staging(self, fragment: int) -> torch.device:
         """Choose where to assemble a fragment: on its device, or on the host if it spans several."""

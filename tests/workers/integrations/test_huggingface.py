@@ -9,6 +9,7 @@ from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -30,6 +31,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is d
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 ROWS, PREDICTIONS = 4, 31  # a micro-batch
+TINY_BERT = {"vocab_size": 4, "hidden_size": 4, "num_hidden_layers": 1, "num_attention_heads": 1}
 
 
 @pytest.fixture(scope="module")
@@ -317,10 +319,6 @@ async def test_adapters_of_another_shape_are_refused_naming_the_tensor(
     ("settings", "words"),
     [
         (
-            {"load_best_model_at_end": True, "save_strategy": "steps", "eval_strategy": "steps", "save_steps": 500},
-            "load_best_model_at_end = True: it must be False",
-        ),
-        (
             {"fsdp": True, "fsdp_config": {"version": 1}},
             r'only FSDP2 is supported; set fsdp_config = \{"version": 2\}',
         ),
@@ -435,6 +433,67 @@ def test_tokens_and_loss_are_summed_over_a_step_and_not_over_evaluation(compiled
     counter.remove()
     called(input_ids=batches[0], labels=batches[0])
     assert counter.take() == (0, None)
+
+
+@pytest.fixture
+def session(monkeypatch):
+    made = Mock(stopped=None, notice=Notice(lambda: None), name="w", tokens=0, data_seed=1)
+    monkeypatch.setattr(membership, "join", made.join)
+    made.join.return_value = made
+    return made
+
+
+@pytest.mark.parametrize(("tokens", "counted"), [(None, 8 * ROWS), (lambda batch: len(batch["labels"]), ROWS)])
+def test_tokens_are_counted_if_the_loss_calls_parts_of_the_model(nobody, session, tmp_path, tokens, counted):
+    def compute_loss(model, inputs, **_):
+        return model.table(inputs.pop("labels")).mean()
+
+    rows = [{"input_ids": [1] * 8, "labels": [1] * 8}] * 32
+    callback = AnabranchCallback(nobody, tokens=tokens)
+    trainer = trainer_of(Toy(), rows, tmp_path, callback, max_steps=2, gradient_accumulation_steps=2)
+    trainer.compute_loss = compute_loss
+    trainer.train()
+    assert [call.args[0] for call in session.step.call_args_list] == [2 * counted] * 2
+
+
+@pytest.mark.parametrize(("nominal", "rates"), [(0.125, [0.5, 8.0]), (3.0, [0.5 / 16, 0.5])])
+def test_parameter_groups_keep_their_ratio_under_the_runs_schedule(nobody, session, tmp_path, nominal, rates):
+    model, seen = Recorder(), []
+    optimizer = torch.optim.SGD([{"params": [model.weight]}, {"params": [model.bias], "lr": 2.0}], 0.125)
+    optimizer.register_step_pre_hook(lambda *_: seen.append([group["lr"] for group in optimizer.param_groups]))
+    callback = AnabranchCallback(nobody, learning_rate=lambda tokens: 0.5)
+    settings = {"learning_rate": nominal, "lr_scheduler_type": "linear", "warmup_steps": 1, "max_steps": 2}
+    trainer_of(model, NUMBERS, tmp_path, callback, optimizers=(optimizer, None), **settings).train()
+    assert seen == [rates] * 2
+
+
+@pytest.mark.parametrize("labels", [1, [1.0, 0.0]])
+def test_a_classifier_joins_with_its_tokenizer_and_the_problem_type_of_its_labels(
+    nobody, session, folder, tmp_path, labels
+):
+    model, seen = transformers.BertForSequenceClassification(transformers.BertConfig(**TINY_BERT)), []
+    session.join.side_effect = lambda *_, processor, **__: (
+        seen.append((model.config.problem_type, processor)) or session
+    )
+    trainer = trainer_of(
+        model, [{"input_ids": [1], "labels": labels}] * 4, tmp_path, AnabranchCallback(nobody), max_steps=1
+    )
+    trainer.data_collator = transformers.DataCollatorWithPadding(
+        transformers.AutoTokenizer.from_pretrained(folder), False
+    )
+    trainer.train()
+    assert model.config.problem_type is not None
+    assert seen == [(model.config.problem_type, trainer.data_collator.tokenizer)]
+
+
+def test_a_trainer_leaves_the_run_before_it_loads_its_best_model(nobody, session, tmp_path):
+    best = {"load_best_model_at_end": True, "save_strategy": "epoch", "eval_strategy": "epoch", "max_steps": 2}
+    rows = [{"input_ids": [1], "labels": [1]}] * ROWS
+    trainer = trainer_of(Toy(), rows, tmp_path, AnabranchCallback(nobody), eval_dataset=rows, **best)
+    trainer._load_best_model = session.load_best
+    trainer.train()
+    assert [name for name, *_ in session.mock_calls if name in ("close", "load_best")] == ["close", "load_best"]
+    assert session.close.call_args.kwargs["contribute"]
 
 
 def test_a_step_that_fp16_skipped_is_none() -> None:

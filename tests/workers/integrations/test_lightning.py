@@ -15,6 +15,7 @@ from anabranch.workers.integrations import membership
 from anabranch.workers.integrations.lightning import AnabranchCallback, _by_name, _model_of
 from anabranch.workers.notice import Notice
 from tests.support.harness import bench, make_spec
+from tests.support.training.sessions import run_model
 from tests.support.wait import wait_until
 
 ROWS = 4
@@ -28,11 +29,10 @@ def _its_own_setting(monkeypatch):
 
 
 class Module(lightning.LightningModule):
-    def __init__(self, optimizers=1, breaks=False):
+    def __init__(self, breaks=False):
         super().__init__()
         self.net = torch.nn.Linear(2, 1)
-        self.optimizers_wanted, self.breaks = optimizers, breaks
-        self.automatic_optimization = optimizers == 1
+        self.breaks = breaks
 
     def training_step(self, batch, batch_idx):
         if self.breaks and batch_idx == 4:
@@ -40,8 +40,7 @@ class Module(lightning.LightningModule):
         return self.net(batch).square().mean()
 
     def configure_optimizers(self):
-        made = [torch.optim.SGD(self.parameters(), lr=1e-3) for _ in range(self.optimizers_wanted)]
-        return made[0] if len(made) == 1 else made
+        return torch.optim.SGD(self.parameters(), lr=1e-3)
 
 
 def trainer_of(where, callback, **options):
@@ -114,14 +113,70 @@ def test_a_strategy_that_shards_the_model_is_refused(nobody, strategy):
         AnabranchCallback(nobody).on_train_start(trainer, Module())
 
 
-def test_several_optimizers_are_refused(nobody, tmp_path):
-    with pytest.raises(UsageError, match="2 optimizers: only modules with one optimizer"):
-        trainer_of(tmp_path, AnabranchCallback(nobody)).fit(Module(optimizers=2), loader())
+class Transfer(Module):
+    def __init__(self):
+        super().__init__()
+        self.backbone = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
+
+    def training_step(self, batch, batch_idx):
+        return self.net(self.backbone(batch + torch.randn_like(batch))).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.net.parameters(), lr=0.1)
+
+
+class TwoOptimizers(Transfer):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, batch, batch_idx):
+        self.manual_backward(super().training_step(batch, batch_idx))
+        for optimizer in self.optimizers():
+            optimizer.step()
+            optimizer.zero_grad()
+
+    def configure_optimizers(self):
+        return [torch.optim.SGD(part.parameters(), lr=0.1) for part in (self.net, self.backbone)]
+
+
+@pytest.mark.parametrize("case", ["unfrozen later", "two optimizers", "moving average"])
+async def test_the_run_gets_all_that_a_module_trains(run_url, run_name, tmp_path, monkeypatch, caplog, case):
+    monkeypatch.setattr("anabranch.workers.model.selection.MOST_SHARED", 0)
+    module = Transfer() if case == "unfrozen later" else TwoOptimizers()
+    start = {name: tensor.clone() for name, tensor in module.state_dict().items()}
+
+    class Average(lightning.Callback):
+        def on_train_end(self, trainer, module):
+            module.load_state_dict(start)
+
+    others = {
+        "unfrozen later": [lightning.callbacks.BackboneFinetuning(1, train_bn=False)], "moving average": [Average()],
+    }  # fmt: skip
+    async with bench(run_url, spec_of(run_name)) as run:
+        trainer = trainer_of(tmp_path, AnabranchCallback(run.url), limit_train_batches=2, max_steps=6)
+        trainer.callbacks[:0] = others.get(case, [])
+        await asyncio.to_thread(trainer.fit, module, loader())
+        await wait_until(lambda: run.tape("closed"), "the worker has left")
+        found = run_model(run)
+    assert found.keys() == start.keys()
+    assert all((found[name] != start[name].numpy()).any() for name in ("net.weight", "backbone.0.weight"))
+    assert "replaced" not in caplog.text
+
+
+@pytest.mark.parametrize("least", [{"min_epochs": 3}, {"min_steps": 99}])
+def test_a_minimum_length_does_not_outlast_the_run(nobody, tmp_path, monkeypatch, least):
+    session = Mock(stopped=None, notice=Notice(lambda: None), name="w", tokens=0, data_seed=1)
+    session.step.side_effect = lambda *_: setattr(session, "stopped", "the run has stopped")
+    monkeypatch.setattr(membership, "join", lambda *where, **options: session)
+    (trainer := trainer_of(tmp_path, AnabranchCallback(nobody), **least)).fit(Module(), loader())
+    assert trainer.global_step == 1
+    assert {name: getattr(trainer, name) for name in least} == least
 
 
 def test_each_step_of_the_optimizer_is_told_with_all_that_was_seen_since(nobody):
     callback, steps = AnabranchCallback(nobody), []
-    trainer = SimpleNamespace(global_step=0, should_stop=False, accumulate_grad_batches=1)
+    trainer = SimpleNamespace(global_step=0, should_stop=False, accumulate_grad_batches=1, fit_loop=Mock())
     callback.session = SimpleNamespace(step=lambda tokens, loss: steps.append((tokens, loss)), stopped=None)
     mean, last = torch.tensor(2.0), torch.tensor(1.0)
     for trainer.global_step, outputs in ((0, {"loss": last}), (1, {"loss": mean}), (2, last), (3, None)):
@@ -159,10 +214,14 @@ def test_tokens_are_found_in_whatever_a_batch_is():
 
 
 def test_a_model_has_the_names_that_it_has_without_lightning():
-    """Unless the module trains something else, too."""
+    """Unless the module has other weights that belong in the run."""
     module = Module()
-    module.frozen = torch.nn.Linear(1, 1).requires_grad_(False)
     assert _model_of(module) is module.net
+    module.frozen = torch.nn.Linear(1, 1).requires_grad_(False)
+    assert _model_of(module) is module
+    module.net.save_pretrained = print
+    assert _model_of(module) is module.net
+    assert _model_of(module, [module.frozen.weight]) is module
     module.scale = torch.nn.Parameter(torch.ones(1))
     assert _model_of(module) is module
     module = Module()

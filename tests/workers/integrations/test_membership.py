@@ -62,8 +62,9 @@ def test_it_joins_as_it_was_told_and_heeds_signals_while_it_trains(monkeypatch):
     monkeypatch.setattr(membership_module, "join", lambda *given, **named: joined.append((given, named)) or session)
     options = {"name": "w", "label": "A100", "duty": 0.5, "warm_start": True, "on_adopt": print, "offload_base": True}
     made = Membership("url", **options)
+    defaults = {"also_sync": None, "allow_differences": False, "processor": None}
     assert made._join("model", "optimizer") is made.session is session
-    assert (joined, heeding) == ([(("url", "model", "optimizer"), options)], ["begins"])
+    assert (joined, heeding) == ([(("url", "model", "optimizer"), options | defaults)], ["begins"])
     made.close()
     assert heeding == ["begins", "ends"]
 

@@ -7,10 +7,9 @@ import logging
 from enum import Enum
 from types import SimpleNamespace
 
-import pytest
 import torch
 
-from anabranch.workers.model.description import described, other_scale
+from anabranch.workers.model.description import described
 from anabranch.workers.tasks.gpt import GPTTask
 
 
@@ -57,26 +56,6 @@ def test_a_model_that_cannot_describe_itself_trains_all_the_same(caplog):
     [line] = caplog.messages
     assert line.startswith("cannot read the model's config (")
     assert line.endswith("): `anabranch export` will need --config")
-
-
-@pytest.mark.parametrize(
-    ("ours", "run", "said"),
-    [
-        ({"lora_alpha": 8}, {"adapters": {"default": {"lora_alpha": 8}}}, ""),
-        ({"lora_alpha": 8}, {"adapters": {"default": {"lora_alpha": 16}}}, "lora_alpha = 8 here, 16 in the run"),
-        ({"use_rslora": True}, {"adapters": {"default": {}}}, "use_rslora = True here, 0 in the run"),
-        ({"alpha_pattern": {"q": 3}}, {"adapters": {"default": {"alpha_pattern": {}}}},
-         "alpha_pattern = {'q': 3} here, 0 in the run"),
-        ({"use_rslora": None, "alpha_pattern": {}}, {"adapters": {"default": {"use_rslora": False}}}, ""),
-        ({"r": 4}, {"adapters": {"default": {"r": 8}}}, ""),
-        ({"lora_alpha": 8}, {"adapters": {"another": {"lora_alpha": 16}}}, ""),
-        ({"lora_alpha": 8}, {"adapters": {"default": "damaged"}}, ""),
-        ({"lora_alpha": 8}, {"adapters": ["damaged"]}, ""),
-        ({"lora_alpha": 8}, {}, ""),
-    ],
-)  # fmt: skip
-def test_adapters_are_compared_by_what_scales_them(ours, run, said):
-    assert other_scale(Adapted(torch.nn.Linear(1, 1), default=ours), run) == said
 
 
 def test_trained_embeddings_are_listed_whatever_their_names():

@@ -13,7 +13,7 @@ from anabranch.spec import RunSpec
 from anabranch.workers.model import selection as module
 from anabranch.workers.model.description import full_description
 from anabranch.workers.model.selection import ALSO_SYNC_VARIABLE, follow, report, select
-from anabranch.workers.model.tensors import layout_of
+from anabranch.workers.model.tensors import buffers_of, layout_of
 
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
 
@@ -52,7 +52,7 @@ def test_small_frozen_modules_are_shared_but_not_large_ones_masks_or_copies(monk
 def test_a_script_declares_the_layers_that_it_will_unfreeze(monkeypatch, given):
     model = transfer()
     monkeypatch.setenv(ALSO_SYNC_VARIABLE, "back*, head" if given == "environment" else "")
-    also_sync = {"module": model.backbone, "pattern": ["backbone"], "environment": ()}[given]
+    also_sync = {"module": model.backbone, "pattern": ["backbone"], "environment": None}[given]
     assert set(select(model, also_sync=also_sync, shares=False).extra) == {"backbone.weight", "backbone.bias"}
     with pytest.raises(UsageError, match="'neck' matches no parameter of the model"):
         select(model, also_sync="neck")
@@ -71,6 +71,13 @@ def test_an_existing_run_keeps_its_tensors_and_the_rest_is_named(caplog):
     assert follows(select(model, [optimizer], "backbone"), select(transfer(), shares=False))
     assert "1 parameters are in the optimizer but not in the model" in caplog.text
     assert "2 parameters that will be unfrozen (backbone.bias …) are not in this run" in caplog.text
+
+
+def test_a_frozen_sibling_does_not_hide_the_buffers_of_the_trained_child():
+    model = transfer()
+    for child in model.values():
+        child.register_buffer("codebook", torch.ones(2))
+    assert list(buffers_of(select(model), RunSpec().merge)) == ["head.codebook"]
 
 
 def test_a_member_with_only_the_model_or_its_trained_child_joins():

@@ -691,15 +691,14 @@ def test_adapters_that_change_the_base_are_refused_when_they_join(nobody: str, f
         Session(nobody, peft.get_peft_model(base, settings)).start()
 
 
-def test_adapters_of_another_scale_are_named(nobody, folder, text, caplog):
+def test_adapters_of_another_scale_are_refused(nobody, folder, text):
     """They have the run's shapes, so nothing else tells."""
     first, other = (task_of(folder, text, **{**LORA, "lora_alpha": alpha}).build_model() for alpha in (8, 16))
     spec = parse_spec({"task": {"name": "hf", "options": {}}})
     record = RunRecord(spec, layout_of(spec, first, {}), description=described(first))
-    for model in (first, other):
-        assert "scaling differs" not in caplog.text
-        Session(nobody, model)._prepare(record)
-    assert "scaling differs from the run's: lora_alpha = 16 here, 8 in the run." in caplog.text
+    Session(nobody, first)._prepare(record)
+    with pytest.raises(LayoutMismatch, match="lora_alpha = 16 here, 8 in the run"):
+        Session(nobody, other)._prepare(record)
 
 
 async def test_adapters_of_another_trainer_need_their_config(folder: Path, text: Path, tmp_path: Path) -> None:
