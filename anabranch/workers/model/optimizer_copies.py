@@ -225,7 +225,9 @@ def _matched(
     free, found = list(tensors), dict[torch.nn.Parameter, list[torch.Tensor]]()
     for parameter in parameters:
         for place, tensor in enumerate(free):
-            if tensor.shape == parameter.shape and _same(tensor, parameter):
+            # FSDP2 has freed the memory of a whole tensor that an optimizer kept, so reading it would crash.
+            alike = tensor.shape == parameter.shape and is_sharded(tensor) == is_sharded(parameter)
+            if alike and _same(tensor, parameter):
                 found[parameter] = [free.pop(place)]
                 break
     return found

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -440,6 +441,15 @@ def finish(url: str, rank: int, *, shards: bool, closing: tuple[int, ...] = (0, 
     return {"weights": weights, "data_seed": session.data_seed}
 
 
+def partly_frozen(url: str, rank: int, *, shards: bool, seed: int, most_shared: int) -> Result:
+    """Join with a frozen first layer, and return that layer's weights."""
+    model = sharded(seed) if shards else tiny(seed)
+    model.get_submodule("0").requires_grad_(False)
+    with patch("anabranch.workers.model.selection.MOST_SHARED", most_shared), anabranch.join(url, model):
+        pass
+    return {"frozen": gathered(model.get_parameter("0.weight")).tolist()}
+
+
 def join_sharded(url: str, rank: int, *, how: str) -> Result:
     """A model or an unsupported optimizer."""
     from torch.distributed.device_mesh import init_device_mesh
@@ -566,7 +576,7 @@ def serve(file: str, rank: int, size: int) -> None:
     dist.init_process_group("gloo", init_method=f"file://{file}", rank=rank, world_size=size)
     known = (
         train, skip, give, give_again, join, adopt_shares, muon_steps, leave, join_sharded, evaluate, own_batches,
-        shared_batches, waits, breaks, miscounts, stays_away, finish,
+        shared_batches, waits, breaks, miscounts, stays_away, finish, partly_frozen,
     )  # fmt: skip
     scenes = {scene.__name__: scene for scene in known}
     _say(READY)

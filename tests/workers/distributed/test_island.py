@@ -102,6 +102,22 @@ async def test_all_ranks_share_a_data_seed_and_end_on_the_global_model(run_url, 
         assert restarted["data_seed"] != one["data_seed"]
 
 
+@pytest.mark.parametrize("shards", [False, True], ids=["DDP", "FSDP2"])
+async def test_a_small_frozen_layer_of_the_first_worker_reaches_all_ranks(run_url, run_name, ranks, shards):
+    async with bench(run_url, spec_of(run_name)):
+        first = await ranks.play("partly_frozen", run_url, shards=shards, seed=1, most_shared=99)
+        second = await ranks.play("partly_frozen", run_url, shards=shards, seed=2, most_shared=0)
+    assert [result["frozen"] for result in second] == [first[0]["frozen"]] * 2
+
+
+async def test_sharded_frozen_weights_are_compared_with_whole_ones(run_url, run_name, ranks):
+    async with bench(run_url, spec_of(run_name)):
+        whole = await ranks.play("partly_frozen", run_url, shards=False, seed=1, most_shared=0)
+        assert await ranks.play("partly_frozen", run_url, shards=True, seed=1, most_shared=0) == whole
+        for result in await ranks.play("partly_frozen", run_url, shards=True, seed=2, most_shared=0):
+            assert "the frozen tensor '0.weight' has other values" in str(result)
+
+
 @pytest.mark.parametrize("rank", [0, 1])
 async def test_a_rank_that_closes_alone_gives_up_and_keeps_its_model(run_url, run_name, ranks, rank):
     async with bench(run_url, spec_of(run_name)):
