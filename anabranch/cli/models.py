@@ -17,7 +17,7 @@ from anabranch._util.values import unquoted
 from anabranch.cli.common import HOME, AsJson, Overrides, SpecPath, app, folder_of, run_url, running_url
 from anabranch.cli.workers import Lora, Model, TaskName, task_options
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.queue.client.url import SCHEMES, RunUrl
+from anabranch.queue.client.url import SCHEMES
 
 log = logging.getLogger("anabranch.export")
 
@@ -61,7 +61,7 @@ def _is_run_url(where: str) -> bool:
 
 @contextmanager
 def _checkpoint(where: str, *, best: bool, current: bool = False) -> Iterator[str | Path]:
-    """Yield a checkpoint to read during the block. With `current`, a live run's directory gives its current model."""
+    """Yield a checkpoint to read during the block. With `current`, a run directory gives its current model."""
     from anabranch.checkpoints.listing import best_checkpoint
     from anabranch.commands import model_source
 
@@ -70,21 +70,24 @@ def _checkpoint(where: str, *, best: bool, current: bool = False) -> Iterator[st
             yield run_async(model_source.download(run_url(where), Path(scratch), use_best=best))
     elif best:
         yield model_source.announce_best(best_checkpoint(where))
-    elif current and (url := _server_of(where)) is not None:
+    elif current and (folder := folder_of(where)) is not None and (folder / "url").is_file():
         with TemporaryDirectory(prefix="anabranch-") as scratch:
-            yield run_async(model_source.current(url, where, Path(scratch)))
+            yield _current(where, folder, Path(scratch))
     else:
         yield where
 
 
-def _server_of(where: str) -> RunUrl | None:
-    """Return the URL of a run directory's server, unless that is known to be down."""
+def _current(where: str, folder: Path, scratch: Path) -> str | Path:
+    from anabranch.commands import model_source
+    from anabranch.commands.definition import run_in
+
     try:
-        if (folder := folder_of(where)) is not None and (folder / "url").is_file():
-            return running_url(where)
+        url = running_url(where)
     except AnabranchError as error:
-        log.info("using the newest existing checkpoint: %s", error)
-    return None
+        log.info("%s", error)
+        run = run_in(folder)
+        return where if run is None else run_async(model_source.current_at_rest(folder, run, scratch))
+    return run_async(model_source.current(url, where, scratch))
 
 
 @app.command()

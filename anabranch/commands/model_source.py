@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import logging
-from contextlib import AsyncExitStack
+import os
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 from anabranch._util.values import size_text
@@ -12,8 +14,11 @@ from anabranch.checkpoints.listing import Listed, best_of, list_checkpoints
 from anabranch.checkpoints.reading import FORMAT
 from anabranch.commands.operate import obeyed, operator, status
 from anabranch.commands.remote_checkpoints import download_checkpoint, list_remote
+from anabranch.commands.up import at_rest
 from anabranch.errors import AnabranchError, CheckpointError, UsageError
+from anabranch.orchestrator.core.timelines import number_of
 from anabranch.orchestrator.model.version import Version
+from anabranch.orchestrator.reporting.tape import FILE_NAME
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, Snapshot
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
@@ -23,6 +28,10 @@ from anabranch.workers.member.final_model import _fetch as fetch_fragment
 from anabranch.workers.member.log_lines import Waiting, part_of
 
 log = logging.getLogger("anabranch.export")
+
+Progress = tuple[int, int]  # the number of the timeline, and tokens
+
+_TAIL_BYTES = 1 << 20
 
 
 def announce_best(found: Listed) -> str:
@@ -62,12 +71,45 @@ async def current(url: RunUrl, directory: str, scratch: Path) -> str | Path:
             written = await _checkpoint(url)
             if any(one.location == written for one in list_checkpoints(directory)):
                 return directory
-        elif list_checkpoints(directory)[-1].tokens == shown["tokens"]:
+        elif _saved(directory) >= (number_of(shown["timeline"]), shown["tokens"]):
             return directory
     except AnabranchError as error:
         log.warning("%s", error)
     log.warning("%s has no checkpoint of the current model: reading it from the server", directory)
     return await _from_server(url, scratch)
+
+
+async def current_at_rest(folder: Path, run: str, scratch: Path) -> str | Path:
+    """Like `current` while `up` is not running. If it ended without a checkpoint, its server is started briefly."""
+    if (merged := _last_merge(folder)) is None or _saved(str(folder)) >= merged:
+        return folder
+    log.warning("the run merged %s tokens, more than any checkpoint has: opening the server's data", f"{merged[1]:,}")
+    try:
+        async with at_rest(folder, run) as url:
+            downloaded = await _from_server(url, scratch)
+    except (AnabranchError, OSError) as error:
+        raise CheckpointError(f"{error}; to export an older model, name one of `anabranch checkpoints`") from None
+    # After a power failure, the server's data can be older than the checkpoints.
+    return downloaded if _saved(str(scratch)) > _saved(str(folder)) else folder
+
+
+def _saved(directory: str) -> Progress:
+    """Return how far the newest checkpoint is. A checkpoint's name ends with its timeline."""
+    try:
+        return max((number_of(one.name.partition("-")[2]), one.tokens) for one in list_checkpoints(directory))
+    except (CheckpointError, ValueError):
+        return -1, 0
+
+
+def _last_merge(folder: Path) -> Progress | None:
+    """Return how far the last merge near the end of the event log got."""
+    with suppress(FileNotFoundError), (folder / FILE_NAME).open("rb") as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
+        for line in reversed(file.readlines()):
+            with suppress(ValueError, LookupError, TypeError, AttributeError):  # The line may be cut off.
+                if (event := json.loads(line))["kind"] == "merged":
+                    return number_of(event["timeline"]), int(event["tokens"])
+    return None
 
 
 async def _checkpoint(url: RunUrl) -> str:

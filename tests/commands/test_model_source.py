@@ -2,11 +2,12 @@
 
 import asyncio
 import json
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
 import numpy as np
 import pytest
+from redis import Redis
 from redis.exceptions import NoPermissionError
 from typer.testing import CliRunner
 
@@ -48,6 +49,11 @@ def weights(where):
     return np.concatenate(read_checkpoint(where, momenta=False).thetas)
 
 
+async def ask(redis, **request):
+    async with aclosing(remote_checkpoints._Client(redis, Keys("run"))) as client:
+        return await client.ask(**request)
+
+
 async def cli(*words):
     result = await asyncio.to_thread(CliRunner().invoke, app, list(map(str, words)), catch_exceptions=False)
     return result.stdout
@@ -59,6 +65,7 @@ def _small_replies(monkeypatch):
     monkeypatch.setattr(checkpoint_service, "MESSAGE_BYTES", 700)
 
 
+@pytest.mark.slow
 async def test_the_owner_gets_the_current_and_the_best_model_through_the_gateway(tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")
     monkeypatch.setattr(model_source, "_from_server", None)
@@ -90,7 +97,27 @@ async def test_a_damaged_download_and_other_files_are_refused(tmp_path):
             await remote_checkpoints.download_checkpoint(running.url, location, tmp_path)
         for where, name in ((location, "../../password"), (str(tmp_path / "run"), THETA)):
             with pytest.raises(CheckpointError, match="has no"):
-                await remote_checkpoints._ask(redis, Keys("run"), location=where, file=name)
+                await ask(redis, location=where, file=name)
+
+
+async def test_a_download_continues_after_its_connections_break(tmp_path, monkeypatch):
+    def read(service, request):
+        if request.file == THETA and request.offset and not broken:
+            with Redis.from_url(running.url.server) as server:
+                broken.append(server.client_kill_filter(_type="pubsub"))
+        return original(service, request)
+
+    original, broken = checkpoint_service.CheckpointService._read, []
+    monkeypatch.setattr(checkpoint_service.CheckpointService, "_read", read)
+    monkeypatch.setattr(remote_checkpoints, "ATTEMPTS", 100)
+    monkeypatch.setattr(remote_checkpoints, "RETRY_S", 0.1)
+    async with hosted(tmp_path / "run") as running:
+        current = await train(running, "a")
+        await running.synchronizer.term.checkpoint()
+        location = running.synchronizer.checkpoints.latest
+        downloaded = await remote_checkpoints.download_checkpoint(running.url, location, tmp_path)
+    assert broken[0] >= 2
+    np.testing.assert_array_equal(weights(downloaded), current)
 
 
 async def test_a_guest_gets_the_current_model_but_no_checkpoints(tmp_path):
@@ -104,7 +131,7 @@ async def test_a_guest_gets_the_current_model_but_no_checkpoints(tmp_path):
             await model_source.download(guest, tmp_path, use_best=True)
         async with connected(guest) as redis:
             with pytest.raises(UsageError, match="only the owner's URL"):
-                await remote_checkpoints._ask(redis, keys)
+                await ask(redis)
             with pytest.raises((CommandRefused, NoPermissionError)):
                 await redis.publish(keys.checkpoint_requests, "{}")
 
@@ -123,3 +150,14 @@ async def test_a_checkpoint_that_fails_is_not_replaced_by_an_old_one(tmp_path, m
             await model_source.download(running.url, tmp_path / "remote", use_best=False),
         ):
             np.testing.assert_array_equal(weights(source), current)
+
+
+async def test_a_run_that_ended_without_a_checkpoint_is_read_from_the_data_of_its_server(tmp_path):
+    async with hosted(folder := tmp_path / "run") as running:
+        await train(running, "a")
+        await running.synchronizer.term.checkpoint()
+        assert await model_source.current_at_rest(folder, "run", tmp_path / "unused") == folder
+        current = await train(running, "b")
+    source = await model_source.current_at_rest(folder, "run", tmp_path / "scratch")
+    np.testing.assert_array_equal(weights(source), current)
+    assert not np.array_equal(weights(folder), current)
