@@ -1,61 +1,60 @@
-"""A Unix socket in the run directory, through which `anabranch checkpoint --to` reaches `up`.
+"""A loopback port through which `anabranch checkpoint --to` reaches `up`, even with a full disk or a dead server.
 
-It works when the disk is full or the server is dead. Unlike the server's commands, it is open only to the owner of
-the directory, because its requests make `up` write to a location of their choice.
+A request makes `up` write to a location of its choice, so it needs a secret that only the run directory holds. Nobody
+can send one through the server or the status page.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hmac
 import json
-import logging
-import os
-import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, closing, contextmanager, suppress
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
+from anabranch._util.loops import end_tasks
+from anabranch.commands.run_directory import LOOPBACK, RunDirectory
 from anabranch.errors import AnabranchError, UsageError
 
-log = logging.getLogger("anabranch.run")
+NAME = "local-socket"  # the port and the secret, while `up` runs
+WAIT_S = 5.0  # for a request, and for a reply that is under way when `up` exits
 
-NAME = "up.sock"
-REPLY_S = 5.0  # for a reply that is under way when `up` exits
+Answer = Callable[[str], Awaitable[str]]
 
 
 @asynccontextmanager
-async def answering(directory: Path, answer: Callable[[str], Awaitable[str]]) -> AsyncIterator[None]:
+async def answering(directory: Path, answer: Answer) -> AsyncIterator[None]:
     """Answer requests during the block. The directory must be locked."""
-    serving = set[asyncio.Task[None]]()
+    serving, secret = set[asyncio.Task[None]](), secrets.token_hex(16)
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        serving.add(task := asyncio.create_task(_serve(answer, reader, writer), name="answer a local request"))
+        serving.add(
+            task := asyncio.create_task(_serve(answer, secret, reader, writer), name="answer a local request")
+        )
         task.add_done_callback(serving.discard)
 
-    server = None
+    server = await asyncio.start_server(accept, LOOPBACK, 0)
     try:
-        (directory / NAME).unlink(missing_ok=True)
-        with _address(directory) as address:
-            server = await asyncio.start_unix_server(accept, address)
-    except OSError as error:
-        log.warning("`anabranch checkpoint --to` is not available: %s: %s", directory / NAME, error)
-    try:
+        RunDirectory(directory).write(NAME, f"{server.sockets[0].getsockname()[1]} {secret}")
         yield
     finally:
-        if server is not None:
-            server.close()
-            (directory / NAME).unlink(missing_ok=True)
+        server.close()
+        with suppress(OSError):
+            (directory / NAME).unlink()
         if serving:
-            await asyncio.wait(serving, timeout=REPLY_S)
+            await asyncio.wait(serving, timeout=WAIT_S)
+            await end_tasks(*serving)
 
 
 async def ask(directory: Path, request: str) -> str:
     """Return the answer of `up`, or raise its error as `UsageError`."""
     try:
-        with _address(directory) as address:
-            reader, writer = await asyncio.open_unix_connection(address)
+        port, secret = (directory / NAME).read_text(encoding="utf-8").split()
+        reader, writer = await asyncio.open_connection(LOOPBACK, int(port))
         with closing(writer):
-            writer.write(json.dumps(request).encode() + b"\n")
+            writer.write(f"{secret}\n{json.dumps(request)}\n".encode())
             succeeded, text = json.loads(await reader.readline())
     except (OSError, ValueError):
         raise UsageError(
@@ -66,24 +65,15 @@ async def ask(directory: Path, request: str) -> str:
     return str(text)
 
 
-async def _serve(
-    answer: Callable[[str], Awaitable[str]], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-) -> None:
-    with closing(writer), suppress(ConnectionError, ValueError):
-        request = str(json.loads(await reader.readline()))
+async def _serve(answer: Answer, secret: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with closing(writer), suppress(OSError, ValueError):
+        async with asyncio.timeout(WAIT_S):
+            if not hmac.compare_digest((await reader.readline()).strip(), secret.encode()):
+                return
+            request = str(json.loads(await reader.readline()))
         try:
             reply = True, await answer(request)
         except (AnabranchError, OSError) as error:
             reply = False, str(error)
         writer.write(json.dumps(reply).encode() + b"\n")
         await writer.drain()
-
-
-@contextmanager
-def _address(directory: Path) -> Iterator[str]:
-    """Yield the socket's path. Linux has a short name for it, which matters because the limit is 107 bytes."""
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        yield f"/proc/self/fd/{descriptor}/{NAME}" if sys.platform == "linux" else str(directory / NAME)
-    finally:
-        os.close(descriptor)

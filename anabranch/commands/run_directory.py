@@ -3,7 +3,8 @@
 It holds `data/` (the append-only file), `checkpoints/`, `tape.jsonl` (the event log, rotated), `journal/`, `token`
 (for the control API), `url` (for joining), `server-url` (local access) and `certificate.pem` (with its key).
 `password`, `port`, `page-port` and `payloads-port` keep the addresses stable across restarts. `tunnel-url` is the
-join URL of a run with `--public-url`. `remembered.py` owns the files that hold options.
+join URL of a run with `--public-url`. `remembered.py` owns the files that hold options, and `local_socket.py` one
+more.
 """
 
 from __future__ import annotations

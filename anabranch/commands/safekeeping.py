@@ -90,6 +90,7 @@ class Safekeeping:
     async def _insist(self, give_up: asyncio.Event, *, appended: bool) -> None:
         said_at = -SAY_AGAIN_S
         while True:
+            began = time.monotonic()
             async with self._writing:
                 if await self._write() or give_up.is_set():
                     return
@@ -102,8 +103,8 @@ class Safekeeping:
                     "Ctrl-C ends it." if appended else "The latest model is only in memory: Ctrl-C may lose it.",
                     shlex.quote(str(self._directory)),
                 )
-            with suppress(TimeoutError):
-                await asyncio.wait_for(give_up.wait(), RETRY_S)
+            with suppress(TimeoutError):  # Each attempt may write gigabytes before it fails.
+                await asyncio.wait_for(give_up.wait(), max(RETRY_S, 3 * (time.monotonic() - began)))
 
     async def _write(self) -> str:
         """Write a checkpoint of the current model, and return its location or ""."""

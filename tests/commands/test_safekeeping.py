@@ -11,8 +11,9 @@ import pytest
 import redis
 
 from anabranch.checkpoints.reading import read_checkpoint
-from anabranch.commands import invitations, sharing
+from anabranch.commands import invitations, local_socket, sharing
 from anabranch.commands.operate import status
+from anabranch.errors import UsageError
 from anabranch.queue.client.durability import NotStored, confirm_appended
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
@@ -49,8 +50,7 @@ async def exit_status(running):
 
 @pytest.mark.slow
 async def test_a_final_checkpoint_that_fails_is_held_until_it_has_another_location(tmp_path):
-    folder, other = tmp_path / ("long" * 25) / "run", tmp_path / "other"
-    folder.parent.mkdir()
+    folder, other = tmp_path / "run", tmp_path / "other"
     async with trained(folder) as running:
         (folder / "checkpoints").touch()
         merged = await tokens(RunUrl.parse(running.url))
@@ -93,6 +93,18 @@ async def test_a_synchronizer_whose_final_checkpoint_fails_does_not_exit_with_0(
             place.touch()
             assert (await cli("stop", run_url)).returncode == 2
             assert await asyncio.to_thread(child.wait, PATIENCE_S) == 2
+
+
+async def test_a_new_location_needs_the_secret_in_the_run_directory(tmp_path):
+    async def answer(request):
+        return request.upper()
+
+    async with local_socket.answering(tmp_path, answer):
+        assert await local_socket.ask(tmp_path, "there") == "THERE"
+        file = tmp_path / local_socket.NAME
+        file.write_text(f"{file.read_text().split()[0]} guessed")
+        with pytest.raises(UsageError, match="no `anabranch up` answers"):
+            await local_socket.ask(tmp_path, "there")
 
 
 async def test_users_that_cannot_be_saved_are_reported_and_saved_later(tmp_path):
