@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 OWN_MOUNTS = ["unshare", "--map-root-user", "--mount"]
-SEED = 1  # Its sequence has a crash after each kind of change; the long form draws others.
+SEED = 1  # The long form draws others.
 
 
 def check(folder, seed, mode):

@@ -32,7 +32,7 @@ from tests.support.wait import PATIENCE_S, wait_until
 from tests.support.zygote import run
 
 KEYS = Keys("run")
-COMMANDS = ("invite", "revoke", "share", "withdraw", "set", "checkpoint")
+COMMANDS = ("invite", "revoke", "set", "checkpoint")
 FAULTS = ("stop", "terminate", "kill up", "kill server")
 UNKNOWN = object()  # A command failed, so either outcome is allowed.
 
@@ -169,7 +169,8 @@ class Owner:
             if full:
                 await self.command("invite")
                 await self.fill()
-            for name in self.random.sample(COMMANDS, 3):
+            change = "share" if self.shared is None else self.random.choice(["share", "withdraw"])
+            for name in self.random.sample([*self.random.sample(COMMANDS, 2), change], 3):
                 await self.command(name)
             await self.fault(fault)
         finally:
