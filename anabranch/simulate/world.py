@@ -210,11 +210,12 @@ class World:
         self._report(worker)
         self._begin_step(worker)
 
+    def _vitals(self, worker: Worker) -> Vitals:
+        return Vitals(worker.step_s, worker.loss, worker.train_s, life_s=self.now - worker.began, load=worker.load())
+
     def _report(self, worker: Worker) -> None:
-        life_s = self.now - worker.began
-        vitals = Vitals(worker.step_s, worker.loss, worker.train_s, life_s=life_s, load=worker.load())
         transfer_s = self.latency_s + max(worker.up_s, worker.down_s)
-        message = vitals.message(worker.incarnation, worker.learner, transfer_s=transfer_s)
+        message = self._vitals(worker).message(worker.incarnation, worker.learner, transfer_s=transfer_s)
         self.engine.later(self.latency_s, self._heard(worker, message, b""))
 
     def _send(self, worker: Worker, item: Outgoing | DeclinedCall) -> None:

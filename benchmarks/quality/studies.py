@@ -9,20 +9,35 @@ from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.spec import RunSpec
-from benchmarks.quality.tables import Comparison, Gains, Row
+from benchmarks.quality.tables import Comparison, Jobs, Rates, Row
 from benchmarks.quality.trials import Trial
+from benchmarks.quality.workloads import WORKLOADS, Folders
 
 TUNING = (10,)  # the seed of the tables that choose defaults
 UNEQUAL, EIGHT = (1, 0.5, 0.25, 0.25), (1,) * 8
 SMALL = Trial("gpt-small", speeds=UNEQUAL)
-WORKLOADS = {
-    "CNN": "cnn",
-    "byte GPT": "gpt",
-    "mixture of experts": "experts",
-    "full fine-tuning": "full",
-    "LoRA": "lora",
-    "classifier": "banking",
+JOBS = {
+    "CNN": "job-cnn",
+    "GPT from scratch": "job-gpt",
+    "full fine-tuning": "job-full",
+    "LoRA": "job-lora",
+    "classifier": "job-classifier",
 }
+
+
+def jobs() -> Jobs:
+    four = Trial(method="job", speeds=(1,) * 4)
+    fleets = {
+        "4 equal": four,
+        "8 equal": replace(four, speeds=EIGHT),
+        "4 unequal": replace(four, speeds=UNEQUAL, joins=(0, 0.1, 0, 0), kills=(0, 0, 0, 0.3)),
+        "4 equal, indivisible": replace(four, settings={"job.micro_batch": "keep"}),
+    }
+    return Jobs(JOBS, fleets)
+
+
+def rates() -> Rates:
+    return Rates({label: (name, WORKLOADS[name](Folders()).learning_rate) for label, name in JOBS.items()}, *TUNING)
 
 
 def varied(base: Trial, *alternatives: dict[str, Any], label: str = "defaults") -> dict[str, Row]:
@@ -95,10 +110,14 @@ def slow_merges() -> Comparison:
 
 def rules() -> Comparison:
     rows = {}
-    for label, steps in (("CNN", 0), ("mixture of experts", 0), ("classifier", 64)):
+    for label, name, steps in (
+        ("CNN", "cnn", 0),
+        ("mixture of experts", "experts", 0),
+        ("classifier", "banking", 64),
+    ):
         others = [{"merge.matrix": rule} for rule in ("orthogonal", "radial")]
         longer = {"merge.matrix": "radial", "merge.outer_lr": 1.3}
-        rows |= varied(Trial(WORKLOADS[label], speeds=(1, 1), steps=steps), *others, longer, label=label)
+        rows |= varied(Trial(name, speeds=(1, 1), steps=steps), *others, longer, label=label)
     return Comparison(rows, TUNING)
 
 
@@ -176,7 +195,9 @@ def networks() -> Comparison:
     return Comparison(rows)
 
 
-STUDIES: dict[str, Comparison | Gains] = {"workloads": Gains(WORKLOADS)} | {
+STUDIES: dict[str, Comparison | Jobs | Rates] = {
     study.__name__: study()
-    for study in (skew, scratch, poisoning, slow_merges, rules, truncation, momentum, settings, fleets, networks)
-}
+    for study in (
+        jobs, rates, skew, scratch, poisoning, slow_merges, rules, truncation, momentum, settings, fleets, networks,
+    )
+}  # fmt: skip

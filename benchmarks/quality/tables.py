@@ -1,4 +1,4 @@
-"""The two kinds of table in docs/quality.md. Each knows which trials it needs."""
+"""The kinds of table in docs/quality.md. Each knows which trials it needs."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from statistics import fmean, median_low
 from typing import NamedTuple
 
 from benchmarks.common.tables import spread
+from benchmarks.quality.jobs import ideal
 from benchmarks.quality.trials import Record, Trial
 
 SEEDS = (100, 101, 102)  # never used to choose a default
@@ -49,34 +50,55 @@ class Comparison:
 
 
 @dataclass(frozen=True)
-class Gains:
-    """One and two workers with default settings, beside one machine and DDP on two."""
+class Jobs:
+    """Whole jobs on several fleets with default settings, each compared seed by seed with one machine."""
 
     workloads: Mapping[str, str]  # by label
+    fleets: Mapping[str, Trial]
     seeds: Sequence[int] = SEEDS
 
     def trials(self) -> list[Trial]:
-        ways = [trial for workload in self.workloads.values() for trial in self._ways(workload)]
-        return [replace(trial, seed=seed) for seed in self.seeds for trial in ways]
+        ways = [Trial(method="alone"), *self.fleets.values()]
+        names = self.workloads.values()
+        return [replace(way, workload=name, seed=seed) for seed in self.seeds for name in names for way in ways]
 
     def table(self, records: Records) -> str:
-        ways = ["untrained", "one machine", "one worker", "two workers", "DDP on two"]
-        lines = [["loss (accuracy, %)", *ways, "one worker's gain", "seeds won by two", "share of DDP's advantage"]]
-        for label, workload in self.workloads.items():
-            found = [_seeded(trial, self.seeds, records) for trial in self._ways(workload)]
-            start, alone, one, two, ddp = (_mean(way, "loss") for way in found)
-            won = sum(ours["loss"] < theirs["loss"] for ours, theirs in zip(found[3], found[1], strict=True))
-            scores = [f"{_mean(way, 'loss'):.3f} ({_mean(way, 'accuracy'):.1f})" for way in found]
-            share = f"{100 * (alone - two) / (alone - ddp):.0f} %" if ddp < alone else "DDP has none"
-            lines.append(
-                [label, *scores, f"{(start - one) / (start - alone):.2f}", f"{won} of {len(self.seeds)}", share]
-            )
+        """Use the seeds that are complete for a workload, so that an interrupted benchmark shows what it has."""
+        lines = [["sooner by; loss difference, %", "seeds", "loss alone", *self.fleets]]
+        for label, name in self.workloads.items():
+            ways = [replace(way, workload=name) for way in (Trial(method="alone"), *self.fleets.values())]
+            if seeds := [s for s in self.seeds if all(replace(way, seed=s).key in records for way in ways)]:
+                alone, *fleets = (_seeded(way, seeds, records) for way in ways)
+                cells = [self._cell(fleet, alone) for fleet in fleets]
+                lines.append([label, str(len(seeds)), f"{_mean(alone, 'loss'):.3f}", *cells])
+        lines.append(["ideal", "", "", *(f"{ideal(fleet):.2f}×" for fleet in self.fleets.values())])
         return _markdown(lines)
 
     @staticmethod
-    def _ways(workload: str) -> list[Trial]:
-        ways = ("untrained", 1), ("sync", 1), ("run", 1), ("run", 2), ("sync", 2)
-        return [Trial(workload, method, (1,) * machines) for method, machines in ways]
+    def _cell(fleet: Sequence[Record], alone: Sequence[Record]) -> str:
+        differences = [100 * (own["loss"] / other["loss"] - 1) for own, other in zip(fleet, alone, strict=True)]
+        return f"{_mean(fleet, 'sooner'):.2f}×; {spread(differences, 1)}"
+
+
+@dataclass(frozen=True)
+class Rates:
+    """The loss of one machine with each workload's learning rate, and with half and twice that."""
+
+    rates: Mapping[str, tuple[str, float]]  # workload and rate, by label
+    seed: int
+
+    def trials(self) -> list[Trial]:
+        return [trial for label in self.rates for trial in self._tried(label)]
+
+    def _tried(self, label: str) -> list[Trial]:
+        name, rate = self.rates[label]
+        return [Trial(name, "alone", seed=self.seed, rate=factor * rate) for factor in (0.5, 1, 2)]
+
+    def table(self, records: Records) -> str:
+        lines = [["loss", "rate", "with half", "with it", "with twice"]]
+        for label, (_, rate) in self.rates.items():
+            lines.append([label, f"{rate:g}", *(f"{records[one.key]['loss']:.3f}" for one in self._tried(label))])
+        return _markdown(lines)
 
 
 def _seeded(trial: Trial, seeds: Iterable[int], records: Records) -> list[Record]:

@@ -8,6 +8,7 @@ so trials with the same seed are paired. The methods are:
   free. With one machine this is the plain training loop, and with equal machines it is DDP.
 - `fedavg`: the plain mean of all sites' weights every eight steps, paced by the slowest site.
 - `run`: Anabranch's decision core, workers, codecs and merge (`anabranch/simulate/world.py`).
+- `alone` and `job`: a whole recipe on one machine, and shared by the fleet (`jobs.py`).
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from anabranch.workers.model.description import described
 from anabranch.workers.model.tensors import layout_of
 from anabranch.workers.model.torch_store import TorchStore
 from benchmarks.common import machine
+from benchmarks.quality.jobs import alone, job
 from benchmarks.quality.poisoning import PoisonedWorld
 from benchmarks.quality.workloads import WORKLOADS, Folders, Workload
 
@@ -57,6 +59,9 @@ class Trial:
     serves: bool = False  # whether all machines also serve inference
     attack: str = ""
     attackers: int = 0
+    rate: float = 0.0  # the peak learning rate of a whole job; 0: the workload's
+    joins: Sequence[float] = ()  # when each worker of a whole job starts, as a share of the time alone
+    kills: Sequence[float] = ()  # and when it is killed; 0: never
 
     @property
     def key(self) -> str:
@@ -66,8 +71,9 @@ class Trial:
 
     @property
     def spec(self) -> RunSpec:
-        # Simulated workers report after each step only, so they must not expire between two steps.
-        sections: dict[str, Any] = {"seed": self.seed, "workers": {"heartbeat_s": 1000.0}}
+        sections: dict[str, Any] = {"seed": self.seed}
+        if self.method != "job":  # These workers report after each step only, and must not expire between two steps.
+            sections["workers"] = {"heartbeat_s": 1000.0}
         for key, value in self.settings.items():
             section, _, name = key.partition(".")
             sections.setdefault(section, {})[name] = value
@@ -183,7 +189,7 @@ def _paces(trial: Trial, steps: int) -> list[Callable[[], float]]:
     return [lambda speed=speed: max(0.1, generator.normal(1.0, trial.jitter)) / speed for speed in trial.speeds]
 
 
-METHODS = {method.__name__: method for method in (untrained, sync, fedavg, run)}
+METHODS = {method.__name__: method for method in (untrained, sync, fedavg, run, alone, job)}
 
 
 @cache
@@ -204,4 +210,5 @@ def measure(trial: Trial, folders: Folders) -> Record:
         **details,
         "cpu_s": round(time.process_time() - began, 1),
         "processor": machine.processor(),
+        "commit": machine.commit(),
     }

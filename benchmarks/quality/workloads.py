@@ -6,9 +6,10 @@ import csv
 import gzip
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -43,6 +44,8 @@ class Workload(ABC):
     step_s: float  # measured on one core of the machine that `simulate/merge_time.py` was measured on
     shared = False  # whether workers would take their data from the run, as the built-in tasks do
     scored_at_once = 128
+    train_size = 2**31  # examples in one epoch
+    clips = True  # whether a whole job clips the gradient norm at 1, as the Trainer does
 
     def __init__(self, folders: Folders) -> None:
         self.folders = folders
@@ -59,6 +62,10 @@ class Workload(ABC):
     @abstractmethod
     def examples(self, seed: int, worker: int) -> Iterator[Any]:
         """Yield one worker's training examples without end."""
+
+    def dataset(self, steps: int) -> Sequence[Any]:
+        """Return the training set of a whole job with so many steps."""
+        return list(islice(self.examples(0, 0), min(steps * self.batch, self.train_size)))
 
     @abstractmethod
     def heldout(self) -> Sequence[Any]:
@@ -213,9 +220,7 @@ class LoRA(FullFineTuning):
     scored = 64
 
     def model(self) -> nn.Module:
-        from peft import LoraConfig, inject_adapter_in_model
-
-        return inject_adapter_in_model(LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"), super().model())
+        return _with_lora(super().model())
 
 
 class Banking(Workload):
@@ -304,6 +309,81 @@ class Fashion(Workload):
         return model(images), torch.tensor([label for _, label in examples])
 
 
+class WholeCNN(Fashion):
+    steps, batch, learning_rate, step_s, train_size = 625, 32, 0.05, 0.006, 20_000
+    clips = False
+
+
+class WholeGPT(ByteGPT):
+    steps, batch, learning_rate, step_s = 400, 8, 1e-2, 0.03
+
+
+class WholeFineTuning(FullFineTuning):
+    """The embeddings keep only the tokens that occur, which makes a trial five times cheaper."""
+
+    steps, batch, learning_rate, step_s, scored = 120, 8, 1e-4, 0.28, 160
+
+    @cached_property
+    def _used(self) -> dict[int, int]:
+        parts = FullFineTuning(self.folders)._parts
+        return _renumbered(token for part in parts for question, answer in part for token in question + answer)
+
+    @cached_property
+    def _parts(self) -> list[list[tuple[list[int], list[int]]]]:
+        new, parts = self._used, FullFineTuning(self.folders)._parts
+        return [[([new[t] for t in q], [new[t] for t in a]) for q, a in part] for part in parts]
+
+    @property
+    def train_size(self) -> int:
+        return len(self._parts[0])
+
+    def model(self) -> nn.Module:
+        model: Any = super().model()
+        for layer in (model.get_input_embeddings(), model.get_output_embeddings()):
+            layer.weight = nn.Parameter(layer.weight.detach()[list(self._used)])
+        return model
+
+
+class WholeLoRA(WholeFineTuning):
+    learning_rate, step_s = 1e-3, 0.26
+
+    def model(self) -> nn.Module:
+        return _with_lora(super().model())
+
+
+class WholeClassifier(Banking):
+    """The first two layers of MiniLM, and only the tokens that occur."""
+
+    steps, batch, learning_rate, step_s, train_size = 250, 16, 1e-3, 0.1, 10_003
+
+    @cached_property
+    def _used(self) -> dict[int, int]:
+        return _renumbered(token for part in Banking(self.folders)._parts for tokens, _ in part for token in tokens)
+
+    @cached_property
+    def _parts(self) -> list[list[tuple[list[int], int]]]:
+        new, parts = self._used, Banking(self.folders)._parts
+        return [[([new[token] for token in tokens], label) for tokens, label in part] for part in parts]
+
+    def model(self) -> nn.Module:
+        model: Any = super().model()
+        del model.bert.encoder.layer[2:]
+        table = model.get_input_embeddings()
+        table.weight = nn.Parameter(table.weight.detach()[list(self._used)])
+        return model
+
+
+def _renumbered(tokens: Iterable[int]) -> dict[int, int]:
+    """Number the tokens that occur. 0 stays, because it pads."""
+    return {token: number for number, token in enumerate(sorted({0, *tokens}))}
+
+
+def _with_lora(model: nn.Module) -> nn.Module:
+    from peft import LoraConfig, inject_adapter_in_model
+
+    return inject_adapter_in_model(LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"), model)
+
+
 WORKLOADS: dict[str, Callable[[Folders], Workload]] = {
     "gpt": ByteGPT,
     "gpt-muon": partial(ByteGPT, optimizer="muon"),
@@ -315,6 +395,11 @@ WORKLOADS: dict[str, Callable[[Folders], Workload]] = {
     "full-70m": WideFineTuning,
     "lora": LoRA,
     "banking": Banking,
+    "job-full": WholeFineTuning,
+    "job-lora": WholeLoRA,
+    "job-classifier": WholeClassifier,
+    "job-cnn": WholeCNN,
+    "job-gpt": WholeGPT,
     "cnn": Fashion,
     "cnn-two-classes": partial(Fashion, split=lambda labels: labels % 5),
     "cnn-unique-class": partial(Fashion, split=lambda y: torch.where(y == 9, 4, torch.arange(len(y)) % 4)),

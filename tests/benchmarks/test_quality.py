@@ -12,7 +12,7 @@ from benchmarks.common.tables import rewrite
 from benchmarks.quality import results, workloads
 from benchmarks.quality.__main__ import PAGE, RESULTS, parse_trial
 from benchmarks.quality.studies import STUDIES, UNEQUAL
-from benchmarks.quality.tables import Comparison, Gains, Row
+from benchmarks.quality.tables import Comparison, Jobs, Row
 from benchmarks.quality.trials import Trial, measure
 from benchmarks.quality.workloads import WORKLOADS, Folders
 
@@ -92,8 +92,28 @@ def last_row(study, losses):
     return study.table(records).splitlines()[-1]
 
 
-def test_gains_are_relative_to_one_machine_and_ddp():
-    assert last_row(Gains({"x": "cnn"}, [1]), [5.0, 3.0, 3.2, 2.25, 2.0]).endswith("| 0.90 | 1 of 1 | 75 % |")
+def test_jobs_are_relative_to_one_machine_and_use_only_complete_seeds():
+    study = Jobs({"x": "cnn"}, {"f": Trial(method="job", speeds=(1, 1), joins=(0, 0.5))}, [1, 2])
+    records = {
+        trial.key: {"loss": loss, "sooner": 1.25} for trial, loss in zip(study.trials(), [2, 2.1, 9], strict=False)
+    }
+    assert study.table(records).splitlines()[-2:] == ["| x | 1 | 2.000 | 1.25×; 5.0 |", "| ideal |  |  | 1.33× |"]
+
+
+def test_one_worker_of_a_job_without_rounding_or_spectral_rule_equals_the_recipe_alone():
+    exact = {
+        "merge.matrix": "radial",
+        "workers.codec": "fp32",
+        "workers.broadcast": "fp32",
+        "workers.rebase_above": 0,
+    }
+    shared = short(method="job", settings=exact)
+    assert (shared["loss"], shared["passes"]) == (pytest.approx(short(method="alone")["loss"], abs=0.01), 1)
+
+
+def test_each_baseline_uses_its_best_rate():
+    losses = [results.read(RESULTS)[trial.key]["loss"] for trial in STUDIES["rates"].trials()]
+    assert all(losses[middle] == min(losses[middle - 1 : middle + 2]) for middle in range(1, len(losses), 3))
 
 
 def test_differences_are_paired_by_seed():

@@ -125,6 +125,7 @@ class JobEnd:
     best: Literal["unwanted", "wanted", "publishing", "answered"] = "unwanted"
     best_claim: Claim | None = None
     no_best: str = ""
+    unmerged: tuple[int, float] | None = None  # the merge count, and since when the last steps wait for another merge
 
 
 @dataclass

@@ -88,7 +88,7 @@ class _SharedLoop:
         self._loader: Any = None
         self._epochs = 0
         self._batches: list[Any] | None = None  # of the next step
-        self._warming = stack.enter_context(ExitStack())
+        self._adjusting = stack.enter_context(ExitStack())
         self._due: int | None = None  # the step at which the pending evaluation was scheduled
         self._passed: int | None = None  # job steps that the last own step stands for
         self._logged_loss: Any = 0.0
@@ -154,7 +154,7 @@ class _SharedLoop:
         if self._batches is None:
             return [], None
         batches, items = original(iter(self._batches), len(self._batches), *more)
-        self._warming.enter_context(self._job._warming_up())
+        self._adjusting.enter_context(self._job._adjusted_rates())
         first = batches[0] if isinstance(batches[0], Mapping) else {}
         empty = {name: value[:0] for name, value in first.items() if isinstance(value, torch.Tensor) and value.ndim}
         return [*[_Padding(empty)] * (count - len(batches)), *batches], items
@@ -170,7 +170,7 @@ class _SharedLoop:
         with ExitStack() as stack:
             replace(stack, handler, "callbacks", [self._callback])
             control = original(args, state, control)
-        self._warming.close()
+        self._adjusting.close()
         self._batches = job._next()
         epoch_steps, self._passed = job.epoch_steps or job.total_steps, job.step - before
         state.global_step, state.epoch = before, before / epoch_steps

@@ -163,7 +163,7 @@ class SharedLoop:
         # Lightning clears the gradients where the batch index is a multiple of the accumulation.
         self._set_counters(epoch, before - before % len(batches))
         fetcher, savers = _Fetcher(batches), trainer.checkpoint_callbacks
-        with self._job._warming_up(), ExitStack() as stack:
+        with self._job._adjusted_rates(), ExitStack() as stack:
             replace(stack, trainer, "accumulate_grad_batches", len(batches))
             replace(stack, trainer, "callbacks", [one for one in trainer.callbacks if one not in savers])
             wrap(stack, loop, "update_lr_schedulers", lambda *_, **__: None)

@@ -18,7 +18,7 @@ from anabranch.workers.job.link import JobLink
 from anabranch.workers.job.notes import is_rank_0, rank_and_size, show
 from anabranch.workers.job.order import BatchOrder, is_stream, plain_loader
 from anabranch.workers.job.sources import DatasetSource, Plan, Source, StreamSource
-from anabranch.workers.job.splitting import Splitting, choose
+from anabranch.workers.job.splitting import Splitting, choose, rate_factor
 from anabranch.workers.launch.options import note_start
 from anabranch.workers.member.outgoing import finite
 from anabranch.workers.participation import Participation
@@ -87,6 +87,7 @@ class Job:
         )
         self._link: JobLink | None = None  # on rank 0
         self._plans: deque[Plan] = deque()
+        self._size = batch  # items of the current step
         self._recipe, self._over = own, session.stopped is not None
         if not self._over:
             setting = self._lead(_micro_batch_setting)
@@ -132,7 +133,7 @@ class Job:
         """
         with self._session.notice.heeded():
             while (batches := self._next()) is not None:
-                with self._warming_up():
+                with self._adjusted_rates():
                     yield batches
 
     def _next(self) -> list[Any] | None:
@@ -141,12 +142,13 @@ class Job:
             return None
         source, recipe = self._source, self._recipe
         turn = self._on_link(lambda link: link.turn(lambda items: source.plan(recipe, items.indices), source.ahead))
-        if not turn.goes_on:
+        if not turn.size:
             self._end()
             return None
         for plan in turn.plans:
             self._plans.append(plan)
             source.expect(plan)
+        self._size = turn.size
         self._advance(turn.done, final=False)
         return source.load(self._plans.popleft())
 
@@ -176,9 +178,10 @@ class Job:
         self.step, self.finished = step, final
 
     @contextmanager
-    def _warming_up(self) -> Iterator[None]:
-        """Lower the rates of a cold optimizer for one step. Schedulers that build on the last rate never see that."""
-        factor, optimizer = self._session.warmup_factor, getattr(self._session, "optimizer", None)
+    def _adjusted_rates(self) -> Iterator[None]:
+        """Lower the rates for one step of a cold optimizer or a divided batch. The scheduler never sees that."""
+        optimizer = getattr(self._session, "optimizer", None)
+        factor = self._session.warmup_factor * rate_factor(optimizer, self._size, self._recipe.batch)
         groups = getattr(optimizer, "param_groups", []) if factor < 1 else []
         rates = [(group, group["lr"]) for group in groups if "lr" in group and group["lr"] is not None]
         for group, rate in rates:

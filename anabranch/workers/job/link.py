@@ -29,7 +29,7 @@ class Turn:
     """What all ranks need to know before a step."""
 
     plans: list[Any]  # of newly reserved steps
-    goes_on: bool
+    size: int  # items of the step that begins; 0 if the worker's training is over
     done: float  # the job's trained work, in items
 
 
@@ -74,20 +74,21 @@ class JobLink:
                 self._reserved.append((items, plan(items)))
                 plans.append(self._reserved[-1][1])
             if self._reserved:
-                if self._begin_step():
-                    return Turn([one for one in plans if one], True, share.done)
+                if size := self._begin_step():
+                    return Turn([one for one in plans if one], size, share.done)
             elif self.is_trained or not self._wait(idle=share.idle):
                 break
-        return Turn([], False, share.done)
+        return Turn([], 0, share.done)
 
-    def _begin_step(self) -> bool:
-        self._current, plan = self._reserved.popleft()
+    def _begin_step(self) -> int:
+        items, plan = self._reserved.popleft()
+        self._current = items
         self._vitals.idle = self._vitals.waiting_for_data = False
-        self.share.begin(self._current)
+        self.share.begin(items)
         self._began = time.monotonic() if plan else None
         if not plan:
             self._end_step()
-        return bool(plan)
+        return items.indices.size if plan else 0
 
     def _end_step(self) -> None:
         if self._current is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -65,3 +66,13 @@ def choose(
         why = 'the loss may depend on the batch as a whole (job.micro_batch = "divide" overrides this)'
         return Splitting(micro, batch, micro, micro, f"{whole}, because {why}")
     return Splitting(least, batch, ranks, micro, f"micro-batches are divided into parts of at least {least}")
+
+
+def rate_factor(optimizer: object, part: int, batch: int) -> float:
+    """Return the factor for the learning rate of a step that trains a `part` of the recipe's batch.
+
+    A merge keeps the norm of one worker's update. With SGD, that norm grows with the gradient's noise as the part
+    shrinks, which would act as a higher rate. Adaptive optimizers divide the noise out themselves.
+    """
+    inner = getattr(optimizer, "optimizer", optimizer)  # Accelerate's wrapper
+    return math.sqrt(min(1.0, part / batch)) if isinstance(inner, torch.optim.SGD) else 1.0

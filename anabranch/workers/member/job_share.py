@@ -33,6 +33,7 @@ class JobShare:
     @property
     def status(self) -> JobStatus | None:
         if (status := self._status()) is not None and status is not self._seen:
+            self._done = max(self._done, status.done if self._seen is None else 0.0)
             self._seen, self._since = status, 0.0
             if (incarnation := self._incarnation()) in status.incarnations:
                 place = status.incarnations.index(incarnation)
@@ -56,7 +57,7 @@ class JobShare:
     def done(self) -> float:
         """The job's trained work in items. It never falls, although the run takes back a dead worker's work."""
         if (status := self.status) is not None:  # Announcements include the steps that are under way.
-            self._done = max(self._done, status.done - self._step)
+            self._done = max(self._done, status.done - (self._step if status.stage == "training" else 0.0))
         return self._done
 
     def reserve(self, timeout_s: float) -> Items | None:

@@ -84,31 +84,31 @@ def finish_training(state: State, now: float) -> Iterator[Instruction]:
     if state.rounds:
         return
     job.stage, job.reason = "trained", job.reason or f"the job's {job.recipe.steps:,} steps are done"
-    yield Note(f"the final model is ready: {job.reason}", "job")
+    left = sum(x.delivered - x.settled for member in state.members.values() for x in member.leases.values())
+    without = f", without the last {left:,} items, whose updates could not be merged" if left else ""
+    yield Note(f"the final model is ready{without}: {job.reason}", "job")
     yield from progress.announce(state, job, always=True)
 
 
 def _is_merged(state: State, data: DataQueue, job: Job, now: float) -> bool:
-    holders = [member for member in state.members.values() if member.leases]
-    if any(not member.idle or not member.live for member in holders):
+    holders, end = [member for member in state.members.values() if member.leases], state.job_end
+    untrained = job.stage == "training" and (
+        progress.needs_more(state, data, job)
+        or any(lease.delivered < lease.stop for member in holders for lease in member.leases.values())
+    )
+    if untrained or any(not member.idle or not member.live for member in holders):
+        end.unmerged = None
         return False
-    leases = [lease for member in holders for lease in member.leases.values()]
-    if job.stage == "training" and (
-        progress.needs_more(state, data, job) or any(x.delivered < x.stop for x in leases)
-    ):
-        return False
-    return all(lease.settled >= lease.delivered for lease in leases) or _misses_the_quorum(state, now)
-
-
-def _misses_the_quorum(state: State, now: float) -> bool:
-    """Whether the last steps were made by too few workers to be merged, although enough workers are there."""
+    counted = [member for member in holders if not member.standing.aside]
+    if all(lease.settled >= lease.delivered for member in counted for lease in member.leases.values()):
+        return True
+    # The last steps may belong to fewer workers than a quorum. They are given up, unless the whole run is held up.
     quorum = state.spec.rounds.quorum
-    if quorum in ("all", 1) or state.rounds or state.verifying or len(progress.workers(state)) < int(quorum):
-        return False
-    current = [fragment.version for fragment in state.fragments]
-    if any(member.adopted != current for member in state.members.values() if member.leases):
-        return False
-    return all(len(eligibility.able_for(fragment, state, now)) < int(quorum) for fragment in state.fragments)
+    held_up = state.paused or state.full or (quorum != "all" and len(progress.workers(state)) < quorum)
+    if held_up or end.unmerged is None or end.unmerged[0] != state.merges:
+        end.unmerged = state.merges, now
+    slowest_s = max(member.transfer_s for member in counted) * len(state.fragments)
+    return now - end.unmerged[1] > 2 * max(eligibility.deadline_s(state), slowest_s)
 
 
 def _close(state: State, job: Job, now: float) -> Iterator[Instruction]:

@@ -26,6 +26,7 @@ KNOWN = 16  # contributions to compare before any decision
 NEWEST = 0.05  # share of the newest cosine in a running mean
 CLEAR = 0.02  # minimum median cosine at which disagreement is meaningful
 LITTLE = 0.2  # fraction of the median cosine below which an update is uncorrelated
+MINOR = 0.4  # of the largest merge weight
 PAUSE = 8  # duration of a first quarantine, in sync periods
 LONGEST = 8  # maximum doublings of that duration
 
@@ -96,7 +97,7 @@ def _look(state: State) -> Iterator[Instruction]:
                 _pause(state, standing)
         elif standing.aside or complaint is None or standing.measured < KNOWN or usual < CLEAR:
             continue
-        elif _suffice(state, workers, 1):
+        elif _suffice(state, workers, 1) and not _has_minor_part(member, workers):
             _pause(state, standing)
             standing.aside, standing.shared = True, member.shares_data
             yield Note(
@@ -105,6 +106,12 @@ def _look(state: State) -> Iterator[Instruction]:
                 "set aside",
                 _about(member),
             )
+
+
+def _has_minor_part(member: Member, workers: Sequence[Member]) -> bool:
+    """Whether the worker has a small part of a divided batch. Its honest updates are then mostly noise, and often
+    oppose the last merges, which it hardly influences."""
+    return member.capacity is not None and member.weight < MINOR * max(other.weight for other in workers)
 
 
 def review(state: State) -> Iterator[Instruction]:

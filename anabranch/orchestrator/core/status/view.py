@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median_high
 from typing import Any
 
+from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.members import deferral, distance
 from anabranch.orchestrator.core.rounds import eligibility
@@ -48,6 +49,7 @@ def view(state: State, now: float) -> dict[str, Any]:
         **_reported(members),
         "data": _data(state),
         "progress": _progress(state),
+        "job": _job(state),
         "goodput": goodput.goodput(state),
         "memory": state.memory,
         "bytes_sent": state.bytes_sent,
@@ -188,16 +190,34 @@ def _serving(state: State, member: Member) -> dict[str, Any] | None:
 
 
 def _progress(state: State) -> float | None:
-    """Return the share of `data.epochs` that workers have taken. Ranges count as done only a cycle later."""
+    """Return the share of the job that workers have taken. Ranges count as done only a cycle later."""
+    if (job := state.job) is not None and (length := progress.length(state, job)):
+        return min(1.0, job.done / length)
     if (data := state.data) is None or (epochs := state.spec.data.epochs) is None:
         return None
     begun = sum(lease.delivered / lease.stop for member in state.members.values() for lease in member.leases.values())
     return min(1.0, (data.done + begun) / (data.ranges * epochs))
 
 
+def _job(state: State) -> dict[str, Any] | None:
+    """Summarize the shared job. A task's job has no `steps`, because `data` describes its length."""
+    if (job := state.job) is None:
+        return None
+    recipe, members = job.recipe, state.members
+    return {
+        "stage": job.stage,
+        "step": min(recipe.steps, int((job.done + 0.5) / recipe.batch)) if recipe.steps else None,
+        "steps": recipe.steps or None,
+        "batch": recipe.batch,
+        "batches": {members[number].name: part for number, part in job.batches.items() if number in members},
+        "discount": job.discount,
+        "speedup": progress.speedup(state, job) if job.stage == "training" else None,
+    }
+
+
 def _data(state: State) -> dict[str, Any] | None:
-    """Summarize the data queue, or return None before the first range request."""
-    if (data := state.data) is None:
+    """Summarize the shared dataset's queue, or return None if the run has none."""
+    if (data := state.data) is None or data.in_order:
         return None
     leased = [lease for member in state.members.values() for lease in member.leases.values()]
     return {

@@ -1,0 +1,127 @@
+"""Simulated workers that share a job through the product's own leases, division, progress and stages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from anabranch._util.shuffle import Indices
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.messages import JobStatus, Recipe
+from anabranch.simulate.world import Worker, World
+from anabranch.workers.member.data_ranges import DataFeed, Items, JobRequest
+from anabranch.workers.member.heartbeat import EARLY, Vitals
+from anabranch.workers.member.job_share import JobShare
+from anabranch.workers.member.step_sizes import StepSizes
+
+POLL_S = 0.05
+FINGERPRINT = "0" * 16
+
+#: Trains on these positions when this share of the job is done. Returns the tokens (0 without a step) and the loss.
+Train = Callable[[Indices, float], tuple[int, float]]
+
+
+@dataclass
+class Sharing:
+    """A worker's side of the job."""
+
+    share: JobShare
+    train: Train
+    seconds: Callable[[int], float]  # of a step with so many items
+    asking: bool = False
+    idle: bool = False
+    trained: list[int] = field(default_factory=list)  # positions
+
+
+class JobWorld(World):
+    status: JobStatus | None = None
+
+    def __post_init__(self) -> None:
+        self.sharing: dict[str, Sharing] = {}
+        super().__post_init__()
+
+    def join(
+        self, name: str, trainer: Any, recipe: Recipe, sizes: StepSizes, seconds: Callable[[int], float]
+    ) -> Worker:
+        """Add a worker. `trainer` has a `store` and a `train` method."""
+        worker = self.add(name, seconds(recipe.batch), trainer)
+        request, ask = JobRequest(recipe, sizes.capacity), partial(self._ask, worker)
+        feed = DataFeed(1, FINGERPRINT, 0, worker.ledger, ask, request, lambda: self.now)
+        share = JobShare(feed, sizes, lambda: self.status, lambda: worker.incarnation)
+        self.sharing[name] = Sharing(share, trainer.train, seconds)
+        self._beat(worker)
+        self._begin_step(worker)
+        return worker
+
+    def train(self) -> None:
+        """Run until the job's final model is ready."""
+        while self.status is None or self.status.stage != "trained":
+            if not self.engine.advance(self.end):
+                raise AssertionError(f"the job did not end: {self.state.job}")
+
+    def _ask(self, worker: Worker) -> None:
+        own = self.sharing[worker.name]
+        if not own.asking and (wanted := own.share.feed.wanted):
+            own.asking = True
+            self._post(worker, own.share.feed.request(worker.incarnation, wanted))
+
+    def _beat(self, worker: Worker) -> None:
+        if not worker.over:
+            self._report(worker)
+            self.engine.at(self.now + EARLY * self.spec.workers.heartbeat_s, partial(self._beat, worker))
+
+    def _begin_step(self, worker: Worker) -> None:
+        if (own := self.sharing.get(worker.name)) is None or worker.over:
+            return
+        items = own.share.reserve(0)
+        own.idle = items is None and own.share.idle
+        if items is None:
+            own.share.feed.pass_over()
+            self._end_of_step(worker)
+            self.engine.at(self.now + POLL_S, partial(self._begin_step, worker))
+            return
+        own.share.begin(items)
+        recipe, worker.step_s = own.share.status.recipe, own.seconds(items.indices.size)
+        done = own.share.done / (recipe.steps * recipe.batch)
+        self.engine.at(self.now + worker.step_s, partial(self._train, worker, items, done))
+
+    def _train(self, worker: Worker, items: Items, done: float) -> None:
+        if worker.over:
+            return
+        own = self.sharing[worker.name]
+        tokens, worker.loss = own.train(items.indices, done)
+        own.trained += items.indices.tolist()
+        if tokens:
+            worker.ledger.step(tokens)
+        worker.train_s += worker.step_s
+        own.share.end(items, worker.step_s)
+        self._end_of_step(worker)
+        self._begin_step(worker)
+
+    def _end_of_step(self, worker: Worker) -> None:
+        worker.learner.boundary(worker.loss, partial(self._send, worker), worker.step_s)
+        self._report(worker)
+
+    def _vitals(self, worker: Worker) -> Vitals:
+        vitals = super()._vitals(worker)
+        if (own := self.sharing.get(worker.name)) is not None:
+            vitals.idle, vitals.capacity = own.idle, own.share.sizes.capacity
+        return vitals
+
+    def _send(self, worker: Worker, item: Any) -> None:
+        if not worker.over:  # A killed worker answers no call.
+            super()._send(worker, item)
+
+    def hear(self, number: int, message: messages.Message, reason: str) -> None:
+        super().hear(number, message, reason)
+        if isinstance(message, JobStatus):
+            self.engine.at(self.now + self.latency_s, partial(setattr, self, "status", message))
+        elif isinstance(message, messages.Leases):
+            self.engine.at(self.now + self.latency_s, partial(self._leased, message))
+
+    def _leased(self, message: messages.Leases) -> None:
+        [own] = [self.sharing[one.name] for one in self.workers if one.incarnation == message.incarnation]
+        own.share.feed.take(message.leases, exhausted=message.exhausted, refused=message.refused)
+        own.asking = message.exhausted  # The run remembers what it has not granted yet.

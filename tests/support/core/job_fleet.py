@@ -1,0 +1,55 @@
+"""A simulated fleet that shares a job, with a model of a few numbers."""
+
+import torch
+
+from anabranch.queue.protocol.messages import Recipe
+from anabranch.spec import parse_spec
+from anabranch.workers.member.step_sizes import StepSizes
+from anabranch.workers.model.tensors import layout_of
+from anabranch.workers.model.torch_store import TorchStore
+from benchmarks.quality.job_world import JobWorld
+
+
+class Script:
+    def __init__(self, spec):
+        self.model = torch.nn.Linear(2, 2)
+        self.layout = layout_of(spec, self.model, {})
+        self.store = TorchStore(self.model, self.layout)
+        self.steps = []  # size and share of the job that was done
+
+    def train(self, positions, done):
+        with torch.no_grad():
+            for parameter in self.model.parameters():
+                parameter += 0.01
+        self.steps.append((positions.size, done))
+        return positions.size, 1.0
+
+
+class Fleet:
+    """A step with the recipe's whole batch takes one second at speed 1."""
+
+    def __init__(self, steps=100, batch=8, start=0, **settings):
+        self.spec = parse_spec({"merge": {"matrix": "radial"}, **settings})
+        self.recipe, self.scripts, first = Recipe(steps=steps, batch=batch, start=start), {}, Script(self.spec)
+        theta = [first.store.initial(fragment.index) for fragment in first.layout.fragments]
+        merge_s = [0.01] * len(theta)
+        self.world = JobWorld(self.spec, first.layout, theta, 3.0 * steps + 100, latency_s=0.02, merge_s=merge_s)
+
+    def join(self, name, speed=1.0, least=1, grain=1, fixed=0.0):
+        """`fixed` is the share of a whole step's time that a smaller batch does not save."""
+        batch, script = self.recipe.batch, self.scripts.setdefault(name, Script(self.spec))
+        sizes = StepSizes(least, batch, grain, batch if grain == 1 else least)
+        return self.world.join(name, script, self.recipe, sizes, lambda n: (fixed + (1 - fixed) * n / batch) / speed)
+
+    def finish(self):
+        """Return how many times sooner than one machine the job was trained."""
+        self.world.train()
+        assert not self.world.notes
+        return self.recipe.steps / self.world.now
+
+    @property
+    def trained(self):
+        return sorted(position for own in self.world.sharing.values() for position in own.trained)
+
+    def events(self, what):
+        return [one.reason for one in self.world.engine.log if getattr(one, "what", "") == what]
