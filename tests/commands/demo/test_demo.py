@@ -199,7 +199,7 @@ class Stage:
         self.phases: list[str] = []
         self.ended: list[str] = []
         self.led: Any = None
-        self.synchronizer = SimpleNamespace(stopped=asyncio.Event())
+        self.synchronizer = SimpleNamespace(stopped=asyncio.Event(), checkpoints=None)
         self.url = RunUrl.parse("redis://:secret@127.0.0.1:0/0?run=demo")
         self.shown: dict[str, Any] = {
             "heldout": [], "tokens": 0, "live": 0, "open": [], "parameters": 40, "goodput": 0.9, "bytes_sent": 70,
