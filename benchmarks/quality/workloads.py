@@ -315,7 +315,7 @@ class WholeCNN(Fashion):
 
 
 class WholeGPT(ByteGPT):
-    steps, batch, learning_rate, step_s = 400, 8, 1e-2, 0.03
+    steps, batch, learning_rate, step_s = 400, 8, 2.5e-3, 0.028
 
 
 class WholeFineTuning(FullFineTuning):
@@ -354,7 +354,7 @@ class WholeLoRA(WholeFineTuning):
 class WholeClassifier(Banking):
     """The first two layers of MiniLM, and only the tokens that occur."""
 
-    steps, batch, learning_rate, step_s, train_size = 250, 16, 1e-3, 0.1, 10_003
+    steps, batch, learning_rate, step_s, train_size = 250, 16, 5e-4, 0.15, 10_003
 
     @cached_property
     def _used(self) -> dict[int, int]:
