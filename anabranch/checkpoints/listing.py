@@ -39,9 +39,12 @@ def listed(place: Place, directory: str | Path | None = None) -> list[Listed]:
     if found and directory is not None:
         earlier = reading.earlier(directory, place, found[-1][2]["run"])
         found[:0] = sorted(earlier, key=lambda item: reading.rank(item[1], item[2]))
-    rows = [Listed(name, at.location(name), manifest["tokens"], _loss(at, name)) for at, name, manifest in found]
-    best = min((one for one in rows if one.loss is not None), key=lambda one: one.loss or 0.0, default=None)
-    return [one._replace(best=one is best) for one in rows]
+    results = [_evaluation(at, name) for at, name, _ in found]
+    best = min(((result[1], number) for number, result in enumerate(results) if result), default=(0.0, -1))[1]
+    return [
+        Listed(name, at.location(name), manifest["tokens"], result and result[0], number == best)
+        for number, ((at, name, manifest), result) in enumerate(zip(found, results, strict=True))
+    ]
 
 
 def list_checkpoints(where: str | Path) -> list[Listed]:
@@ -58,7 +61,7 @@ def list_checkpoints(where: str | Path) -> list[Listed]:
 
 
 def best_checkpoint(where: str | Path) -> Listed:
-    """Return the checkpoint with the lowest held-out loss. Raises `CheckpointError` if none was evaluated."""
+    """Return the checkpoint with the best evaluation. Raises `CheckpointError` if none was evaluated."""
     return best_of(list_checkpoints(where), str(where))
 
 
@@ -68,18 +71,22 @@ def best_of(checkpoints: list[Listed], where: str) -> Listed:
     return best
 
 
-def write_loss(place: Place, name: str, loss: float) -> None:
-    place.attach(name, EVALUATION, json.dumps({"heldout_loss": loss}).encode())
+def write_loss(place: Place, name: str, loss: float, score: float | None = None) -> None:
+    """A `score` ranks the checkpoint instead of its loss. Lower is better."""
+    evaluation = {"heldout_loss": loss} | ({} if score is None else {"score": score})
+    place.attach(name, EVALUATION, json.dumps(evaluation).encode())
 
 
-def _loss(place: Place, name: str) -> float | None:
+def _evaluation(place: Place, name: str) -> tuple[float, float] | None:
+    """Return the loss and the score."""
     try:
         with place.open(name, EVALUATION) as file:
             data = file.read()
     except FileNotFoundError:
         return None
     with suppress(ValueError, TypeError, LookupError, OverflowError, RecursionError):
-        if math.isfinite(loss := json.loads(data)["heldout_loss"]):
-            return float(loss)
-    log.warning("%s: %s is ignored, because it has no finite heldout_loss", place.location(name), EVALUATION)
+        stored = json.loads(data)
+        if math.isfinite(loss := stored["heldout_loss"]) and math.isfinite(score := stored.get("score", loss)):
+            return float(loss), float(score)
+    log.warning("%s: %s is ignored, because it has no finite heldout_loss or score", place.location(name), EVALUATION)
     return None

@@ -76,6 +76,8 @@ class Job:
         if self.model:
             _check_exists("--model", self.model)
             yield from {"task.name": task, "data.epochs": EPOCHS}.items()
+        if self.model and new:
+            yield "job.global_batch", True
         if self.lora:
             yield from {"task.options.lora": True, "task.options.lora_alpha": 2 * self.lora}.items()
             yield "task.options.learning_rate", LORA_RATE

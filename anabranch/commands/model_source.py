@@ -24,7 +24,7 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import no_such_run, read_run, read_view
 from anabranch.workers.member.connection import RunConnection
-from anabranch.workers.member.final_model import _fetch as fetch_fragment
+from anabranch.workers.member.final_model import fetch_fragment
 from anabranch.workers.member.log_lines import Waiting, part_of
 
 log = logging.getLogger("anabranch.export")

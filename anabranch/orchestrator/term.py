@@ -301,7 +301,9 @@ class Term:
                 case do.Checkpoint(command=command, last=last):
                     self._checkpoints.begin(command, last=last)
                 case do.Note(what="evaluated", details=details):
-                    self._checkpoints.score(details["tokens"], details["loss"])
+                    self._checkpoints.score(details["tokens"], details["loss"], details.get("score"))
+                case do.PublishBest():
+                    self._checkpoints.publish_best()
                 case do.Ended():
                     self._context.stopped.set()
 

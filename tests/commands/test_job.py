@@ -36,6 +36,8 @@ def test_three_options_define_a_fine_tune_with_an_end():
         "model": "owner/name", "data": "a.jsonl", "chat": True, "total_tokens": 0,
         "lora": True, "lora_r": 16, "lora_alpha": 32, "learning_rate": 2e-4,
     }  # fmt: skip
+    assert spec.job.global_batch
+    assert not Job("owner/name", "a.jsonl").settings(None, (), new=False).job.global_batch
     assert "chat" not in Job("owner/name", "a.txt").settings(None, (), new=True).task.options
 
 

@@ -94,7 +94,7 @@ SAYS = {  # the word after `anabranch`: what a command that ends has to print
 }
 PROGRAMS = {"anabranch": ["-m", "anabranch"], "python": [], "torchrun": ["-m", "torch.distributed.run"]}
 LEADERS = ("up", "orchestrator", "synchronizer")
-TRAINERS = ("worker", "python", "torchrun")
+TRAINERS = ("worker", "launch", "python", "torchrun")
 NEEDS_LEADER = ("workers", "drain", "status", "stop", "checkpoint", "set", "worker", "evaluator")
 
 
@@ -343,6 +343,8 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Path:
     goodput = (ROOT / "docs/goodput.md").read_text()
     [fleet] = [code for code in re.findall(r"```toml\n(.*?)```", goodput, re.DOTALL) if "fleet.toml" in code]
     (made / "fleet.toml").write_text(fleet)
+    script = "from tests.support.training.job_scripts import main\n"
+    (made / "train.py").write_text(script + """main("trainer", ".", "own", '{"epochs": 9999}')""")
     (made / "examples").symlink_to(ROOT / "examples")
     return made
 

@@ -33,7 +33,12 @@ class Release(NamedTuple):
     schema: int
 
 
-RELEASES = [Release("a6aec53", "0.1.0", 1), Release("2068a87", "0.1.0", 2), Release("3badb5e", "0.3.0", 3)]
+RELEASES = [
+    Release("a6aec53", "0.1.0", 1),
+    Release("2068a87", "0.1.0", 2),
+    Release("3badb5e", "0.3.0", 3),
+    Release("4597efd", "0.4.0", 4),
+]
 
 
 @pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.commit)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any
 
 from rich.console import Console, Group
@@ -52,9 +53,24 @@ def _standing(shown: dict[str, Any]) -> Text:
         f"\ntokens merged {quantity(shown['tokens'])} ({quantity(pace.get('merged_per_s'))}/s), "
         f"held-out loss {loss_text(heldout)}, rounds: {rounds}"
     )
+    if (done := shown.get("progress")) is not None:
+        text.append(f"\n{_progress_line(done, shown.get('job') or {}, pace.get('left_s'))}")
     for item in shown["open"]:
         text.append(f"\n  round {item['round']} of fragment {item['fragment']}: {item['waits_for'] or item['phase']}")
     return text
+
+
+def _progress_line(done: float, job: dict[str, Any], left_s: float | None) -> str:
+    parts = [f"progress {done:.0%}"]
+    if job.get("steps"):
+        parts.append(f"step {job['step']:,} of {job['steps']:,}")
+    if left_s and done < 1:
+        parts.append(f"{timedelta(seconds=round(left_s))} remaining")
+    if job.get("speedup"):
+        parts.append(f"about {job['speedup']:.1f}× as fast as the fastest worker alone")
+    if job.get("discount", 1) < 1:
+        parts.append(f"with {1 / job['discount']:.1f}× the passes, because the batch cannot be divided further")
+    return ", ".join(parts)
 
 
 def gone_lines(shown: dict[str, Any], most: int = 5) -> list[str]:

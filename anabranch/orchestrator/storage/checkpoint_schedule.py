@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
+from functools import partial
 
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.events import Event, Saved
 from anabranch.orchestrator.model.global_model import GlobalModel
+from anabranch.orchestrator.storage.best_model import publish_best
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, Snapshot
 from anabranch.spec import RunSpec
 
@@ -57,9 +59,24 @@ class CheckpointSchedule:
             needed = self._global_model.store.reading(snapshot.versions)
         self._track(self._context.spawn(self._save(snapshot, needed, command, last), "checkpoint"))
 
-    def score(self, tokens: int, loss: float) -> None:
+    def score(self, tokens: int, loss: float, score: float | None) -> None:
         if (checkpoints := self._context.checkpoints) is not None:
-            self._track(self._context.spawn(checkpoints.score(tokens, loss), "store a checkpoint's loss"))
+            self._afterwards(partial(checkpoints.score, tokens, loss, score), "store a checkpoint's loss")
+
+    def publish_best(self) -> None:
+        publish = partial(publish_best, self._context, self._global_model.store.blobs, self._events.put_nowait)
+        self._afterwards(publish, "publish the best checkpoint")
+
+    def _afterwards(self, work: Callable[[], Awaitable[None]], name: str) -> None:
+        """Begin work once the checkpoints and scores that are under way have been written."""
+        earlier = set(self._running)
+
+        async def wait_and_work() -> None:
+            if earlier:
+                await asyncio.wait(earlier)
+            await work()
+
+        self._track(self._context.spawn(wait_and_work(), name))
 
     def _track(self, task: asyncio.Task[None]) -> None:
         self._running.add(task)

@@ -187,20 +187,20 @@ class Checkpoints:
             found += [(place, name) for place, name, _ in reading.earlier(self._directory, self._place, self._run)]
         return next(((place, name) for place, name in found if place.location(name) == location), None)
 
-    async def score(self, tokens: int, loss: float) -> None:
+    async def score(self, tokens: int, loss: float, score: float | None = None) -> None:
         """Store the held-out loss of the newest checkpoint with these tokens, once that is written."""
         async with self._lock:
-            await in_daemon_thread(lambda: self._score(tokens, loss))
+            await in_daemon_thread(lambda: self._score(tokens, loss, score))
 
     async def refresh(self) -> None:
         async with self._lock:
             with suppress(OSError):  # The next checkpoint reports it.
                 self.listed = await in_daemon_thread(lambda: listing.listed(self._place))
 
-    def _score(self, tokens: int, loss: float) -> None:
+    def _score(self, tokens: int, loss: float, score: float | None) -> None:
         try:
             if names := [one.name for one in listing.listed(self._place) if one.tokens == tokens]:
-                listing.write_loss(self._place, names[-1], loss)
+                listing.write_loss(self._place, names[-1], loss, score)
                 self._prune()
         except OSError as error:
             log.warning("a held-out loss could not be stored in %s: %s", self._place.where, error)

@@ -40,7 +40,7 @@ def share(train: Callable[[], Any], trainer: Any) -> Any:
     )
     if callback is None or "_shared_loop" in vars(trainer):  # Both `launch` and the script may have asked.
         return train()
-    with callback, ExitStack() as stack:
+    with ExitStack() as stack, callback:
         replace(stack, trainer, "_shared_loop", _SharedLoop(trainer, callback, stack))
         return train()
 

@@ -79,7 +79,7 @@ def final_fragments(
 
     if left is not None and not _in_thread(partial(connected, partial(_await_merge, left, MERGE_SHARE * within_s))):
         log.warning("this worker's last contributions are not merged yet: loading the global model without them")
-    fetch = _fetch if published is None else partial(_fetch_published, published)
+    fetch = fetch_fragment if published is None else partial(_fetch_published, published)
     for fragment in layout.fragments:
         yield fragment.index, _in_thread(partial(connected, partial(fetch, fragment)))
 
@@ -98,7 +98,7 @@ async def _await_merge(life: Incarnation, within_s: float, connection: RunConnec
     return True
 
 
-async def _fetch(fragment: Fragment, connection: RunConnection) -> Float32:
+async def fetch_fragment(fragment: Fragment, connection: RunConnection) -> Float32:
     size, exact, keys = fragment.size, fragment.exact, connection.keys
     fields = [fragment_field(fragment.index), leaders_field("rest", fragment.index)]
     while True:

@@ -27,7 +27,9 @@ from anabranch.workers.tasks.named import BUILT_IN, load_task
 if TYPE_CHECKING:
     import torch
 
+    from anabranch.workers.job.task_job import TaskJob
     from anabranch.workers.participation import Participation
+    from anabranch.workers.session import Session
     from anabranch.workers.tasks.base import Task
 
 log = logging.getLogger("anabranch.worker")
@@ -90,10 +92,11 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
         )
         if size is not None:
             s.log({DATASET_SIZE: size})
-        source = _source(s, task, s.data_seed, batch, diary, own=options.own_data)
+        job = _global_batch(s, task, batch, options, diary)
+        source = job.batches() if job else _source(s, task, s.data_seed, batch, diary, own=options.own_data)
         if uses_standard_library(spec, options):
             source = _or_own_library(source, partial(_source, s, task, s.data_seed, batch, diary, own=True))
-        _train(s, task, model, optimizer, source, ending, diary, lambda: schedule.rate(s.settings, s.tokens))
+        _train(s, task, model, optimizer, source, ending, diary, partial(schedule.current, s, job))
         s.close(ending.reason or s.stopped or "done", drain_s=ending.left_s)
     if diary is not None:
         diary.close()
@@ -129,6 +132,28 @@ def _dataset_size(task: Task) -> int | None:
     except Exception as error:  # A custom task's `batches` may work on a machine where its `dataset` does not.
         log.warning("the dataset size is not reported: %s", error)
         return None
+
+
+def _global_batch(
+    session: Session, task: Task, batch: int, options: MemberOptions, diary: Diary | None
+) -> TaskJob | None:
+    """Share the task's batch with the other workers, if the run asks for that. `--batch` keeps a worker's own."""
+    from anabranch.workers.job.task_job import TaskJob
+    from anabranch.workers.tasks.base import SharedTask
+
+    if (
+        session.stopped
+        or options.own_data
+        or not isinstance(task, SharedTask)
+        or not session.settings.job.global_batch
+    ):
+        return None
+    if options.batch is None:
+        log.info("the batch of %d is divided among the workers by their speed (job.global_batch)", batch)
+    else:
+        log.warning("--batch %s: this worker's steps stay that size, outside the run's global batch", options.batch)
+    shards = task.dataset() if diary is None else Noted(task.dataset(), diary)
+    return TaskJob(session, shards, task.batch, None if options.batch is None else batch)
 
 
 def _source(

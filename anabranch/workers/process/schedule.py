@@ -11,7 +11,9 @@ from typing import Any
 import numpy as np
 
 from anabranch.spec import RunSpec
+from anabranch.workers.job.task_job import TaskJob
 from anabranch.workers.process.member_options import MemberOptions
+from anabranch.workers.session import Session
 from anabranch.workers.tasks.base import Recipe, SharedTask, Task
 from anabranch.workers.tasks.named import BUILT_IN, load_task
 
@@ -29,6 +31,12 @@ class Schedule:
         self._rate = self._build(spec)
         if options.own_data and spec.data.epochs:
             log.warning("with --own-data, this worker's training does not count toward data.epochs")
+
+    def current(self, session: Session, job: TaskJob | None) -> float:
+        """Return the rate of the next step. A job counts trained work, while merged tokens lag by a sync period."""
+        built_in = (self._options.task or self._initial.task.name) in BUILT_IN
+        tokens = round(job.epochs * self._epoch_tokens) if job is not None and built_in else session.tokens
+        return self.rate(session.settings, tokens)
 
     def rate(self, spec: RunSpec, tokens: int) -> float:
         """Return the learning rate after `tokens` merged tokens, under the settings `spec`."""

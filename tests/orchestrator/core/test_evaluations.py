@@ -136,3 +136,17 @@ def test_a_live_evaluator_is_not_reported_as_missing():
     assert "no evaluator" in [finding.kind for finding in diagnosis.findings(bench.state, bench.now)]
     bench.join("judge", role="evaluator")
     assert "no evaluator" not in [finding.kind for finding in diagnosis.findings(bench.state, bench.now)]
+
+
+@pytest.mark.parametrize("role", ["worker", "evaluator"])
+def test_losses_of_differently_quantized_models_are_not_mixed(role):
+    bench = fleet(a=0.25)
+    lease(bench, "a")
+    evaluate(bench, 10, 2.0)
+    bench.join("small", role=role, evaluates=True, quantization="4 bits")
+    lease(bench, "small")
+    bench.leave("a")
+    assert asked(bench, 20) is None
+    bench.join("same", role=role, evaluates=True)
+    lease(bench, "same")
+    assert asked(bench, 30) == "same"

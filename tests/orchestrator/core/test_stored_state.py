@@ -450,8 +450,8 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
     [
         (
             stored_state.STATE_NOT_STORED,
-            "spec nonce revision members init_given job_end init_reading orphaned due_at memory full unsaved draining "
-            "init_requests "
+            "spec nonce revision members init_given init_reading orphaned due_at memory full unsaved draining "
+            "init_requests job_end "
             "evaluating "
             "changed removed unmarked committing unmerged_since failure joiners",
         ),

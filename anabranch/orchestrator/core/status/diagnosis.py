@@ -13,7 +13,7 @@ from anabranch.orchestrator.core.rounds import eligibility, standstill
 from anabranch.orchestrator.core.state import Departed, Member, State
 from anabranch.orchestrator.core.status import data_findings, goodput
 from anabranch.orchestrator.core.status.findings import KINDS, Finding, several
-from anabranch.spec import SYNTHETIC
+from anabranch.spec import SYNTHETIC, TaskSpec
 
 PATIENCE_S = 60.0  # a first step may compile the model
 SAID_AFTER_S = 3.0  # delay before a wait is reported
@@ -48,6 +48,8 @@ def standing(state: State, now: float) -> Finding | None:
     """Return the finding that blocks the next version, if any."""
     if state.stopped:
         return Finding("stopped", "stopped", "restart the synchronizer to continue, or export the model")
+    if state.job is not None and state.job.stage == "trained":
+        return Finding("no data left", "the job is finished", "its workers load the final model; you can export it")
     if state.orphaned:
         return Finding(
             "lost run",
@@ -63,6 +65,8 @@ def standing(state: State, now: float) -> Finding | None:
             )
         else:
             says, remedy = "waiting for a first worker", "start one: anabranch worker URL"
+            if state.spec.task == TaskSpec():
+                remedy += ", or with your own script: anabranch launch URL -- python train.py"
         return Finding("no model yet", says, remedy)
     if state.paused and state.paused_for:
         return Finding("short pause", f"paused: {state.paused_for}", "the run resumes automatically")
@@ -83,7 +87,9 @@ def _lacks_workers(state: State, now: float) -> Finding | None:
     if not workers:
         if now - _left_at(state) <= SAID_AFTER_S:  # the next one may be about to come, or the run about to stop
             return None
-        return Finding("no worker", "no live worker", "start one: anabranch worker URL")
+        script = state.data is not None and state.data.in_order
+        command = "launch URL -- COMMAND" if script else "worker URL"
+        return Finding("no worker", "no live worker", f"start one: anabranch {command}")
     advancing = sum(
         eligibility.advances(member, state, now) or eligibility.waits_for_merge(member) for member in workers
     )
@@ -92,6 +98,8 @@ def _lacks_workers(state: State, now: float) -> Finding | None:
     if busy and advancing < (len(workers) if quorum == "all" else quorum):
         return Finding("short pause", "evaluating a checkpoint", "the run continues automatically")
     if not advancing and all(member.idle for member in workers):
+        if state.data is not None and state.data.in_order:
+            return Finding("short pause", "the workers wait for merges", "the run continues automatically")
         return Finding(
             "no data left",
             "no data left: data.epochs is reached",
@@ -420,13 +428,15 @@ def _no_checkpoint(state: State, now: float) -> Finding | None:
     return Finding(
         "no checkpoint",
         f"the last checkpoint was not written: {state.unsaved}",
-        "training continues; free disk space, or choose another location with --checkpoints",
+        "training continues; free disk space, or choose another location: anabranch checkpoint DIR --to FOLDER",
     )
 
 
 def _no_evaluator(state: State, now: float) -> Finding | None:
     if state.heldout or state.merges < EVALUATED or state.spec.task.name == SYNTHETIC:
         return None
+    if state.data is not None and state.data.in_order:
+        return None  # The scripts decide whether to evaluate.
     if any(member.live and not member.is_worker for member in state.members.values()):
         return None  # Its first evaluation may take a while.
     if state.spec.checkpoint.every_s is not None and evaluations.choose(state) is not None:

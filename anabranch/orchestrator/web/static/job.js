@@ -10,14 +10,15 @@ export function drawJob(s) {
   drawCheckpoints(s.checkpoints ?? [], s.export);
 }
 
-function drawFigures({ data, progress, pace, phase, tokens, learning_rate: rate, logged }) {
+function drawFigures({ data, job, progress, pace, phase, tokens, learning_rate: rate, logged }) {
   const done = progress ?? null;
   const epoch = data && Math.min(Math.floor(done === null ? data.done / data.ranges : done * data.epochs) + 1, data.epochs ?? Infinity);
   const left = phase === "stopped" || !pace.left_s ? "–" : duration(pace.left_s);
   const figures = [
     done === null ? ["Progress", count(tokens), `tokens${data ? `, epoch ${whole(epoch)}` : ""}`]
-      : ["Progress", percent(done), `epoch ${whole(epoch)} of ${whole(data.epochs)}`],
+      : ["Progress", percent(done), job?.steps ? `step ${whole(job.step)} of ${whole(job.steps)}` : `epoch ${whole(epoch)} of ${whole(data.epochs)}`],
     ["Time remaining", left, done === null ? "no end is known" : ""],
+    ...(job ? [["Speed-up", job.speedup ? `${job.speedup.toFixed(1)}×` : "–", speedupNote(job)]] : []),
     ["Learning rate", rate ? rate.toExponential(2) : "–", ""],
     ...Object.entries(logged ?? {}).map(([name, value]) => [name, loss(value), "mean over members"]),
   ];
@@ -25,6 +26,11 @@ function drawFigures({ data, progress, pace, phase, tokens, learning_rate: rate,
     () => make("div", {}, make("dt", { class: "isolate" }), make("dd"), make("dd", { class: "note" })), fill);
   $("progress").hidden = done === null;
   $("progress").value = done ?? 0;
+}
+
+function speedupNote({ discount }) {
+  const estimate = "estimated, over the fastest worker alone";
+  return discount < 1 ? `${estimate}; ${(1 / discount).toFixed(1)}× the passes` : estimate;
 }
 
 function drawSamples(samples) {

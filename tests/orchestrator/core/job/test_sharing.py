@@ -143,7 +143,7 @@ def test_the_run_stops_once_its_workers_have_left_and_serves_the_model_when_rest
     fleet.finish()
     engine = fleet.world.engine
     engine.elapse(5)
-    assert not engine.state.stopped
+    assert view(engine.state, engine.now)["phase"] == "the job is finished"
     fleet.world.leave(worker)
     engine.elapse(2)
     assert engine.state.stopped

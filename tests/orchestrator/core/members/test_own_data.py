@@ -7,6 +7,7 @@ import pytest
 from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.members.agreement import KNOWN
 from anabranch.orchestrator.core.status.findings import KINDS
+from anabranch.queue.protocol.messages import Capacity
 from tests.support.core.bench import TOKENS, note, notes
 from tests.support.core.crew import ALL, HONEST, MILLION, Crew, claim, finding
 from tests.support.core.crew import LIAR as ODD
@@ -137,3 +138,16 @@ def test_unequal_sites_that_disagree_are_given_the_command(size, weighting):
     assert remedy.endswith(f"anabranch set URL merge.weighting={weighting}")
     crew.command("set", "merge.weighting", weighting)
     assert "merge.weighting" not in finding(crew, "disagreeing workers").remedy
+
+
+@pytest.mark.parametrize(("weight", "quarantined"), [(0.05, False), (1.0, True)])
+def test_a_small_part_of_a_divided_batch_may_disagree(weight, quarantined):
+    crew = Crew()
+    crew.member(ODD).capacity = Capacity(least=1, most=8, grain=1)
+    crew.cosines[ODD] = -0.1
+    for _ in range(KNOWN // 2 + 1):
+        crew.member(ODD).weight = weight
+        for name in HONEST:
+            crew.member(name).weight = 1 / weight
+        crew.cycles(1)
+    assert bool(notes("set aside", crew.log)) == quarantined

@@ -1,0 +1,147 @@
+"""`anabranch.Job` in custom loops, against a real synchronizer."""
+
+import asyncio
+import re
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+import anabranch
+from anabranch.errors import DatasetMismatch, UsageError
+from tests.support.harness import bench
+from tests.support.training.sessions import equal, parameters, run_model, spec_of, tiny
+from tests.support.wait import wait_until
+
+
+def rows(count, offset=0):
+    return [(offset + number, torch.ones(4) * number / count) for number in range(count)]
+
+
+def train(url, loader, *, model=None, each=lambda job, session: None, after=lambda job: None, name=None, **options):
+    """Return the model, the job, and the examples of each step."""
+    model, steps = model or tiny(), []
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    with anabranch.join(url, model, optimizer, name=name) as session:
+        job = anabranch.Job(session, loader, **options)
+        for batches in job.steps():
+            for _, inputs in batches:
+                ((model(inputs) - 1).square().mean() / len(batches)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            steps.append([number for numbers, _ in batches for number in numbers.tolist()])
+            session.step(len(steps[-1]))
+            each(job, session)
+        after(job)
+    return model, job, steps
+
+
+async def test_the_loop_in_the_manual_trains_the_job_and_follows_its_schedule(run_url, run_name):
+    [code] = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[3] / "docs/launch.md").read_text(), re.DOTALL)
+    model = tiny()
+    optimizer = torch.optim.SGD(
+        [{"params": model[0].parameters(), "lr": 0.04}, {"params": model[2].parameters()}], 0.01
+    )
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    loader = DataLoader([(inputs, torch.ones(1)) for _, inputs in rows(10)], 4, shuffle=True)
+    async with bench(run_url, spec_of(run_name)) as run:
+        names = {"url": run.url, "criterion": torch.nn.functional.mse_loss, "anabranch": anabranch}
+        await asyncio.to_thread(eval, compile(code, "launch.md", "exec"), names | locals())
+        assert equal(parameters(model), run_model(run))
+        assert run.state.tokens == 30
+        await wait_until(lambda: run.state.stopped, "the run stops by itself")
+    assert scheduler.get_last_lr() == pytest.approx([0.04 * 0.9**9, 0.01 * 0.9**9])
+
+
+async def test_a_custom_batch_sampler_keeps_its_batches(run_url, run_name):
+    batches = [[0, 1, 2], [3], [4, 5], [6, 7, 8, 9], [10]]
+    async with bench(run_url, spec_of(run_name)) as run:
+        loader = DataLoader(rows(11), batch_sampler=batches)
+        _, job, steps = await asyncio.to_thread(train, run.url, loader, epochs=2, accumulation=2, divisible=True)
+    assert steps == [[0, 1, 2, 3], [4, 5, 6, 7, 8, 9], [10]] * 2
+    assert (job.step, job.finished) == (6, True)
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(rows(1000))
+
+
+async def both(run, first, second):
+    """Train two workers, of which neither gets beyond its first step before both have a part of the batch."""
+
+    def meet(job, session):
+        while len(run.state.job.batches) < 2 and job.step < 3:
+            session.skip()
+
+    return await asyncio.gather(*(asyncio.to_thread(train, run.url, each=meet, **one) for one in (first, second)))
+
+
+async def test_workers_take_disjoint_batches_of_a_stream(run_url, run_name):
+    options = {"loader": DataLoader(Stream(), 2), "steps": 100, "accumulation": 2}
+    async with bench(run_url, spec_of(run_name, job={"exact_epochs": True})) as run:
+        (one, _, first), (other, _, second) = await both(
+            run, options | {"model": tiny()}, options | {"model": tiny()}
+        )
+    assert sorted(number for step in first + second for number in step) == list(range(400))
+    assert first
+    assert second
+    assert equal(parameters(one), parameters(other))
+
+
+async def test_a_site_with_other_data_is_refused_unless_it_says_so(run_url, run_name):
+    ours, theirs = DataLoader(rows(40), 4), DataLoader(rows(40, offset=1000), 4)
+    async with bench(run_url, spec_of(run_name, job={"exact_epochs": True})) as run:
+        session = await asyncio.to_thread(anabranch.join, run.url, tiny(), name="first")
+        await asyncio.to_thread(anabranch.Job, session, ours, epochs=1)
+        with pytest.raises(DatasetMismatch, match="--own-data"):
+            await asyncio.to_thread(train, run.url, theirs, epochs=1)
+        await asyncio.to_thread(session.close, final_s=0)
+        _, _, steps = await asyncio.to_thread(train, run.url, theirs, epochs=1, own_data=True)
+    assert Counter(number for step in steps for number in step) == dict.fromkeys(range(1000, 1040), 1)
+
+
+async def test_a_worker_that_joins_a_stopped_run_after_its_job_gets_the_model(run_url, run_name):
+    loader = DataLoader(rows(12), 4)
+    async with bench(run_url, spec_of(run_name)) as run:
+        first, _, _ = await asyncio.to_thread(train, run.url, loader, epochs=1)
+        await wait_until(run.synchronizer.stopped.is_set, "the run has stopped")
+    late, job, steps = await asyncio.to_thread(train, run_url, loader, model=tiny(seed=5), epochs=1)
+    assert (steps, job.step, job.finished) == ([], 3, True)
+    assert equal(parameters(late), parameters(first))
+
+
+async def test_the_best_score_chooses_the_model_after_an_early_stop(run_url, run_name, tmp_path):
+    model, seen, loaded = tiny(), [], []
+
+    def evaluate(job, session):
+        with job.evaluation(len(seen) + 1) as report:
+            seen.append(parameters(model))
+            report(10 - len(seen), score=abs(len(seen) - 2))
+        if len(seen) == 4:
+            job.stop()
+
+    async with bench(run_url, spec_of(run_name), directory=tmp_path) as run:
+        options = {"model": model, "each": evaluate, "after": lambda job: loaded.append(job.load_best())}
+        _, job, steps = await asyncio.to_thread(train, run.url, DataLoader(rows(400), 4), epochs=1, **options)
+        assert [one.loss for one in run.synchronizer.checkpoints.listed if one.best] == [8]
+    assert (len(steps), loaded, job.finished) == (4, [True], True)
+    distances = [sum(abs(one[name] - value).sum() for name, value in parameters(model).items()) for one in seen]
+    assert distances.index(min(distances)) == 1
+
+
+@pytest.mark.parametrize(
+    ("loader", "options", "complaint"),
+    [
+        (DataLoader(rows(4)), {}, "exactly one"),
+        (DataLoader(rows(4)), {"epochs": 1, "steps": 1}, "exactly one"),
+        (DataLoader(rows(4)), {"epochs": 0}, "epochs"),
+        (DataLoader(Stream()), {"epochs": 1}, "has no length"),
+        (rows(4), {"epochs": 1}, "needs one torch DataLoader"),
+    ],
+)
+def test_a_job_without_a_length_or_a_loader_is_refused(loader, options, complaint):
+    with pytest.raises(UsageError, match=complaint):
+        anabranch.Job(None, loader, **options)

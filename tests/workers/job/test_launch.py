@@ -1,0 +1,171 @@
+"""Unchanged scripts under `anabranch launch`, as real processes of a real run."""
+
+import json
+import signal
+import subprocess
+import sys
+from collections import Counter
+from contextlib import ExitStack
+
+import psutil
+import pytest
+
+from tests.support.training import job_scripts
+from tests.support.training.job_scripts import EXAMPLES
+from tests.support.up import up
+from tests.support.wait import wait_until_sync
+
+LAUNCH = [sys.executable, "-m", "anabranch", "launch"]
+NOBODY = "redis://127.0.0.1:1/0?run=x"  # for programs that never join
+PATIENT = ["--set", "workers.heartbeat_s=3"]  # Starting interpreters keep both cores busy.
+LIMIT_S = 150
+
+
+class Workers:
+    def __init__(self, folder, stack):
+        self.folder, self._stack, self.processes = folder, stack, {}
+
+    def start(self, url, name, kind="trainer", before=(), **options):
+        script = [sys.executable, *before, job_scripts.__file__, kind, self.folder, name, json.dumps(options)]
+        log = self._stack.enter_context((self.folder / f"{name}.log").open("w"))
+        command = [*LAUNCH, url, "--name", name, "--", *script] if url else script
+        self.processes[name] = process = subprocess.Popen(command, stdout=log, stderr=log)
+        self._stack.callback(process.wait)
+        self._stack.callback(process.terminate)
+
+    def together(self, url, names, kind="trainer", **options):
+        for name in names:
+            self.start(url, name, kind, gate=str(self.folder / "go"), **options)
+        wait_until_sync(lambda: len(list(self.folder.glob("go.*"))) == len(names), "all have loaded", LIMIT_S)
+        (self.folder / "go").touch()
+
+    def log(self, name):
+        return (self.folder / f"{name}.log").read_text()
+
+    def result(self, name, rank=""):
+        assert self.processes[name].wait(LIMIT_S) == 0, self.log(name)
+        return json.loads((self.folder / f"{name}{rank}.json").read_text())
+
+    def steps(self, name):
+        path = self.folder / f"{name}.steps"
+        return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+
+    def examples(self, *names):
+        return Counter(number for name in names for step in self.steps(name) for number in step["examples"])
+
+
+@pytest.fixture
+def workers(tmp_path):
+    with ExitStack() as stack:
+        yield Workers(tmp_path, stack)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+def test_two_workers_cover_each_epoch_once_and_end_on_one_model(workers, tmp_path, kind):
+    arguments = {"eval_strategy": "epoch", "dataloader_num_workers": 1} if kind == "trainer" else {}
+    with up(tmp_path / "run", *PATIENT) as run:
+        workers.together(run.url, "ab", kind, example_s=0.03, arguments=arguments)
+        a, b = workers.result("a"), workers.result("b")
+        assert run.child.wait(LIMIT_S) == 0
+        assert "export with:" in run.child.stdout.read()
+    assert workers.examples("a", "b") == dict.fromkeys(range(EXAMPLES), 3)
+    assert min(workers.examples(name).total() for name in "ab") > 30
+    assert (a["weights"], a["step"], b["step"]) == (b["weights"], 39, 39)
+    assert a["loss"] < 1.5, "it begins above 4"
+    for name, result in (("a", a), ("b", b)):
+        rates = [step["rate"] for step in workers.steps(name)]
+        assert rates[-1] < 0.25 * 1e-2, "the schedule follows the job"
+        evaluated = [entry for entry in result["history"] if "eval_loss" in entry]
+        assert evaluated[-1]["step"] == 39
+        assert evaluated[-1]["eval_loss"] == pytest.approx(a["loss"], rel=1e-4), "the final model is evaluated"
+
+
+@pytest.mark.slow
+def test_one_launched_worker_trains_the_batches_and_rates_of_the_script_alone(workers, tmp_path):
+    with up(tmp_path / "run", *PATIENT) as run:
+        workers.start(None, "alone")
+        workers.start(run.url, "a")
+        alone, launched = workers.result("alone"), workers.result("a")
+    assert workers.steps("a") == workers.steps("alone")
+    assert [entry["step"] for entry in launched["history"]] == [entry["step"] for entry in alone["history"]]
+    assert launched["history"][0]["loss"] == pytest.approx(alone["history"][0]["loss"], rel=0.05)
+
+
+@pytest.mark.slow
+def test_a_killed_worker_and_a_restarted_host_lose_no_example(workers, tmp_path):
+    with up(tmp_path / "run", *PATIENT) as run:
+        workers.together(run.url, "ab", example_s=0.02, epochs=6)
+        wait_until_sync(lambda: min(len(workers.steps(name)) for name in "ab") > 10, "both train", LIMIT_S)
+        [program] = psutil.Process(workers.processes["b"].pid).children()
+        workers.processes["b"].kill()
+        assert run.end() == 0
+    with up(tmp_path / "run") as run:
+        assert workers.result("a")["step"] == 78
+    assert not program.is_running() or program.status() == psutil.STATUS_ZOMBIE
+    counts = workers.examples("a", "b")
+    assert min(counts[number] for number in range(EXAMPLES)) == 6
+    with up(tmp_path / "run") as run:
+        workers.start(run.url, "late", epochs=6)
+        assert workers.result("late")["weights"] == workers.result("a")["weights"]
+    assert workers.steps("late") == []
+
+
+@pytest.mark.slow
+def test_early_stopping_and_the_best_model_hold_for_the_whole_job(workers, tmp_path):
+    every = {"eval_strategy": "steps", "eval_steps": 5, "save_strategy": "steps", "save_steps": 5}
+    with up(tmp_path / "run", *PATIENT) as run:
+        workers.together(run.url, "ab", example_s=0.03, epochs=30, best=True, arguments=every)
+        a, b = workers.result("a"), workers.result("b")
+        assert run.child.wait(LIMIT_S) == 0
+        assert "best checkpoint:" in run.child.stdout.read()
+    losses = [entry["eval_loss"] for result in (a, b) for entry in result["history"] if "eval_loss" in entry]
+    assert a["weights"] == b["weights"]
+    assert max(a["step"], b["step"]) < 100
+    assert a["loss"] < 0.7 * losses[-1], workers.log("a")
+
+
+@pytest.mark.slow
+def test_the_ranks_of_torchrun_are_one_worker_of_the_job(workers, tmp_path):
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "2"]
+    with up(tmp_path / "run", *PATIENT) as run:
+        workers.start(run.url, "a", before=torchrun, batch=2, epochs=2, arguments={"eval_strategy": "epoch"})
+        first, second = workers.result("a", "0"), workers.result("a", "1")
+    assert workers.examples("a0", "a1") == dict.fromkeys(range(EXAMPLES), 2)
+    assert (first["weights"], first["step"]) == (second["weights"], 26)
+
+
+def launch(*program, **options):
+    return subprocess.run([*LAUNCH, NOBODY, "--", *program], capture_output=True, text=True, timeout=60, **options)
+
+
+def test_a_program_without_a_trainer_fails_clearly():
+    done = launch(sys.executable, "-c", "print('--name', 1)")
+    assert (done.returncode, done.stdout) == (2, "--name 1\n")
+    assert "started no Hugging Face or Lightning Trainer" in done.stderr
+
+
+def test_a_missing_program_is_named():
+    done = launch("no-such-program")
+    assert (done.returncode, "cannot start 'no-such-program'" in done.stderr) == (2, True)
+
+
+def test_the_exit_status_and_an_existing_sitecustomize_are_kept(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text("STATUS = 7\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    assert (
+        launch(sys.executable, "-c", "import sitecustomize; raise SystemExit(sitecustomize.STATUS)").returncode == 7
+    )
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGUSR1])
+def test_a_signal_reaches_the_program_and_its_death_is_passed_back(number):
+    program = (
+        f"import os, signal, time; signal.signal({number.value}, lambda *_: os.kill(os.getpid(), signal.SIGALRM)); "
+        "print(flush=True); time.sleep(60)"
+    )
+    command = [*LAUNCH, NOBODY, "--", sys.executable, "-c", program]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as process:
+        process.stdout.readline()
+        process.send_signal(number)
+        assert process.wait(60) == -signal.SIGALRM

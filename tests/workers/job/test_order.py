@@ -1,0 +1,88 @@
+"""Every worker reproduces the order of the script's sampler, and divides only what is safe."""
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, Sampler, WeightedRandomSampler
+
+from anabranch.errors import UsageError
+from anabranch.queue.protocol.messages import Recipe
+from anabranch.workers.job.order import BatchOrder
+from anabranch.workers.job.sources import DatasetSource
+from anabranch.workers.job.splitting import choose, rate_factor
+
+DATA = list(range(22))
+RECIPE = Recipe(steps=12, batch=4, epoch_steps=6)
+LOADERS = {
+    "shuffled": lambda: DataLoader(DATA, 4, shuffle=True),
+    "own generator": lambda: DataLoader(DATA, 4, shuffle=True, generator=torch.Generator()),
+    "distributed": lambda: DataLoader(DATA, 2, sampler=DistributedSampler(DATA, 2, 1, seed=torch.seed() % 99)),
+    "weighted": lambda: DataLoader(DATA, 4, sampler=WeightedRandomSampler([1.0] * 22, 22, replacement=False)),
+}
+
+
+@pytest.mark.parametrize("name", LOADERS)
+def test_machines_with_different_seeds_agree_on_each_epoch(name):
+    drawn = []
+    for seed in (1, 2):
+        torch.manual_seed(seed)
+        order, before = BatchOrder(LOADERS[name](), 1), torch.get_rng_state()
+        drawn.append(order.at(RECIPE, 7, np.arange(48)))
+        assert torch.equal(torch.get_rng_state(), before)
+    assert drawn[0] == drawn[1]
+    assert sorted(drawn[0][:22]) == sorted(drawn[0][22:]) == DATA
+    assert drawn[0][:22] != drawn[0][22:]
+
+
+def test_a_dropped_last_batch_stays_dropped():
+    order = BatchOrder(DataLoader(DATA, 4, drop_last=True), 1)
+    assert order.at(Recipe(steps=3, batch=8, epoch_steps=3), 0, np.arange(24)) == DATA[:20]
+
+
+class Unrepeatable(Sampler):
+    def __iter__(self):
+        return iter(np.random.default_rng().permutation(22).tolist())
+
+
+def test_samplers_that_cannot_be_shared_are_named(caplog):
+    order = BatchOrder(DataLoader(DATA, 4, sampler=Unrepeatable()), 1)
+    order.check(0, at_least=22)
+    assert "Unrepeatable cannot be reproduced" in caplog.text
+    with pytest.raises(UsageError, match="yields 22 items per epoch"):
+        order.check(0, at_least=41)
+
+
+def test_the_fingerprint_sees_labels_and_text_but_not_paths_or_augmentation():
+    class Noisy(list):
+        def __getitem__(self, place):
+            return {**super().__getitem__(place), "crop": torch.randint(99, (3,)), "pixels": np.random.rand(2)}
+
+    def fingerprint(label=1, text="a", path="/a/1.png"):
+        return BatchOrder(DataLoader(Noisy([{"label": label, "text": text, "path": path}] * 5)), 1).fingerprint()
+
+    assert fingerprint() == fingerprint(path="/b/1.png")
+    assert len({fingerprint(), fingerprint(label=2), fingerprint(text="b")}) == 3
+
+
+@pytest.mark.parametrize(
+    ("model", "micro", "setting", "divisible", "least"),
+    [
+        (torch.nn.Linear(1, 1), 32, "auto", True, 1),
+        (torch.nn.Linear(1, 1), 32, "auto", False, 32),
+        (torch.nn.Linear(1, 1), 32, "keep", True, 32),
+        (torch.nn.Linear(1, 1), 32, "divide", False, 1),
+        (torch.nn.BatchNorm1d(1), 32, "auto", True, 16),
+        (torch.nn.BatchNorm1d(1), 8, "auto", True, 8),
+    ],
+)
+def test_the_smallest_step(model, micro, setting, divisible, least):
+    loader = DataLoader(DATA, micro)
+    source = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None)
+    assert choose(source, 4 * micro, model, setting, divisible, whole_steps=False).least == least
+    assert choose(source, 4 * micro, model, setting, divisible, whole_steps=True).least == 4 * micro
+
+
+def test_only_plain_gradient_descent_gets_a_lower_rate_for_a_part_of_the_batch():
+    weights = [torch.nn.Parameter(torch.ones(1))]
+    assert [rate_factor(torch.optim.SGD(weights), part, 16) for part in (4, 16, 32)] == [0.5, 1, 1]
+    assert rate_factor(torch.optim.AdamW(weights), 4, 16) == 1
