@@ -59,7 +59,7 @@ def result(work: Path, name: str, process: Popen[bytes]) -> dict[str, float]:
 
 
 def merged_examples(run: live.Live) -> dict[str, int]:
-    """Count the examples that each incarnation contributed. A range that is leased again ends where the next began."""
+    """Count each incarnation's examples. A range that is leased again ends where its next lease begins."""
     counts, owners = Counter[str](), dict[int, str]()
     for event in run.tape("leased"):
         owner = f"{event['reason'].partition(':')[0]}, incarnation {event['incarnation']}"

@@ -212,17 +212,6 @@ class WideFineTuning(FullFineTuning):
     steps, batch, step_s, scored = 48, 1, 0.7, 64
 
 
-class LoRA(FullFineTuning):
-    """The same problems with adapters of rank 16 on all linear layers."""
-
-    name = "HuggingFaceTB/SmolLM2-135M"
-    steps, batch, learning_rate, step_s = 64, 1, 2e-4, 1.1
-    scored = 64
-
-    def model(self) -> nn.Module:
-        return _with_lora(super().model())
-
-
 class Banking(Workload):
     """All of MiniLM and a new head learn the 77 intents of BANKING77."""
 
@@ -348,7 +337,9 @@ class WholeLoRA(WholeFineTuning):
     learning_rate, step_s = 1e-3, 0.26
 
     def model(self) -> nn.Module:
-        return _with_lora(super().model())
+        from peft import LoraConfig, inject_adapter_in_model
+
+        return inject_adapter_in_model(LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"), super().model())
 
 
 class WholeClassifier(Banking):
@@ -378,12 +369,6 @@ def _renumbered(tokens: Iterable[int]) -> dict[int, int]:
     return {token: number for number, token in enumerate(sorted({0, *tokens}))}
 
 
-def _with_lora(model: nn.Module) -> nn.Module:
-    from peft import LoraConfig, inject_adapter_in_model
-
-    return inject_adapter_in_model(LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"), model)
-
-
 WORKLOADS: dict[str, Callable[[Folders], Workload]] = {
     "gpt": ByteGPT,
     "gpt-muon": partial(ByteGPT, optimizer="muon"),
@@ -391,9 +376,7 @@ WORKLOADS: dict[str, Callable[[Folders], Workload]] = {
     "gpt-small": SmallGPT,
     "gpt-wide": partial(WideGPT, learning_rate=1e-3),
     "experts": Experts,
-    "full": FullFineTuning,
     "full-70m": WideFineTuning,
-    "lora": LoRA,
     "banking": Banking,
     "job-full": WholeFineTuning,
     "job-lora": WholeLoRA,

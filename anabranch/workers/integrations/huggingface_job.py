@@ -86,7 +86,6 @@ class _SharedLoop:
     def __init__(self, trainer: Any, callback: Any, stack: ExitStack) -> None:
         self._trainer, self._callback, self._stack = trainer, callback, stack
         self._loader: Any = None
-        self._epochs = 0
         self._batches: list[Any] | None = None  # of the next step
         self._adjusting = stack.enter_context(ExitStack())
         self._due: int | None = None  # the step at which the pending evaluation was scheduled
@@ -113,13 +112,12 @@ class _SharedLoop:
 
     def _set_initial_training_values(self, original: Callable[..., Any], args: Any, loader: Any, *more: Any) -> Any:
         values = list(original(args, self._loader, *more))
-        self._epochs = values[0]
-        values[0], values[1], values[5] = ENDLESS, ENDLESS, len(loader)  # epochs, their steps and their micro-batches
+        values[1], values[5] = ENDLESS, len(loader)  # steps and micro-batches per epoch
         return tuple(values)
 
     def _on_train_begin(self, original: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
         trainer, callback = self._trainer, self._callback
-        trainer.callback_handler.train_dataloader, state.num_train_epochs = self._loader, self._epochs
+        trainer.callback_handler.train_dataloader = self._loader
         control = original(args, state, control)
         if callback._may_reseed:
             data_order.reseed_globals(callback.session.data_seed)

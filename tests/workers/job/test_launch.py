@@ -61,6 +61,7 @@ def workers(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
 def test_two_workers_cover_each_epoch_once_and_end_on_one_model(workers, tmp_path, kind):
     arguments = {"eval_strategy": "epoch", "dataloader_num_workers": 1} if kind == "trainer" else {}
@@ -82,6 +83,7 @@ def test_two_workers_cover_each_epoch_once_and_end_on_one_model(workers, tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 def test_one_launched_worker_trains_the_batches_and_rates_of_the_script_alone(workers, tmp_path):
     with up(tmp_path / "run", *PATIENT) as run:
         workers.start(None, "alone")
@@ -93,6 +95,7 @@ def test_one_launched_worker_trains_the_batches_and_rates_of_the_script_alone(wo
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 def test_a_killed_worker_and_a_restarted_host_lose_no_example(workers, tmp_path):
     with up(tmp_path / "run", *PATIENT) as run:
         workers.together(run.url, "ab", example_s=0.02, epochs=6)
@@ -112,6 +115,7 @@ def test_a_killed_worker_and_a_restarted_host_lose_no_example(workers, tmp_path)
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 def test_early_stopping_and_the_best_model_hold_for_the_whole_job(workers, tmp_path):
     every = {"eval_strategy": "steps", "eval_steps": 5, "save_strategy": "steps", "save_steps": 5}
     with up(tmp_path / "run", *PATIENT) as run:
@@ -126,6 +130,7 @@ def test_early_stopping_and_the_best_model_hold_for_the_whole_job(workers, tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 def test_the_ranks_of_torchrun_are_one_worker_of_the_job(workers, tmp_path):
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "2"]
     with up(tmp_path / "run", *PATIENT) as run:
