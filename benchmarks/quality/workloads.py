@@ -304,7 +304,7 @@ class WholeCNN(Fashion):
 
 
 class WholeGPT(ByteGPT):
-    steps, batch, learning_rate, step_s = 400, 8, 2.5e-3, 0.028
+    steps, batch, step_s = 400, 8, 0.028
 
 
 class WholeFineTuning(FullFineTuning):
@@ -382,7 +382,7 @@ WORKLOADS: dict[str, Callable[[Folders], Workload]] = {
     "job-lora": WholeLoRA,
     "job-classifier": WholeClassifier,
     "job-cnn": WholeCNN,
-    "job-gpt": WholeGPT,
+    "job-gpt": partial(WholeGPT, learning_rate=2.5e-3),
     "cnn": Fashion,
     "cnn-two-classes": partial(Fashion, split=lambda labels: labels % 5),
     "cnn-unique-class": partial(Fashion, split=lambda y: torch.where(y == 9, 4, torch.arange(len(y)) % 4)),
