@@ -58,7 +58,9 @@ call = st.builds(
     distant=numbers,
 )
 items = st.integers(1, 2**31)
-recipe = st.builds(messages.Recipe, steps=items, batch=items, epoch_steps=count, start=count, seed=count)
+recipe = st.builds(
+    messages.Recipe, steps=st.integers(9, 2**12), batch=items, epoch_steps=count, start=st.integers(0, 9), seed=count
+)
 capacity = st.builds(
     messages.Capacity, least=items, most=items, grain=items, items_per_s=seconds, alone_per_s=seconds
 )

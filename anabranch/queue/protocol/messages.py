@@ -13,10 +13,10 @@ The stored state that members read consists of messages too. Tensors are sent as
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any, ClassVar, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
 
 import msgpack
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from anabranch._version import VERSION
 from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
@@ -136,6 +136,12 @@ class Recipe(_Body):
     epoch_steps: Count = 0  # 0 for a stream
     start: Count = 0  # the step at which the first worker resumed from its own checkpoint
     seed: Count = 0  # of the data order
+
+    @model_validator(mode="after")
+    def _fits_a_lease(self) -> Self:
+        if self.steps * self.batch > 2**44 or self.start > self.steps:
+            raise ValueError("expected at most 2⁴⁴ items, and a start within the job")
+        return self
 
 
 class Capacity(_Body):

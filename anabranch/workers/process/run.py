@@ -149,7 +149,7 @@ def _global_batch(
     ):
         return None
     if options.batch is None:
-        log.info("the batch of %d is divided among the workers by their speed (job.global_batch)", batch)
+        log.info("the batch of %d is divided among the workers by their speed (job.global_batch)", task.batch)
     else:
         log.warning("--batch %s: this worker's steps stay that size, outside the run's global batch", options.batch)
     shards = task.dataset() if diary is None else Noted(task.dataset(), diary)

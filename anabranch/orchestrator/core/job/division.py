@@ -12,13 +12,15 @@ from statistics import fmean
 from anabranch.queue.protocol.messages import Capacity
 
 TOLERATED = 1.3  # Rounding makes the fleet's batch up to this much larger, which needs no extra passes.
+LEAST_DISCOUNT = 0.05  # keeps a job finite, whatever its workers report
+SLOWEST = 1e-9  # items per second
 STICKY = 0.7  # grains by which the ideal part must differ before a part changes, since speeds are noisy
 
 
 def shares(workers: Mapping[int, Capacity]) -> dict[int, float]:
     """Return each worker's share of the fleet's speed. A worker without a measurement counts as average."""
     usual = fmean([one.items_per_s for one in workers.values() if one.items_per_s] or [1.0])
-    speeds = {number: one.items_per_s or usual for number, one in workers.items()}
+    speeds = {number: max(SLOWEST, one.items_per_s or usual) for number, one in workers.items()}
     total = sum(speeds.values())
     return {number: speed / total for number, speed in speeds.items()}
 
@@ -44,4 +46,4 @@ def oversize(batch: int, workers: Mapping[int, Capacity], parts: Mapping[int, in
 
 
 def discount(oversize: float) -> float:
-    return 1.0 if oversize <= TOLERATED else round(oversize**-0.5, 2)
+    return 1.0 if oversize <= TOLERATED else max(LEAST_DISCOUNT, round(oversize**-0.5, 2))

@@ -26,7 +26,7 @@ LINGER_S = 1800.0  # for the workers' last evaluation and download
 def reported(state: State, event: Heard, report: JobReport) -> Iterator[Instruction]:
     yield Consume("job report read", event.sender, (event.entry,))
     member = yield from outcomes.speaker(state, report.incarnation, event.sender)
-    if member is None or (job := state.job) is None or not job.recipe.steps:
+    if member is None or member.capacity is None or (job := state.job) is None or not job.recipe.steps:
         return
     match report.what:
         case "evaluating":

@@ -8,6 +8,7 @@ leased once, apart from the work of dead workers.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 
 from anabranch.orchestrator.core.instructions import Instruction, Note, Tell
 from anabranch.orchestrator.core.job import division
@@ -17,6 +18,7 @@ from anabranch.queue.protocol.messages import Capacity, JobStatus, RangeRequest,
 RANGES = 1024  # per job, up to twice as many; a range has a whole number of the recipe's steps
 AHEAD_SHARE = 1 / 16  # of a worker's remaining work that it may hold, so that all workers end together
 AHEAD_STEPS, AHEAD_S = 2, 0.5  # It may always hold this much, to hide the time that a request takes.
+MOST_WORKERS = 2048  # as many as one announcement can list; later ones wait for a place
 RESOLUTION = 4096  # announcements per job that only report progress, at most
 
 
@@ -48,7 +50,8 @@ def admit(state: State, data: DataQueue, member: Member, request: RangeRequest) 
 
 
 def workers(state: State) -> dict[int, Capacity]:
-    return {n: m.capacity for n, m in state.members.items() if m.capacity is not None and m.live and not m.leave}
+    live = ((n, m.capacity) for n, m in state.members.items() if m.capacity is not None and m.live and not m.leave)
+    return dict(islice(live, MOST_WORKERS))
 
 
 def length(state: State, job: Job) -> int | None:
@@ -132,4 +135,4 @@ def speedup(state: State, job: Job) -> float | None:
     """Estimate how many times sooner the live workers finish than the fastest of them would alone."""
     fleet = workers(state).values()
     alone = max((one.alone_per_s for one in fleet), default=0.0)
-    return job.discount * sum(one.items_per_s for one in fleet) / alone if alone else None
+    return job.discount * sum(one.items_per_s for one in fleet) / alone if alone > division.SLOWEST else None

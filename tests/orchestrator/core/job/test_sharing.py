@@ -6,9 +6,9 @@ from itertools import pairwise
 import pytest
 
 from anabranch.orchestrator.core import stored_state
-from anabranch.orchestrator.core.job import division
+from anabranch.orchestrator.core.job import division, progress
 from anabranch.orchestrator.core.status.view import view
-from anabranch.queue.protocol.messages import Capacity
+from anabranch.queue.protocol.messages import Capacity, Recipe
 from tests.support.core.job_fleet import Fleet
 
 
@@ -169,3 +169,18 @@ def test_noisy_speeds_do_not_change_the_parts():
 
     assert division.divide(8, workers(4.6, 3.4), {0: 4, 1: 4}) == {0: 4, 1: 4}
     assert division.divide(8, workers(5.0, 3.0), {0: 4, 1: 4}) == {0: 5, 1: 3}
+
+
+def test_extreme_reports_leave_the_job_finite():
+    fleet = Fleet()
+    fleet.join("a")
+    fleet.join("odd")
+    fleet.world.engine.elapse(2)
+    state = fleet.world.state
+    state.members[1].capacity = Capacity(least=2**31, most=2**31, grain=2**31, items_per_s=1e15, alone_per_s=5e-324)
+    state.members[2].capacity = Capacity(least=1, most=1, grain=1, items_per_s=5e-324)
+    *_, told = progress.announce(state, state.job)
+    assert max(told.message.gains) < 1e30
+    assert view(state, 2)["job"]["discount"] == division.LEAST_DISCOUNT
+    with pytest.raises(ValueError, match="a start within the job"):
+        Recipe(steps=1, batch=1, start=2**53)
