@@ -159,7 +159,7 @@ async def last_id(redis: Redis, stream: str) -> bytes:
 def setting(spec: RunSpec, key: str, value: Any) -> tuple[str, Any]:
     """Validate a `set` command and convert it to its wire form. Raises `SpecError`."""
     spec.changed(key, value)
-    if key == "rounds.adaptive":  # the wire format has no booleans, so express it through H
+    if key == "rounds.adaptive":  # Schemas before 5 have no booleans, so express it through H.
         return "rounds.inner_steps", AUTO if value else spec.rounds.inner_steps
     return key, value
 

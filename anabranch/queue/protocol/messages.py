@@ -516,7 +516,7 @@ class Setting(Message):
 
     type = "set"
     key: Label
-    value: int | float | str | list[float] | None
+    value: bool | int | float | str | list[float] | None
 
 
 class Pause(Message):
@@ -578,7 +578,7 @@ class Command(Message):
     id: Annotated[str, Field(pattern=r"^[0-9a-f]{8,64}$")]
     action: Action
     key: Label = ""
-    value: int | float | str | list[float] | None = None
+    value: bool | int | float | str | list[float] | None = None
     by: Label = ""
 
 

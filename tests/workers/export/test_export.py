@@ -19,7 +19,9 @@ import transformers
 from safetensors.numpy import load_file
 from typer.testing import CliRunner
 
-from anabranch.cli import app, models
+from anabranch.checkpoints.listing import Listed
+from anabranch.cli import app
+from anabranch.commands import model_source
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.export.model_folder import CONFIG, INDEX, WEIGHTS, ExportOptions, _as_saved, export_checkpoint
@@ -513,10 +515,8 @@ async def test_a_merged_tied_model_keeps_its_logits_and_stops_after_its_turn(tmp
 
 @pytest.mark.parametrize("leader", [True, False])
 async def test_only_a_live_run_is_asked_for_a_checkpoint(tmp_path, monkeypatch, leader):
-    monkeypatch.setattr(models, "running_url", str)
-    monkeypatch.setattr(
-        "anabranch.commands.operate.status", AsyncMock(return_value={"leader": leader, "phase": "training"})
-    )
-    monkeypatch.setattr("anabranch.commands.operate.obeyed", obeyed := AsyncMock())
-    await models._checkpoint_if_live(str(tmp_path))
-    assert [call.args[1] for call in obeyed.await_args_list] == ["checkpoint"] * leader
+    monkeypatch.setattr(model_source, "status", AsyncMock(return_value={"leader": leader, "phase": "training"}))
+    monkeypatch.setattr(model_source, "_checkpoint", asked := AsyncMock(return_value="new"))
+    monkeypatch.setattr(model_source, "list_checkpoints", lambda _: [Listed("1", "new", 1, None)])
+    assert await model_source.current("url", str(tmp_path), tmp_path) == str(tmp_path)
+    assert asked.await_count == leader

@@ -207,7 +207,7 @@ def test_who_joins_says_everything_of_itself() -> None:
     said = registration.Registration(connection, RunRecord(spec, None), identity, layout)._request
     assert said.model_dump(exclude={"nonce"}) == {
         "name": "w", "label": "A100", "role": "evaluator", "layout_hash": layout.hash, "can_init": False,
-        "device": "cuda", "release": VERSION, "task": "x" * 200, "evaluates": False,
+        "device": "cuda", "release": VERSION, "task": "x" * 200, "evaluates": False, "quantization": "",
     }  # fmt: skip
 
 

@@ -88,7 +88,7 @@ def test_a_picture_has_every_figure(bench: Bench) -> None:
             },
         ],
         "departed": [], "earlier": [], "live": 2, "participating": 2, "heldout": [[100, 2.25]], "data": None,
-        "progress": None, "samples": [], "learning_rate": None, "logged": {"accuracy": 0.5},
+        "progress": None, "job": None, "samples": [], "learning_rate": None, "logged": {"accuracy": 0.5},
         "goodput": shown["goodput"], "memory": 0.0, "bytes_sent": 400,
     }  # fmt: skip
 
