@@ -381,3 +381,13 @@ async def test_the_log_says_now_and_then_how_it_goes_and_what_is_wrong_again_aft
     lines = [(at, message) for at, message in said if message.startswith("·")]
     assert [at for at, _ in lines] == [0, 15, 30, 40, 55, 70, 85, 100, 115, 130, 145]
     assert lines[3][1] == "· paused: held-out loss 2.250, 40k tokens merged, 9 rounds, 1 abandoned, 3 live workers"
+
+
+def test_the_status_of_a_job_has_its_progress_time_and_gain(picture: dict[str, Any]) -> None:
+    console, out = printed(200)
+    job = {"step": 375, "steps": 1500, "speedup": 1.58, "discount": 0.625}
+    print_status(console, {**picture, "progress": 0.25, "job": job, "pace": {"left_s": 3725.2}})
+    assert (
+        "progress 25%, step 375 of 1,500, 1:02:05 remaining, about 1.6× as fast as the fastest worker alone, with "
+        "1.6× the passes"
+    ) in out.getvalue()
