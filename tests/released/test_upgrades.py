@@ -145,4 +145,5 @@ async def test_an_old_worker_joins_a_new_run_or_learns_which_release_it_needs(re
             await run.reach(2)
         else:
             await worker.exits(2)
-            await worker.logs(f"(anabranch {VERSION}), this is anabranch {release.version}")
+            conjunction = "but " if release.schema >= 4 else ""
+            await worker.logs(f"(anabranch {VERSION}), {conjunction}this is anabranch {release.version}")
