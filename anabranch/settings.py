@@ -18,6 +18,7 @@ from typing import Any
 from anabranch._util.toml_files import TomlFile
 from anabranch._util.values import unquoted
 from anabranch.errors import SpecError
+from anabranch.merge.names import COARSE
 from anabranch.spec import RunSpec, parse_spec
 
 log = logging.getLogger("anabranch")
@@ -54,8 +55,15 @@ def load_spec(
 
 
 def changed(spec: RunSpec, overrides: Iterable[str]) -> RunSpec:
-    """Apply `section.key=value` overrides, including those of immutable settings."""
-    return _with(spec.model_dump(mode="json"), [("", *_override(item)) for item in overrides])
+    """Apply `section.key=value` overrides, including those of immutable settings. As with `--set`, an override also
+    decides the settings whose defaults follow from it."""
+    data, typed = spec.model_dump(mode="json"), [("", *_override(item)) for item in overrides]
+    values = {key: parse_value(text) for _, key, text in typed}
+    if "rounds.inner_steps" in values or values.get("rounds.later_inner_steps") is not None:
+        del data["rounds"]["adaptive"]
+    if "workers.adoption" in values and spec.workers.codec in COARSE:
+        del data["workers"]["codec"]
+    return _with(data, typed)
 
 
 def from_environment(environment: Mapping[str, str] | None = None) -> list[tuple[str, str, str]]:

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from anabranch.errors import SpecError
-from anabranch.settings import load_spec, parse_value
+from anabranch.settings import changed, load_spec, parse_value
 from anabranch.spec import MUTABLE, RunSpec, parse_spec
 
 
@@ -436,3 +436,24 @@ def test_a_change_to_nonsense_is_refused(value: object) -> None:
 )
 def test_embeddings_are_told_by_their_names(tensor: str, embedding: bool) -> None:
     assert RunSpec().merge.is_embedding(tensor) == embedding
+
+
+@pytest.mark.parametrize(
+    "override",
+    [
+        "rounds.inner_steps=512",
+        "rounds.inner_steps=auto",
+        "rounds.later_inner_steps=64",
+        "rounds.later_inner_steps=none",
+        "workers.adoption=overwrite",
+        "workers.adoption=rebase",
+    ],
+)
+def test_a_swept_setting_means_the_same_as_one_given_at_the_start(override: str) -> None:
+    assert changed(RunSpec(), [override]).flat() == load_spec(overrides=[override], environment={}).flat()
+
+
+def test_a_sweep_returns_from_a_fixed_to_an_adaptive_interval() -> None:
+    fixed = changed(RunSpec(), ["rounds.inner_steps=512"])
+    assert not fixed.rounds.adaptive
+    assert changed(fixed, ["rounds.inner_steps=auto"]).rounds.adaptive
