@@ -92,7 +92,15 @@ _SINCE: dict[str, int] = {
 _NEWEST = max(_SINCE.values())
 
 #: Defaults of earlier releases, which still apply to runs that were created with them.
-FORMER_DEFAULTS: dict[str, Any] = {"workers.codec": "bf16", "workers.broadcast": "bf16", "merge.matrix": "orthogonal"}
+FORMER_DEFAULTS: dict[str, Any] = {
+    "workers.codec": "bf16",
+    "workers.broadcast": "bf16",
+    "merge.matrix": "orthogonal",
+    "merge.weighting": "tokens",
+}
+
+#: Stands for `merge.weighting = "auto"` beside a definition in an older schema, whose readers reject that value.
+AUTO_WEIGHTING = "merge.weighting.auto"
 
 #: Settings whose defaults adapt to the model's size. An explicit value is applied exactly (`RunSpec.pinned`).
 ELASTIC = ("checkpoint.every_s", "limits.superseded_ttl_s")
@@ -191,9 +199,13 @@ class MergeSpec(Section):
     embedding: Rule = "radial"
     embedding_tensors: tuple[str, ...] = ("*embed*", "*emb.weight", "*wte*", "*wpe*")  # shell-style patterns
     buffers: tuple[str, ...] | None = None  # name patterns of synchronized buffers; None: see `carries`
-    weighting: Literal["tokens", "equal", "dataset"] = "tokens"  # what sets a contribution's weight in a merge
+    weighting: Literal["auto", "tokens", "equal", "dataset"] = "auto"  # "auto": see `core/rounds/weighting.py`
     outer_lr: Annotated[float, Field(gt=0, le=10)] = 1.0
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
+
+    @property
+    def by_tokens(self) -> bool:
+        return self.weighting in (AUTO, "tokens")
 
     def is_embedding(self, tensor: str) -> bool:
         """Classify by name only, so that workers and the torch-free synchronizer agree."""
@@ -404,6 +416,8 @@ class RunSpec(Section):
         """List explicit mutable settings that differ from the running run `stored` and will not be `applied`."""
         keys = (MUTABLE | SCHEDULE) - {"rounds.adaptive", *applied}  # `adaptive` is derived from other settings
         ours, theirs = self.explicit(), stored.flat()
+        if self.merge.weighting == AUTO and not stored.merge.by_tokens:  # The run has made the choice.
+            keys -= {"merge.weighting"}
         different = [key for key in sorted(keys & ours.keys()) if ours[key] != theirs.get(key)]
         return [f"{key} = {ours[key]!r} (the run has {theirs.get(key)!r})" for key in different]
 
@@ -448,6 +462,8 @@ class RunSpec(Section):
     def to_wire(self, schema: int) -> dict[str, Any]:
         """Serialize for a message schema. Older readers reject keys that they do not know."""
         data = self.model_dump(mode="json")
+        if schema < 5 and self.merge.weighting == AUTO:
+            data["merge"]["weighting"] = "tokens"
         for key, since in _SINCE.items():
             if schema < since:
                 section, _, field = key.partition(".")
@@ -467,7 +483,11 @@ class RunSpec(Section):
 
     def newer_than(self, schema: int) -> dict[str, Any]:
         """The mutable settings that `to_wire` leaves out, by key."""
-        return {key: value for key, value in self.mutable().items() if _SINCE.get(key, 1) > schema}
+        newer = {key: value for key, value in self.mutable().items() if _SINCE.get(key, 1) > schema}
+        if schema < 5 and self.merge.weighting == AUTO:
+            newer.pop("merge.weighting", None)
+            newer[AUTO_WEIGHTING] = True
+        return newer
 
     def to_toml(self) -> str:
         """Format the effective settings as `run.toml` (`--print-config`)."""
@@ -548,6 +568,12 @@ def check_mutable(key: str, value: object, schema: int = _NEWEST) -> None:
 
 
 Place = Callable[[Sequence[str | int]], str]  # maps a key to its source (file and line, or variable), or to ""
+
+
+def parse_stored(data: Mapping[str, Any]) -> RunSpec:
+    """Validate the definition of an existing run. Runs from before `merge.weighting` keep their token weights."""
+    merge = data.get("merge", {})
+    return parse_spec({**data, "merge": {"weighting": "tokens", **merge}} if isinstance(merge, Mapping) else data)
 
 
 def parse_spec(data: Mapping[str, Any], place: Place = lambda key: "") -> RunSpec:

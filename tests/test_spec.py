@@ -10,8 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from anabranch.errors import SpecError
+from anabranch.queue.protocol.messages import unpack
+from anabranch.queue.protocol.records import RunRecord
 from anabranch.settings import changed, load_spec, parse_value
-from anabranch.spec import MUTABLE, RunSpec, parse_spec
+from anabranch.spec import MUTABLE, RunSpec, parse_spec, parse_stored
 
 
 @pytest.mark.parametrize(
@@ -391,6 +393,7 @@ def test_members_of_an_older_schema_are_told_what_they_know():
     told = spec.model_dump(mode="json")
     assert spec.to_wire(5) == told
     del told["job"]
+    told["merge"]["weighting"] = "tokens"
     assert spec.to_wire(4) == told
     del told["evaluation"]
     assert spec.to_wire(3) == told
@@ -457,3 +460,23 @@ def test_a_sweep_returns_from_a_fixed_to_an_adaptive_interval() -> None:
     fixed = changed(RunSpec(), ["rounds.inner_steps=512"])
     assert not fixed.rounds.adaptive
     assert changed(fixed, ["rounds.inner_steps=auto"]).rounds.adaptive
+
+
+@pytest.mark.parametrize("schema", [3, 4, 5])
+@pytest.mark.parametrize("weighting", ["auto", "tokens", "equal"])
+def test_the_weighting_is_stored_in_a_form_that_the_schema_knows(schema: int, weighting: str) -> None:
+    packed = RunRecord(RunSpec().changed("merge.weighting", weighting), None, schema).pack()
+    assert RunRecord.unpack(packed).spec.merge.weighting == weighting
+    stored = unpack(packed)
+    assert schema == 5 or "auto" not in (stored["spec"]["merge"]["weighting"], stored["newer"].get("merge.weighting"))
+
+
+def test_a_run_from_before_the_weighting_keeps_token_weights() -> None:
+    stored = parse_stored(RunSpec().to_wire(2))
+    assert stored.merge.weighting == RunSpec().as_before(stored).merge.weighting == "tokens"
+
+
+def test_a_printed_definition_does_not_contradict_the_weighting_that_the_run_chose() -> None:
+    printed = parse_spec({"merge": {"weighting": "auto"}})
+    assert not printed.overruled(RunSpec().changed("merge.weighting", "equal"))
+    assert printed.overruled(RunSpec().changed("merge.weighting", "tokens"))

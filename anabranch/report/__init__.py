@@ -21,7 +21,7 @@ from anabranch.orchestrator.storage.loading import state_of
 from anabranch.orchestrator.web.answers import to_json
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import unpack
-from anabranch.spec import parse_spec
+from anabranch.spec import parse_stored
 
 EVENTS_SHOWN = 300  # per run, excluding routine events
 STORM = ("calm", "storm")  # the two runs of `anabranch chaos`
@@ -51,7 +51,7 @@ def _recorded(folder: Path, title: str) -> dict[str, Any]:
         checkpoint = read_checkpoint(folder, momenta=False)
     except CheckpointError as error:
         raise UsageError(f"{error}; `anabranch checkpoint` writes one for a live run") from None
-    state, history = state_of(checkpoint, parse_spec(checkpoint.manifest["spec"]))
+    state, history = state_of(checkpoint, parse_stored(checkpoint.manifest["spec"]))
     shown = view(state, saved_at(unpack(checkpoint.state)["core"]))
     shown["ledger"] = ledger_rows(shown)
     return _told(title, shown, history, events)

@@ -60,10 +60,11 @@ def skew() -> Comparison:
     for name, trial in splits.items():
         rows[f"{name}: FedAvg"] = Row(replace(trial, method="fedavg"))
         rows[f"{name}: defaults"] = Row(trial, f"{name}: FedAvg")
-    orthogonal = replace(splits["A"], settings={"merge.matrix": "orthogonal"})
-    rows["A: `merge.matrix=orthogonal`"] = Row(orthogonal, "A: FedAvg")
-    rows["C: `merge.weighting=equal`"] = Row(replace(slow, settings={"merge.weighting": "equal"}), "C: FedAvg")
-    return Comparison(rows, by_accuracy=True)
+    tokens, same = {"merge.weighting": "tokens"}, replace(slow, workload="cnn")
+    rows["C: `merge.weighting=tokens`"] = Row(replace(slow, settings=tokens), "C: FedAvg")
+    rows["same data: `merge.weighting=tokens`"] = Row(replace(same, settings=tokens))
+    rows["same data: defaults"] = Row(same, "same data: `merge.weighting=tokens`")
+    return Comparison(rows, range(100, 110), by_accuracy=True)
 
 
 def scratch() -> Comparison:

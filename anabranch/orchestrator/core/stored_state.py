@@ -17,7 +17,7 @@ from anabranch.errors import MalformedMessage, SpecError
 from anabranch.orchestrator.core.ledger import COLUMNS, Account, weighted
 from anabranch.orchestrator.core.state import DEPARTED_KEPT, OTHERS, Earlier, Member, State
 from anabranch.queue.protocol.messages import unpack
-from anabranch.spec import RunSpec, parse_spec
+from anabranch.spec import RunSpec, parse_stored
 
 _DAMAGE = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError, SpecError)
 _STATE: TypeAdapter[State] = TypeAdapter(State)
@@ -197,6 +197,6 @@ def image(state: State) -> bytes:
 def from_image(data: bytes) -> State:
     held = unpack(data)
     try:
-        return _STATE.validate_python({"revision": 1, **held["state"], "spec": parse_spec(held["spec"])})
+        return _STATE.validate_python({"revision": 1, **held["state"], "spec": parse_stored(held["spec"])})
     except _DAMAGE as error:
         raise MalformedMessage(f"the image is damaged: {error!s:.200}") from None

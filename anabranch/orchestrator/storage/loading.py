@@ -30,7 +30,7 @@ from anabranch.orchestrator.storage.stored_run import Stored, check_same, load_t
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.messages import SCHEMA, Claim, pack, unpack
 from anabranch.queue.protocol.records import RunRecord, read_tape
-from anabranch.spec import RunSpec, parse_spec
+from anabranch.spec import RunSpec, parse_stored
 
 log = logging.getLogger("anabranch.synchronizer")
 
@@ -195,7 +195,7 @@ async def _put_back(
     context: Context, stored: Stored, copy: Restored, suspicion: str | None, nonce: str, roster: Roster
 ) -> Loaded:
     """Upload a copy. The term's first write makes it the run's state."""
-    spec = parse_spec(copy.manifest["spec"])
+    spec = parse_stored(copy.manifest["spec"])
     check_same(context.keys.run, context.spec, spec)
     if stored.damage is not None:
         await _make_room(context, damaged=True)

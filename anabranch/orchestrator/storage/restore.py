@@ -25,7 +25,7 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import read_tape
-from anabranch.spec import parse_spec
+from anabranch.spec import parse_stored
 
 LEASE_S = 600.0  # excludes other leaders until the restore ends
 
@@ -62,7 +62,7 @@ async def restore(url: RunUrl, where: str, *, force: bool = False) -> str:
                 f"the server holds run {url.run!r} with {stored.state.tokens:,} tokens applied; --force replaces it "
                 f"with {copy.location} ({copy.tokens:,} tokens)"
             )
-        spec = parse_spec({**copy.manifest["spec"], "name": url.run})
+        spec = parse_stored({**copy.manifest["spec"], "name": url.run})
         if stored.damage is not None:
             await make_room(redis, writer, keys, damaged=True)
         global_model = GlobalModel(spec, RedisBlobs(redis, keys), copy.layout)

@@ -29,7 +29,7 @@ from anabranch.queue.protocol.messages import (
     pack,
     unpack,
 )
-from anabranch.spec import MUTABLE, RunSpec, parse_spec
+from anabranch.spec import AUTO, AUTO_WEIGHTING, MUTABLE, RunSpec, parse_spec, parse_stored
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -98,10 +98,12 @@ class RunRecord:
                     ".)"
                 )
             layout = value["layout"]
-            spec = parse_spec(value["spec"])
+            spec = parse_stored(value["spec"])
             for key, setting in value.get("newer", {}).items():
                 if key in MUTABLE:  # A later release may have stored settings that this one does not know.
                     spec = spec.changed(key, setting)
+                elif key == AUTO_WEIGHTING:
+                    spec = spec.changed("merge.weighting", AUTO)
             layout = Layout.from_wire(layout) if layout is not None else None
             payloads, description = str(value.get("payloads", "")), dict(value.get("description", {}))
             homes = tuple(int(home) for home in value.get("homes", ()))

@@ -8,7 +8,7 @@ from typing import Literal
 from anabranch.orchestrator.core.events import Merged
 from anabranch.orchestrator.core.instructions import Commit, Drop, Instruction, Merge, SetTimer, Tell
 from anabranch.orchestrator.core.members import agreement
-from anabranch.orchestrator.core.rounds import credit, eligibility, outcomes, standstill
+from anabranch.orchestrator.core.rounds import credit, eligibility, outcomes, standstill, weighting
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.rounds.stages import OVER
 from anabranch.orchestrator.core.state import Closed, Round, State
@@ -178,6 +178,7 @@ def merged(state: State, event: Merged, now: float) -> Iterator[Instruction]:
     yield Tell(round_.reason, told, "merged" if round_.parts else "abandoned", {"weights": weights, **lasted})
     credit.merged(state, fragment, round_.parts)
     yield from agreement.merged(state, round_)
+    yield from weighting.choose(state)
 
 
 def _cannot_merge(state: State, round_: Round, event: Merged, now: float) -> Iterator[Instruction]:

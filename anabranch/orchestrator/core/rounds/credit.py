@@ -136,7 +136,7 @@ def weights(state: State, offers: Sequence[Offer]) -> list[float]:
     found = [_weight(state, offer, sizes) for offer in offers]
     usual = _usual_weight(offers, found)
     found = [min(w, _most(state, offer) * usual) for w, offer in zip(found, offers, strict=True)]
-    if state.spec.merge.weighting != "tokens":
+    if not state.spec.merge.by_tokens:
         return found
     answers = [w for w, offer in zip(found, offers, strict=True) if w and not offer.message.parcel]
     most = max(answers, default=math.inf)
@@ -162,7 +162,7 @@ def _weight(state: State, offer: Offer, sizes: Mapping[int, float]) -> float:
     if state.members[incarnation].standing.aside:
         return 0.0
     match state.spec.merge.weighting:
-        case "tokens":
+        case "auto" | "tokens":
             return token_weight(offer.tokens, offer.message.steps)
         case "dataset":
             return sizes[incarnation]

@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from anabranch.orchestrator.core.members import agreement, datasets
-from anabranch.orchestrator.core.rounds import credit
+from anabranch.orchestrator.core.rounds import credit, weighting
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.orchestrator.core.status.findings import Finding, several
 from anabranch.queue.protocol.messages import DATASET_SIZE
 from anabranch.spec import SYNTHETIC
-
-UNEQUAL = 1.5  # Token weights are unequal from this ratio of the largest to the smallest.
 
 
 def disagreeing_workers(state: State, now: float) -> Finding | None:
@@ -26,12 +24,10 @@ def disagreeing_workers(state: State, now: float) -> Finding | None:
     )
     workers = _contributors(state)
     rates = [rate for m in workers if (rate := credit.speed(m) * m.processed / max(1, m.steps)) > 0]
-    unequal = state.spec.merge.weighting == "tokens" and rates and max(rates) >= UNEQUAL * min(rates)
+    unequal = state.spec.merge.by_tokens and rates and max(rates) >= weighting.UNEQUAL * min(rates)
     if unequal and not all(member.shares_data for member in found):
-        sizes = datasets.sizes(state)
-        weighting = "dataset" if all(member.incarnation in sizes for member in workers) else "equal"
         message += ", but token weighting favors the data of faster workers"
-        remedy = f"if each has its own data: anabranch set URL merge.weighting={weighting}"
+        remedy = f"if each has its own data: anabranch set URL merge.weighting={weighting.balanced(state)}"
     return Finding("disagreeing workers", message, remedy)
 
 

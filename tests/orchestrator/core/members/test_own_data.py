@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 
 from anabranch.orchestrator.core import stored_state
+from anabranch.orchestrator.core.instructions import Merge, Tell
 from anabranch.orchestrator.core.members.agreement import KNOWN
 from anabranch.orchestrator.core.status.findings import KINDS
-from anabranch.queue.protocol.messages import Capacity
-from tests.support.core.bench import TOKENS, note, notes
+from anabranch.queue.protocol.messages import Call, Capacity, Setting
+from tests.support.core.bench import TOKENS, note, notes, only, told
 from tests.support.core.crew import ALL, HONEST, MILLION, Crew, claim, finding
 from tests.support.core.crew import LIAR as ODD
 
@@ -132,12 +133,51 @@ def test_workers_on_the_shared_dataset_divide_its_size():
 @pytest.mark.parametrize(("size", "weighting"), [(None, "equal"), (500.0, "dataset")])
 def test_unequal_sites_that_disagree_are_given_the_command(size, weighting):
     crew = Crew(own=ALL)
+    crew.command("set", "merge.weighting", "tokens")
     crew.puppets[ODD].step_s *= 2
     report_sizes(crew, size)
     remedy = finding(disagree(crew), "disagreeing workers").remedy
     assert remedy.endswith(f"anabranch set URL merge.weighting={weighting}")
     crew.command("set", "merge.weighting", weighting)
     assert "merge.weighting" not in finding(crew, "disagreeing workers").remedy
+
+
+def slow_site(crew: Crew, cosine: float, slower: int = 4) -> Crew:
+    crew.cosines[ODD] = cosine
+    for _ in range(2 * KNOWN):
+        crew.elapse(0.5)
+        said = crew.steps(**dict.fromkeys(HONEST, 4), **{ODD: 4 // slower})
+        for call in told(Call, said):
+            said = said + [answer for name in (ODD, *HONEST) for answer in crew.contribute(name, call.fragment)]
+        for order in only(Merge, said):
+            crew.merge(order)
+    return crew
+
+
+@pytest.mark.parametrize(("size", "weighting"), [(None, "equal"), (1000.0, "dataset")])
+def test_a_new_run_balances_the_weights_when_a_slow_site_has_other_data(size, weighting):
+    crew = Crew(own=ALL)
+    report_sizes(crew, size)
+    assert slow_site(crew, -0.3).weight() == 1.0
+    [choice] = [one for one in only(Tell, crew.log) if isinstance(one.message, Setting)]
+    assert choice.reason == f"merge.weighting = {weighting}: the data of {ODD} differs from that of faster workers"
+    assert slow_site(crew, 0.3).state.spec.merge.weighting == weighting
+
+
+@pytest.mark.parametrize(
+    ("own", "cosine", "slower"),
+    [(ALL, 0.2, 4), (ALL, -0.03, 4), (ALL, -0.3, 1), (HONEST, -0.3, 4)],
+    ids=["same data", "noise", "same speed", "shared dataset"],
+)
+def test_token_weights_stay_unless_they_drown_out_a_site(own, cosine, slower):
+    assert slow_site(Crew(own=own), cosine, slower).state.spec.merge.weighting == "auto"
+
+
+def test_token_weights_stay_if_the_user_or_an_older_journal_has_them():
+    chosen, older = Crew(own=ALL), Crew(own=ALL)
+    chosen.command("set", "merge.weighting", "tokens")
+    older.state.revision = 3
+    assert [slow_site(crew, -0.3).weight() for crew in (chosen, older)] == [0.25, 0.25]
 
 
 @pytest.mark.parametrize(("weight", "quarantined"), [(0.05, False), (1.0, True)])
