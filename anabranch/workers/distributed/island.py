@@ -39,7 +39,9 @@ from anabranch.workers.member.final_model import report_local_model
 from anabranch.workers.member.warm_start import Part, StateStore
 from anabranch.workers.model.optimizer_copies import Adopter, OnAdopt, Optimizers, adopter_for, as_one, optimizers_of
 from anabranch.workers.model.optimizer_state import OptimizerState, forget_spoilt
+from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.selection import AlsoSync, follow, select
+from anabranch.workers.model.store_choice import can_pack
 from anabranch.workers.model.tensors import Buffer, buffers_of, is_sharded, names_in, shapes, trainable
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.notice import Notice
@@ -428,9 +430,10 @@ class Island(Participation):
 
     def _begin_sharded(self) -> None:
 
-        def own(layout: Layout) -> TorchStore:
+        def own(layout: Layout, packed: bool) -> TorchStore:
             self._select(layout)
-            return TorchStore(self._selection, layout, offload_base=self._offload_base, adopter=self._adopter)
+            kind = PackedStore if packed and can_pack(self._selection, layout) else TorchStore
+            return kind(self._selection, layout, offload_base=self._offload_base, adopter=self._adopter)
 
         def forget() -> None:
             forget_spoilt(self._optimizers, self._adopter.copies.keys, sharded.agree)

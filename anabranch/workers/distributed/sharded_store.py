@@ -3,33 +3,41 @@
 Each rank has a `TorchStore` for its shard and that shard's base. Rank 0's session calls a `ShardedStore`, whose
 commands the other ranks execute while they wait (`Ranks.meanwhile`). Only fragments in transit are assembled, on rank
 0's host. Large transfers overlap with training: new versions are scattered into preallocated buffers on arrival
-(`expect`), and Δ is gathered after the step boundary (`snapshot`).
+(`expect`), and Δ is gathered after the step boundary (`snapshot`, `quantize`).
+
+If every rank has a `PackedStore`, each quantizes on its own device and keeps its share of an update for error
+feedback. The payloads have the same bits as those of an unsharded model.
 """
 
 from __future__ import annotations
 
-import math
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from enum import IntEnum
-from typing import Any
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
 from anabranch.errors import IslandBroken, UsageError
+from anabranch.merge.codecs import SHARING
 from anabranch.merge.fragments import Fragment, Layout
 from anabranch.workers.distributed.ranks import Ranks, group_beside
+from anabranch.workers.distributed.shares import Form, Shares
 from anabranch.workers.member.adoption import ComingDelta, Float32
+from anabranch.workers.member.outgoing import ComingBytes, EncodedDelta
+from anabranch.workers.member.packed import PackedParameters, PackedVersion
+from anabranch.workers.model.covers import Bytes, Place
+from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.tensors import is_sharded, plain_name, reshard, share_in, trainable, unwrapped
 from anabranch.workers.model.torch_store import TorchStore
 
-Place = tuple[slice, ...]
-"""The position of a shard in its tensor."""
+_Vector = Float32 | memoryview  # a whole fragment, in float32 or packed
 
 
 class _Order(IntEnum):
@@ -44,6 +52,21 @@ class _Order(IntEnum):
     FORGET = 8  # reset non-finite optimizer state
     SNAPSHOT = 9  # Δ, gathered in the background
     ASK = 10  # an optimizer state request
+    QUANTIZE = 11  # Δ in int4, gathered in the background
+    LOAD_PACKED = 12
+    REBASE_PACKED = 13
+
+
+_PACKED = (_Order.QUANTIZE, _Order.LOAD_PACKED, _Order.REBASE_PACKED)
+
+
+class _Details(NamedTuple):
+    """The arguments of a packed command. Updates are numbered in the order of their quantization."""
+
+    updates: list[int]
+    needed: list[int]  # updates to which rank 0 still has a reference
+    digest: bytes = b""
+    since: bytes = b""
 
 
 class _Prefetch(IntEnum):
@@ -114,17 +137,18 @@ class _Turn:
                 self._heard = False
 
 
-class ShardedStore:
+class ShardedStore(PackedParameters):
     """Exists on every rank, and is the session's `ParameterStore` on rank 0."""
 
     def __init__(
         self,
         model: torch.nn.Module,
         ranks: Ranks,
-        make_store: Callable[[Layout], TorchStore],
+        make_store: Callable[[Layout, bool], TorchStore],
         forget: Callable[[], object],
     ) -> None:
-        """On ranks other than 0, `make_store` builds the local store and `forget` resets non-finite state."""
+        """On ranks other than 0, `make_store` builds the local store, a packed one if asked to and able, and `forget`
+        resets non-finite state."""
         self._ranks = ranks
         self._make_store = make_store
         self._forget = forget
@@ -135,14 +159,18 @@ class ShardedStore:
         self._turn = _Turn()
         self._own: TorchStore | None = None
         self._layout: Layout | None = None
+        self._shares: list[Shares] = []
+        self._updates: dict[int, EncodedDelta] = {}  # this rank's shares, by number
+        self._quantized = 0  # the number of the last update
+        self._numbers = WeakKeyDictionary[EncodedDelta, int]()  # of rank 0's whole updates
         numbers = [dist.get_global_rank(ranks.group, rank) for rank in range(ranks.size)]
         self.beside = group_beside(numbers)
         self._gathering = ThreadPoolExecutor(1, "anabranch gather")  # one thread preserves the send order
         self._expecting = threading.Lock()
-        self._expected: tuple[int, list[Float32]] | None = None  # prefetched fragment and vectors
-        self._room: Float32 = np.empty(0, np.float32)  # the other ranks' prefetch buffer
+        self._expected: tuple[int, Sequence[_Vector]] | None = None  # prefetched fragment and vectors
+        self._room: Bytes = np.empty(0, np.uint8)  # the other ranks' prefetch buffer
         self._coming: Any = None
-        self._leaving: deque[tuple[Any, Float32]] = deque()  # shares of Δs, with their transfers
+        self._leaving: deque[tuple[Any, Bytes]] = deque()  # shares of Δs, with their transfers
 
     @contextmanager
     def meanwhile(self) -> Iterator[None]:
@@ -163,7 +191,7 @@ class ShardedStore:
         """Initialize all ranks. `own` holds rank 0's shard."""
         with self._turn:
             self._order(_Order.PREPARE)
-            self._ranks.tell(layout)
+            self._ranks.tell((layout, isinstance(own, PackedStore)))
             self._begin(own, layout)
         return self
 
@@ -174,23 +202,29 @@ class ShardedStore:
         with self._turn:
             self._order(_Order.SNAPSHOT, fragment)
             mine: Float32 = self._do(_Order.DELTA, fragment, [], 0.0)
+        whole = self._gather_later(fragment, lambda: mine, "fp32")
+        return ComingDelta(self.layout.fragments[fragment].size, lambda: whole().view(np.float32))
 
-        def share(rank: int) -> Float32:
-            return mine if rank == 0 else self._receive(rank, fragment, rank, self.beside, _DELTA)
-
-        whole = self._gathering.submit(self._assemble, fragment, share)
-        return ComingDelta(self._fragment(fragment).size, whole.result)
+    def quantize(self, fragment: int, sent: Sequence[EncodedDelta] = ()) -> EncodedDelta:
+        with self._turn:
+            self._order(_Order.QUANTIZE, fragment)
+            mine: EncodedDelta = self._do_packed(_Order.QUANTIZE, fragment, [], self._details(sent))
+            whole, shape = self._gather_later(fragment, mine.data, "int4"), self.layout.fragments[fragment]
+            update = EncodedDelta("int4", ComingBytes(shape.size, lambda: whole().data), shape.exact)
+            self._numbers[update] = self._quantized
+        return update
 
     def expect(self, fragment: int, theta: Float32, applied: Float32 | None) -> None:
-        with self._expecting:
-            if self._expected is not None:
-                return  # the buffer holds only one version
-            vectors = [theta] if applied is None else [theta, applied]
-            self._expected = fragment, vectors
-            with suppress(IslandBroken):  # the training thread will find out
-                for rank in range(1, self._ranks.size):
-                    shares = np.concatenate([self._cut(vector, rank, fragment) for vector in vectors])
-                    self._send(shares, rank, self.beside, _VERSION)
+        self._prefetch(fragment, [theta] if applied is None else [theta, applied], packed=False)
+
+    def expect_packed(self, fragment: int, version: PackedVersion) -> None:
+        self._prefetch(fragment, [version.data, *version.differences], packed=True)
+
+    def load_packed(self, fragment: int, version: PackedVersion) -> None:
+        self._scatter_packed(_Order.LOAD_PACKED, fragment, version, [])
+
+    def rebase_packed(self, fragment: int, version: PackedVersion, applied: Sequence[EncodedDelta]) -> bool:
+        return self._scatter_packed(_Order.REBASE_PACKED, fragment, version, applied)
 
     def initial(self, fragment: int) -> Float32:
         return self._gather(_Order.INITIAL, fragment)
@@ -226,35 +260,65 @@ class ShardedStore:
         order = torch.tensor([what, fragment, vectors, sent, alpha], dtype=torch.float64)
         self._ranks.together(lambda: dist.broadcast(order, self._ranks.first, group=self._ranks.group))
 
+    def _details(self, updates: Sequence[EncodedDelta], *digests: bytes) -> _Details:
+        return _Details([self._numbers[update] for update in updates], list(self._numbers.values()), *digests)
+
     def _gather(self, what: _Order, fragment: int) -> Float32:
-        def share(rank: int) -> Float32:
-            own: Float32 = self._do(what, fragment, [], 0.0) if rank == 0 else self._receive(rank, fragment, rank)
-            return own
+        def share(rank: int) -> Bytes:
+            if rank == 0:
+                return _bytes(self._do(what, fragment, [], 0.0))
+            return self._receive(self._shares[fragment].size(rank, "fp32"), rank)
 
         with self._turn:
             self._order(what, fragment)
-            return self._assemble(fragment, share)
+            return self._shares[fragment].join(share, "fp32").view(np.float32)
 
-    def _assemble(self, fragment: int, share_of: Callable[[int], Float32]) -> Float32:
-        whole = np.empty(self._fragment(fragment).size, np.float32)
-        for rank in self.givers:
-            share, start = share_of(rank), 0
-            for view in self._views(whole, rank, fragment):
-                view[...] = share[start : start + view.size].reshape(view.shape)
-                start += view.size
-        return whole
+    def _gather_later(self, fragment: int, mine: Callable[[], _Vector], form: Form) -> Callable[[], Bytes]:
+        """Gather the shares of a Δ in the background, and return a function that waits for it."""
+        shares = self._shares[fragment]
+
+        def share(rank: int) -> Bytes:
+            return _bytes(mine()) if rank == 0 else self._receive(shares.size(rank, form), rank, self.beside, _DELTA)
+
+        return self._gathering.submit(shares.join, share, form).result
+
+    def _prefetch(self, fragment: int, vectors: Sequence[_Vector], *, packed: bool) -> None:
+        with self._expecting:
+            if self._expected is not None:
+                return  # the buffer holds only one version
+            self._expected = fragment, vectors
+            with suppress(IslandBroken):  # the training thread will find out
+                for rank in range(1, self._ranks.size):
+                    self._send(
+                        np.concatenate(self._cut(vectors, rank, fragment, packed)), rank, self.beside, _VERSION
+                    )
 
     def _scatter(self, what: _Order, fragment: int, vectors: list[Float32], alpha: float = 0.0) -> bool:
         """Run a command with sharded vectors. Returns whether it succeeded, which is the same on all ranks."""
         with self._turn:
-            sent = self._sent(fragment, vectors)
-            self._order(what, fragment, len(vectors), alpha, sent)
-            for rank in range(1, self._ranks.size) if sent != _Prefetch.BEFORE else ():
-                for vector in vectors:
-                    self._send(self._cut(vector, rank, fragment), rank)
-            return bool(self._do(what, fragment, [self._cut(vector, 0, fragment) for vector in vectors], alpha))
+            return bool(self._do(what, fragment, self._distribute(what, fragment, vectors, alpha), alpha))
 
-    def _sent(self, fragment: int, vectors: list[Float32]) -> _Prefetch:
+    def _scatter_packed(
+        self, what: _Order, fragment: int, version: PackedVersion, applied: Sequence[EncodedDelta]
+    ) -> bool:
+        with self._turn:
+            mine = self._distribute(what, fragment, [version.data, *version.differences])
+            return bool(self._do_packed(what, fragment, mine, self._details(applied, version.digest, version.since)))
+
+    def _distribute(self, what: _Order, fragment: int, vectors: Sequence[_Vector], alpha: float = 0.0) -> list[Bytes]:
+        """Send a command and the other ranks' shares of its vectors. Returns rank 0's shares."""
+        sent = self._sent(fragment, vectors)
+        self._order(what, fragment, len(vectors), alpha, sent)
+        for rank in range(1, self._ranks.size) if sent != _Prefetch.BEFORE else ():
+            for share in self._cut(vectors, rank, fragment, what in _PACKED):
+                self._send(share, rank)
+        return self._cut(vectors, 0, fragment, what in _PACKED)
+
+    def _cut(self, vectors: Sequence[_Vector], rank: int, fragment: int, packed: bool) -> list[Bytes]:
+        forms = zip(vectors, _forms(len(vectors), packed), strict=True)
+        return [self._shares[fragment].cut(_bytes(vector), rank, form) for vector, form in forms]
+
+    def _sent(self, fragment: int, vectors: Sequence[_Vector]) -> _Prefetch:
         """Check whether these vectors were prefetched, and free the buffer unless it holds another fragment."""
         with self._expecting:
             if not vectors or self._expected is None or self._expected[0] != fragment:
@@ -268,6 +332,10 @@ class ShardedStore:
     def _begin(self, own: TorchStore, layout: Layout) -> None:
         own.agree = lambda holds: self.agree([holds])[0]
         self._own, self._layout = own, layout
+        self._shares = [Shares(fragment, self.places, self.givers) for fragment in layout.fragments]
+        [self.packs] = self.agree([isinstance(own, PackedStore)])
+        if isinstance(own, PackedStore):
+            own.complete = self._complete
 
     @property
     def layout(self) -> Layout:
@@ -280,8 +348,35 @@ class ShardedStore:
         self._ranks.together(lambda: dist.all_reduce(told, dist.ReduceOp.MIN, group=self._ranks.group))
         return [bool(value) for value in told.tolist()]
 
-    def _do(self, what: _Order, fragment: int, vectors: list[Float32], alpha: float) -> Any:
-        store = self._own
+    def _complete(self, fragment: int, groups: Float32) -> Float32:
+        """Sum the ranks' parts of the int4 groups that they share. Each part is zero in the others' elements."""
+        shares, rank = self._shares[fragment], self._ranks.rank
+        if not shares.shared.size:
+            return groups
+        total = np.zeros((shares.shared.size, SHARING), np.float32)
+        rows = shares.shared.searchsorted(shares.covers[rank].shared)
+        if rank in self.givers:
+            total[rows] = groups
+        self._ranks.together(lambda: dist.all_reduce(torch.from_numpy(total), group=self._ranks.group))
+        return total[rows]
+
+    def _do_packed(self, what: _Order, fragment: int, shares: list[Bytes], details: _Details | None = None) -> Any:
+        """Rank 0 supplies the `details`."""
+        store, (numbers, needed, digest, since) = self._own, self._ranks.tell(details)
+        assert isinstance(store, PackedStore)
+        self._updates = {number: self._updates[number] for number in needed}
+        updates = [self._updates[number] for number in numbers]
+        if what == _Order.QUANTIZE:
+            self._quantized += 1
+            self._updates[self._quantized] = update = store.quantize(fragment, updates)
+            return update
+        version = PackedVersion(shares[0].data, digest, since, tuple(share.data for share in shares[1:]))
+        if what == _Order.LOAD_PACKED:
+            return store.load_packed(fragment, version)
+        return store.rebase_packed(fragment, version, updates)
+
+    def _do(self, what: _Order, fragment: int, shares: list[Bytes], alpha: float) -> Any:
+        store, vectors = self._own, [share.view(np.float32) for share in shares]
         assert store is not None
         match what:
             case _Order.DELTA:
@@ -299,7 +394,7 @@ class ShardedStore:
 
     def _follow(self) -> None:
         """Execute rank 0's commands until `DONE`."""
-        order = torch.empty(5, dtype=torch.float64)
+        order, gives = torch.empty(5, dtype=torch.float64), self._ranks.rank in self.givers
         while True:
             self._ranks.together(lambda: dist.broadcast(order, self._ranks.first, group=self._ranks.group))
             number, fragment, count, sent = map(int, order[:4].tolist())
@@ -307,89 +402,78 @@ class ShardedStore:
                 case _Order.DONE:
                     return
                 case _Order.PREPARE:
-                    layout = _without_buffers(self._ranks.tell(None))
-                    self._begin(self._make_store(layout), layout)
+                    layout, packed = self._ranks.tell(None)
+                    layout = _without_buffers(layout)
+                    self._begin(self._make_store(layout, packed), layout)
                     self._make_room()
                 case _Order.FORGET:
                     self._forget()
                 case _Order.ASK:
                     self.asked(fragment)
-                case _Order.SNAPSHOT:
-                    self._give_later(fragment)
-                case _Order.DELTA | _Order.INITIAL:
-                    if self._ranks.rank in self.givers:
-                        self._send(self._do(what, fragment, [], 0.0), 0)
-                case _:
-                    there = self._take_expected(fragment, count) if sent != _Prefetch.NOW else []
-                    if sent != _Prefetch.BEFORE:
-                        there = [self._receive(self._ranks.rank, fragment, 0) for _ in range(count)]
-                    self._do(what, fragment, there, float(order[4]))
+                case _Order.SNAPSHOT if gives:
+                    self._give_later(self._do(_Order.DELTA, fragment, [], 0.0))
+                case _Order.DELTA | _Order.INITIAL if gives:
+                    self._send(_bytes(self._do(what, fragment, [], 0.0)), 0)
+                case _Order.QUANTIZE:
+                    update = self._do_packed(what, fragment, [])  # A replica needs it too, for error feedback.
+                    if gives:
+                        self._give_later(update.data())
+                case _Order.LOAD_PACKED | _Order.REBASE_PACKED:
+                    self._do_packed(what, fragment, self._take(fragment, _forms(count, packed=True), sent))
+                case _Order.LOAD | _Order.BLEND | _Order.REBASE | _Order.RECOVER:
+                    self._do(what, fragment, self._take(fragment, _forms(count, packed=False), sent), float(order[4]))
 
     def _make_room(self) -> None:
-        """Allocate the buffer for the next version and this worker's applied Δ."""
-        largest = max(self._size(self._ranks.rank, fragment.index) for fragment in self.layout.fragments)
-        self._room = np.empty(2 * largest, np.float32)
+        """Allocate the buffer for the next version with this worker's applied Δ, or with its differences. These are
+        smaller than the version."""
+        sizes = [shares.size(self._ranks.rank, "fp32") for shares in self._shares]
+        if self.packs:  # A small cover may be much larger than its shards, and its last group is padded.
+            sizes += [shares.size(self._ranks.rank, "int4") * 4 for shares in self._shares]
+        self._room = np.empty(2 * max(sizes), np.uint8)
         self._await_version()
 
     def _await_version(self) -> None:
         there = torch.from_numpy(self._room)
         self._coming = dist.irecv(there, group=self.beside, group_src=0, tag=_VERSION) if there.numel() else None
 
-    def _take_expected(self, fragment: int, count: int) -> list[Float32]:
-        """Wait for the prefetched vectors and return them."""
-        if not (size := self._size(self._ranks.rank, fragment)):
-            return [np.empty(0, np.float32) for _ in range(count)]
-        self._ranks.together(self._coming.wait)
-        taken = [self._room[place * size : (place + 1) * size].copy() for place in range(count)]
-        self._await_version()
-        return taken
+    def _take(self, fragment: int, forms: list[Form], sent: int) -> list[Bytes]:
+        """Receive this rank's shares of a command's vectors."""
+        sizes = [self._shares[fragment].size(self._ranks.rank, form) for form in forms]
+        taken = []
+        if sent != _Prefetch.NOW and any(sizes):
+            self._ranks.together(self._coming.wait)
+            if sent == _Prefetch.BEFORE:
+                taken = [share.copy() for share in np.split(self._room, np.cumsum(sizes))[:-1]]
+            self._await_version()
+        return taken or [self._receive(size, 0) for size in sizes]
 
-    def _give_later(self, fragment: int) -> None:
-        if self._ranks.rank not in self.givers:
-            return
-        share: Float32 = self._do(_Order.DELTA, fragment, [], 0.0)
+    def _give_later(self, vector: _Vector) -> None:
         if len(self._leaving) >= _UNDER_WAY:
             self._ranks.together(self._leaving.popleft()[0].wait)
-        if share.size:
+        if (share := _bytes(vector)).size:
             there = torch.from_numpy(share)
             self._leaving.append((dist.isend(there, group=self.beside, group_dst=0, tag=_DELTA), share))
 
-    # --- shards of a fragment -----------------------------------------------------------------------------
-
-    def _fragment(self, fragment: int) -> Fragment:
-        return self.layout.fragments[fragment]
-
-    def _views(self, whole: Float32, rank: int, fragment: int) -> Iterator[Float32]:
-        """Yield views of a rank's shards in the fragment. Buffers belong to rank 0."""
-        for tensor, start, stop in self._fragment(fragment).segments:
-            if not tensor.is_buffer:
-                yield whole[start:stop].reshape(tensor.shape)[self.places[rank][tensor.name]]
-            elif rank == 0:
-                yield whole[start:stop]
-
-    def _cut(self, whole: Float32, rank: int, fragment: int) -> Float32:
-        """Concatenate a rank's shards."""
-        return np.concatenate([view.reshape(-1) for view in self._views(whole, rank, fragment)])
-
-    def _send(self, share: Float32, rank: int, group: dist.ProcessGroup | None = None, tag: int = 0) -> None:
+    def _send(self, share: Bytes, rank: int, group: dist.ProcessGroup | None = None, tag: int = 0) -> None:
         if share.size:
             there, group = torch.from_numpy(share), group or self._ranks.group
             self._ranks.together(lambda: dist.send(there, group=group, group_dst=rank, tag=tag))
 
-    def _receive(
-        self, of: int, fragment: int, source: int, group: dist.ProcessGroup | None = None, tag: int = 0
-    ) -> Float32:
-        """Receive the shard of rank `of` from rank `source`."""
-        share = np.empty(self._size(of, fragment), np.float32)
-        if share.size:
+    def _receive(self, size: int, source: int, group: dist.ProcessGroup | None = None, tag: int = 0) -> Bytes:
+        share = np.empty(size, np.uint8)
+        if size:
             there, group = torch.from_numpy(share), group or self._ranks.group
             self._ranks.together(lambda: dist.recv(there, group=group, group_src=source, tag=tag))
         return share
 
-    def _size(self, rank: int, fragment: int) -> int:
-        """Count the elements of a rank's shard, excluding buffers."""
-        tensors = [tensor for tensor in self._fragment(fragment).tensors if not tensor.is_buffer]
-        return sum(math.prod(s.stop - s.start for s in self.places[rank][tensor.name]) for tensor in tensors)
+
+def _forms(count: int, packed: bool) -> list[Form]:
+    """A packed command has a version and its differences, and any other has float32 vectors."""
+    return ["fp32" if not packed else "int4" if number else "bf16" for number in range(count)]
+
+
+def _bytes(vector: _Vector) -> Bytes:
+    return np.frombuffer(vector, np.uint8)
 
 
 def _without_buffers(layout: Layout) -> Layout:

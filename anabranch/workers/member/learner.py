@@ -70,7 +70,7 @@ class Learner:
         """`exact` gives the number of trailing buffer elements in each fragment, which are not quantized."""
         self.store = store
         packs = codec == "int4" and isinstance(adoption, Rebase)
-        self.packed: PackedParameters | None = store if packs and isinstance(store, PackedParameters) else None
+        self.packed = store if packs and isinstance(store, PackedParameters) and store.packs else None
         self.ledger = ledger
         self._adoption = adoption
         self._codec: Codec = codec
@@ -142,6 +142,8 @@ class Learner:
         """Prepare for a version that is about to be offered. Thread-safe."""
         if not isinstance(version.theta, PackedVersion):
             self.store.expect(version.fragment, version.theta, work_of(self._applied(version.fragment)[1]))
+        elif self.packed is not None:
+            self.packed.expect_packed(version.fragment, version.theta)
 
     def offer(self, version: NewVersion) -> None:
         """Queue a version for the next boundary, replacing an older one. Versions of past timelines are ignored."""

@@ -29,9 +29,15 @@ class PackedVersion:
 class PackedParameters(ABC):
     """Extends a `ParameterStore`. Each method gives the same bits as its float32 counterpart."""
 
+    packs = True  # false if the store must be used through its float32 methods after all
+
     @abstractmethod
     def quantize(self, fragment: int, sent: Sequence[EncodedDelta] = ()) -> EncodedDelta:
         """Encode Δ in int4, after subtracting the earlier results in `sent`."""
+
+    @abstractmethod
+    def expect_packed(self, fragment: int, version: PackedVersion) -> None:
+        """Like `expect`."""
 
     @abstractmethod
     def load_packed(self, fragment: int, version: PackedVersion) -> None:

@@ -24,7 +24,7 @@ class Int4:
         scales, codes = self._groups(span)
         if missing := -len(values) % SHARING:
             values = torch.nn.functional.pad(values, (0, missing))
-        values = values.view(-1, SHARING)
+        values = values.view(len(scales), SHARING)
         if values.is_cpu:
             levels = torch.empty_like(values).numpy()
             kernels_for(self._weights).encode(values.numpy(), scales.numpy().view("<u2"), codes.numpy(), levels)
@@ -43,7 +43,7 @@ class Int4:
             values = codes.new_empty((len(codes), SHARING), dtype=torch.float32)
             kernels_for(self._weights).decode(scales.numpy().view("<u2"), codes.numpy(), values.numpy())
         else:
-            values = torch.stack([codes & 15, codes >> 4], dim=2).view(-1, SHARING).float()
+            values = torch.stack([codes & 15, codes >> 4], dim=2).view(len(codes), SHARING).float()
             values.sub_(8).mul_(_widened(scales))
         return values.view(-1)[: span.stop - span.start]
 

@@ -13,8 +13,9 @@ from anabranch.merge.kernels import COMPILED_FROM, kernels_for
 from anabranch.merge.version_parts import follow
 from anabranch.spec import RunSpec, WorkersSpec
 from anabranch.workers.member.packed import PackedVersion
+from anabranch.workers.model.covers import run_of
 from anabranch.workers.model.packed_store import PackedStore
-from anabranch.workers.model.tensors import is_sharded, layout_of, trainable
+from anabranch.workers.model.tensors import layout_of, share_in, trainable
 from anabranch.workers.model.torch_store import TorchStore
 
 log = logging.getLogger("anabranch.worker")
@@ -23,18 +24,23 @@ _CHECKED = 20_001  # elements, with an incomplete last group
 
 
 def store_class(model: torch.nn.Module, layout: Layout, settings: WorkersSpec) -> type[TorchStore]:
+    kernels_for(_largest(layout))  # Load them before training: a slow first round would raise H.
+    is_default = (settings.adoption, settings.codec, settings.broadcast) == ("rebase", "int4", "int4")
+    return PackedStore if is_default and can_pack(model, layout) else TorchStore
+
+
+def can_pack(model: torch.nn.Module, layout: Layout) -> bool:
+    """Whether this process's parameters and device allow a `PackedStore`."""
     parameters = [parameter for _, parameter in trainable(model)]
     device = parameters[0].device
-    largest = max(fragment.weights for fragment in layout.fragments)
-    kernels_for(largest)  # Load them before training: a slow first round would raise H.
-    if (settings.adoption, settings.codec, settings.broadcast) != ("rebase", "int4", "int4"):
-        return TorchStore
     # float16 cannot represent every bfloat16 base.
-    if any(is_sharded(p) or p.device != device or p.dtype == torch.float16 for p in parameters):
-        return TorchStore
+    if any(p.device != device or p.dtype == torch.float16 for p in parameters):
+        return False
+    if any(run_of(tuple(p.shape), share_in(p)) is None for p in parameters):
+        return False
     # Without the compiled kernels, quantizing is too slow for the training thread.
-    if device.type == "cpu" and largest < COMPILED_FROM:
-        return TorchStore
+    if device.type == "cpu" and _largest(layout) < COMPILED_FROM:
+        return False
     try:
         verify(device)
     except Exception as error:  # A backend may lack any operation.
@@ -42,8 +48,12 @@ def store_class(model: torch.nn.Module, layout: Layout, settings: WorkersSpec) -
             "quantization on %s failed its check (%s: %s). This worker quantizes on the host instead, which is "
             "slower and needs 2 more bytes per parameter", device, type(error).__name__, error,
         )  # fmt: skip
-        return TorchStore
-    return PackedStore
+        return False
+    return True
+
+
+def _largest(layout: Layout) -> int:
+    return max(fragment.weights for fragment in layout.fragments)
 
 
 @torch.no_grad()

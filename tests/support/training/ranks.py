@@ -37,6 +37,7 @@ from anabranch.workers.distributed import ranks as group_module
 from anabranch.workers.distributed.ranks import Ranks as Group
 from anabranch.workers.distributed.sharded_state import ShardedState
 from anabranch.workers.distributed.sharded_store import ShardedStore
+from anabranch.workers.distributed.shares import Shares
 from anabranch.workers.member.adoption import ComingDelta
 from anabranch.workers.member.data_ranges import DataFeed
 from anabranch.workers.member.warm_start import Part
@@ -46,6 +47,7 @@ from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.muon import Muon
 from anabranch.workers.participation import Participation
 from tests.support.harness import make_spec
+from tests.support.training.packed_ranks import choose_store, count_transfers, packed_shares, packing
 from tests.support.zygote import Forked
 
 Result = dict[str, Any]
@@ -226,6 +228,7 @@ def train(
     muon: bool = False,
     diverges: bool = False,
     replicas: int = 0,
+    packed: bool = False,
 ) -> Result:
     """DDP, or FSDP2 with so many `replicas`, until the run has merged so many tokens. `diverges`: once, on one rank,
     and all ranks share gradients."""
@@ -234,7 +237,10 @@ def train(
     optimizer = Muon.of(model, lr=1e-2) if muon else torch.optim.AdamW(model.parameters(), lr=1e-2)
     before = digest(plain)
     steps = 0
-    with anabranch.join(url, model, optimizer, name=name, duty=duty, warm_start=warm_start) as session:
+    with (
+        packing(packed),
+        anabranch.join(url, model, optimizer, name=name, duty=duty, warm_start=warm_start) as session,
+    ):
         begun, averages, warmth = digest(plain), kept(model, optimizer), session.warmth
         while session.tokens < tokens and not session.stopped:
             diverged = diverges and rank == 1 and steps == 5
@@ -245,6 +251,7 @@ def train(
             "tokens": session.tokens, "kind": type(session).__name__, "stopped": session.stopped,
             "warmth": session.warmth, "warmth at first": warmth, "kept at first": averages,
             "moments": moments(model, optimizer),
+            "quantized": session._others.sharded._quantized if replicas else 0,
         }  # fmt: skip
 
 
@@ -277,7 +284,7 @@ def give_again(url: str, rank: int) -> Result:
     model = sharded(0)
     layout = layout_of(make_spec("state", rounds={"fragments": 4}), model, {})
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-    store = ShardedStore(model, Group(None), lambda own: TorchStore(model, own), lambda: None)
+    store = ShardedStore(model, Group(None), lambda own, _: TorchStore(model, own), lambda: None)
     state = ShardedState(store, Group(None), lambda own: OptimizerState(model, optimizer, names_in(own)))
     with store.meanwhile():
         if rank == 0:
@@ -331,7 +338,7 @@ def adopt_shares(url: str, rank: int, *, replicas: int) -> Result:
     """The same done to a sharded model and to a whole one: what rank 0 finds different, of how many things."""
     model, whole, inputs = sharded(0, replicas), tiny(0), torch.ones(3, 4)
     layout = layout_of(make_spec("shares"), model, {})
-    store = ShardedStore(model, Group(None), lambda own: TorchStore(model, own), lambda: None)
+    store = ShardedStore(model, Group(None), lambda own, _: TorchStore(model, own), lambda: None)
     twin, odd, compared = TorchStore(whole, layout), list[str](), 0
     random = np.random.default_rng(0)
     shares = dist.get_world_size() // replicas
@@ -407,21 +414,21 @@ def leave(url: str, rank: int, *, alone: bool) -> Result:
     model = sharded(0)
     session = anabranch.join(url, model, name="island")
     session.step(4)
-    ours, given, most = ShardedStore._assemble, list[Any](), 0
+    ours, given, most = Shares.join, list[Any](), 0
 
-    def assemble(store: ShardedStore, fragment: int, share_of: Any) -> Any:
+    def assemble(shares: Shares, share_of: Any, form: Any) -> Any:
         nonlocal most
-        made = ours(store, fragment, share_of)
+        made = ours(shares, share_of, form)
         given.append(weakref.ref(made))
         most = max(most, sum(one() is not None for one in given))
         return made
 
-    ShardedStore._assemble = assemble
+    Shares.join = assemble
     try:
         if rank == 0 or not alone:
             session.close(drain_s=2.0 if alone else 60.0)
     finally:
-        ShardedStore._assemble = ours
+        Shares.join = ours
     return {"given": len(given), "most": most}
 
 
@@ -576,7 +583,8 @@ def serve(file: str, rank: int, size: int) -> None:
     dist.init_process_group("gloo", init_method=f"file://{file}", rank=rank, world_size=size)
     known = (
         train, skip, give, give_again, join, adopt_shares, muon_steps, leave, join_sharded, evaluate, own_batches,
-        shared_batches, waits, breaks, miscounts, stays_away, finish, partly_frozen,
+        shared_batches, waits, breaks, miscounts, stays_away, finish, partly_frozen, packed_shares, choose_store,
+        count_transfers,
     )  # fmt: skip
     scenes = {scene.__name__: scene for scene in known}
     _say(READY)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager
@@ -278,6 +279,30 @@ async def test_each_rank_adopts_its_share_as_one_process_adopts_all(nobody: str,
     assert zero == {"odd": [], "compared": 24}
 
 
+@pytest.mark.parametrize("fragments", [1, 8])
+async def test_packed_shards_give_the_bits_of_an_unsharded_model(nobody: str, ranks: Ranks, fragments: int) -> None:
+    zero, one = await ranks.play("packed_shares", nobody, fragments=fragments)
+    assert zero["odd"] == []
+    assert zero["names"] == one["names"], "`on_adopt` may be collective"
+    assert one["updates"] == 1, "a rank keeps no update that rank 0 has dropped"
+
+
+@pytest.mark.parametrize(("axis", "kind"), [(0, "PackedStore"), (1, "TorchStore")])
+async def test_an_island_packs_only_if_every_rank_can(nobody: str, ranks: Ranks, axis: int, kind: str) -> None:
+    assert await ranks.play("choose_store", nobody, axis=axis) == [{"kind": kind, "mixed": False}] * 2
+
+
+@pytest.mark.slow
+async def test_packed_shards_move_half_a_byte_between_device_and_host(nobody: str, tmp_path: Path) -> None:
+    with started(tmp_path, 3) as ranks:  # The simulated device cannot be removed from a process.
+        for packed, to_host, to_device in ((False, 4, 8), (True, 0.54, 0.54)):
+            for found in await ranks.play("count_transfers", nobody, packed=packed):
+                sys.stdout.write(f"\n{packed=}: {found}")
+                assert found == pytest.approx({"to host": to_host, "to device": to_device}, abs=0.01)
+        zero, *_ = await ranks.play("packed_shares", nobody, fragments=3, device="standin")
+        assert zero["odd"] == []
+
+
 async def test_muon_steps_the_same_with_shares_as_with_whole_matrices(nobody: str, ranks: Ranks) -> None:
     assert await ranks.play("muon_steps", nobody) == [{"equal": True, "moved": True}] * 2
 
@@ -331,6 +356,8 @@ async def test_two_replicas_of_two_shares_are_one_worker(run_url: str, run_name:
     with started(tmp_path, 4) as ranks:
         zero, *_ = await ranks.play("adopt_shares", run_url, replicas=2)
         assert zero == {"odd": [], "compared": 24}
+        zero, *_ = await ranks.play("packed_shares", run_url, fragments=2, replicas=2)
+        assert zero["odd"] == []
         async with bench(run_url, spec_of(run_name)) as run:
             await ranks.play("train", run_url, tokens=200, name="first", replicas=2)
             await run.settle()
@@ -363,11 +390,15 @@ async def training(run_url: str) -> AsyncIterator[None]:
         await other
 
 
-async def test_all_that_a_sharded_island_trains_is_merged(run_url: str, run_name: str, ranks: Ranks) -> None:
+@pytest.mark.parametrize("packed", [False, True])
+async def test_all_that_a_sharded_island_trains_is_merged(
+    run_url: str, run_name: str, ranks: Ranks, packed: bool
+) -> None:
     """Beside a single process. It leaves in a pause, when there is something left to send."""
-    async with bench(run_url, spec_of(run_name, workers={"rebase_above": 0.0})) as run:
+    workers = {"codec": "int4", "broadcast": "int4"} if packed else {"rebase_above": 0.0}
+    async with bench(run_url, spec_of(run_name, workers=workers)) as run:
         async with training(run_url):
-            ranks.begin("train", run_url, tokens=10**9, replicas=1)
+            ranks.begin("train", run_url, tokens=10**9, replicas=1, packed=packed)
             await wait_until(lambda: set(members(run)) == {"island", "other"}, "both are there")
             await wait_until(lambda: all(sum(m.account.applied) for m in run.state.members.values()), "both count")
         await run.settle()
@@ -383,6 +414,7 @@ async def test_all_that_a_sharded_island_trains_is_merged(run_url: str, run_name
         await wait_until(lambda: len(run.state.departed) == 2, "both books are closed")
         ledger = next(books for books in run.state.departed if books.processed == 7 * zero["steps"])
         assert ledger.applied == ledger.processed
+        assert bool(one["quantized"]) == packed
         assert zero["after"] == one["after"] != zero["begun"]
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
