@@ -19,7 +19,7 @@ from anabranch.errors import PayloadError
 from anabranch.merge.codecs import encode
 from anabranch.model import layout_for, merger_for
 from anabranch.orchestrator.core import instructions as do
-from anabranch.orchestrator.core.port import Batch, Core
+from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.status.diagnosis import phase
 from anabranch.orchestrator.core.status.view import view
@@ -242,7 +242,7 @@ def stored(spec: RunSpec) -> list[Any]:
     [order] = only(do.Merge, bench.contribute("a"))
     instructions = bench.commit(order)
     batch_writer = BatchWriter(Keys("run"), Core(bench.state), global_model, Tape(None), RunRecord(spec, None))
-    transaction, _ = batch_writer.describe(Batch(1, tuple(instructions), True), 0.0)
+    transaction, _ = batch_writer.describe(Decisions(1, tuple(instructions), True), 0.0)
     return [argument for argument in transaction.script_arguments if isinstance(argument, int)]
 
 

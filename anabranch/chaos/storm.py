@@ -218,10 +218,10 @@ class Storm:
             return
         self.shown = shown
         for death in self.deaths:
-            for life in shown["members"]:
-                if life["name"] == _name(death.worker) and life["incarnation"] > death.incarnation:
+            for member in shown["members"]:
+                if member["name"] == _name(death.worker) and member["incarnation"] > death.incarnation:
                     death.there_at = death.there_at or self.now
-                    if life["applied"] > 0:
+                    if member["applied"] > 0:
                         death.back_at = death.back_at or self.now
         if keep:
             rounds = shown["rounds"]["all arrived"] + shown["rounds"]["grace expired"]
@@ -230,8 +230,8 @@ class Storm:
             )
 
     def _incarnation(self, worker: int) -> int:
-        lives = [m["incarnation"] for m in self.shown.get("members", []) if m["name"] == _name(worker)]
-        return max(lives, default=0)
+        incarnations = [m["incarnation"] for m in self.shown.get("members", []) if m["name"] == _name(worker)]
+        return max(incarnations, default=0)
 
 
 def _name(number: int) -> str:

@@ -52,7 +52,7 @@ class Restored:
     thetas: list[Float32]  # per fragment: [size]
     momenta: list[Float32]
     state: bytes
-    given: list[memoryview | None] = field(default_factory=list)  # the workers' copies, as in `Version`; not saved
+    worker_weights: list[memoryview | None] = field(default_factory=list)  # as in `Version`; not saved
     claims: list[dict[Any, Any]] = field(default_factory=list)  # blob references of remote tensors, whose Θ is empty
 
     @property

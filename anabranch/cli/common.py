@@ -21,7 +21,7 @@ from anabranch.cli.reading import Commands, Group
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 
-HOME = Path("runs/run")  # the default run directory of `up`
+RUN_DIR = Path("runs/run")  # the default run directory of `up`
 
 app = Commands(
     cls=Group,
@@ -37,7 +37,7 @@ Url = Annotated[
     str,
     typer.Argument(
         envvar="ANABRANCH_URL",
-        help=f"Run URL (redis[s]://[user:password@]host[:port]/DB?run=NAME) or run directory. Default: {HOME}.",
+        help=f"Run URL (redis[s]://[user:password@]host[:port]/DB?run=NAME) or run directory. Default: {RUN_DIR}.",
         metavar="[URL|DIR]",
         show_default=False,
     ),
@@ -56,7 +56,7 @@ AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 def run_url(text: str) -> RunUrl:
-    """Resolve a URL or run directory ("" means `HOME`), and tag later log lines with the run name."""
+    """Resolve a URL or run directory ("" means `RUN_DIR`), and tag later log lines with the run name."""
     folder = folder_of(text)
     if folder is None and text and not re.search("[:@?]", text):
         raise UsageError(f"{text}: no such folder, and not a run URL (redis://host:port/0?run=NAME)")
@@ -74,7 +74,7 @@ def running_url(text: str) -> RunUrl:
         return beside  # the TLS proxy is down, or this machine's address has changed
     if listens is False:
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(max(item.stat().st_mtime for item in folder.iterdir())))
-        again = "anabranch up" if folder == HOME else f"anabranch up --dir {shlex.quote(str(folder))}"
+        again = "anabranch up" if folder == RUN_DIR else f"anabranch up --dir {shlex.quote(str(folder))}"
         raise UsageError(f"run {url.run!r} stopped at {when}; `{again}` continues it")
     return url
 
@@ -105,10 +105,10 @@ def typed_address(text: str) -> str:
 
 
 def folder_of(text: str) -> Path | None:
-    """Return the named run directory (`HOME` for ""), or None for a URL or a missing folder."""
+    """Return the named run directory (`RUN_DIR` for ""), or None for a URL or a missing folder."""
     if "://" in text:
         return None
-    folder = values.folder(values.unquoted(text) or HOME)
+    folder = values.folder(values.unquoted(text) or RUN_DIR)
     return folder if folder.is_dir() else None
 
 

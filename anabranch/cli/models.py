@@ -14,7 +14,7 @@ import typer
 
 from anabranch._util.loops import run_async
 from anabranch._util.values import unquoted
-from anabranch.cli.common import HOME, AsJson, Overrides, SpecPath, app, folder_of, run_url, running_url
+from anabranch.cli.common import RUN_DIR, AsJson, Overrides, SpecPath, app, folder_of, run_url, running_url
 from anabranch.cli.workers import Lora, Model, TaskName, task_options
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.queue.client.url import SCHEMES
@@ -37,7 +37,7 @@ Best = Annotated[bool, typer.Option("--best", help="Use the checkpoint with the 
 def checkpoints(
     where: Annotated[
         str, typer.Argument(help="Run directory, folder of checkpoints or run URL.", metavar="DIR")
-    ] = str(HOME),
+    ] = str(RUN_DIR),
     as_json: AsJson = False,
 ) -> None:
     """List a run's checkpoints with their held-out losses."""

@@ -18,7 +18,7 @@ from anabranch._util.loops import run_async
 from anabranch._util.values import folder
 from anabranch.cli import job_flags, logs
 from anabranch.cli.common import (
-    HOME,
+    RUN_DIR,
     AsJson,
     Overrides,
     SpecPath,
@@ -112,7 +112,7 @@ def demo(
 @leads(**OMITTED)
 def up(
     flags: LeadFlags,
-    directory: Directory = HOME,
+    directory: Directory = RUN_DIR,
     name: Annotated[
         str | None,
         typer.Option(
@@ -274,7 +274,7 @@ def url_(
     where: Annotated[
         str,
         typer.Argument(
-            help=f"Run directory or URL. Default: {URL_VARIABLE}, or {HOME}.",
+            help=f"Run directory or URL. Default: {URL_VARIABLE}, or {RUN_DIR}.",
             metavar="[URL|DIR]",
             show_default=False,
         ),

@@ -203,7 +203,7 @@ def report(
     from anabranch.report import collect, render
 
     with busy(f"reading {', '.join(runs)}"):
-        out.write_text(render([told for run in runs for told in collect(run)]), encoding="utf-8")
+        out.write_text(render([section for run in runs for section in collect(run)]), encoding="utf-8")
     typer.echo(f"written to {out}")
 
 
@@ -225,7 +225,7 @@ def decisions(
             typer.echo(f"{path.name}: {done.events:,} events, {done.decisions:,} decisions so far")
 
     done = replay_decisions(segments(run / FOLDER), progress)
-    _tell(done, as_json=as_json)
+    _print_comparison(done, as_json=as_json)
 
 
 @replay.command()
@@ -267,8 +267,8 @@ def train(
     index = Index()
     if (merged := replay_merges(run, index=index)).difference is not None:
         raise UsageError(f"the run's merges could not be reproduced: {merged.difference}")
-    done = retrain(diaries or run / "diaries", index.given, index.sent, progress)
-    _tell(done, as_json=as_json)
+    done = retrain(diaries or run / "diaries", index.worker_weights, index.sent, progress)
+    _print_comparison(done, as_json=as_json)
 
 
 @replay.command()
@@ -283,10 +283,10 @@ def merges(
             typer.echo(f"{path.name}: {done.merges:,} merges so far")
 
     done = replay_merges(run, progress)
-    _tell(done, as_json=as_json)
+    _print_comparison(done, as_json=as_json)
 
 
-def _tell(done: Comparison, *, as_json: bool) -> None:
+def _print_comparison(done: Comparison, *, as_json: bool) -> None:
     """Print the result, and exit with status 1 if the replay differs."""
     typer.echo(json.dumps(vars(done)) if as_json else done.summary)
     if done.difference is not None:

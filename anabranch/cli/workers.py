@@ -102,7 +102,7 @@ TrainedTask = Annotated[
         rich_help_panel=TRAINED,
     ),
 ]  # fmt: skip
-Batch = Annotated[str | None, typer.Option(help="Items per step, or auto for the fastest size that fits in memory.")]
+Items = Annotated[str | None, typer.Option(help="Items per step, or auto for the fastest size that fits in memory.")]
 OffloadBase = Annotated[
     bool,
     typer.Option(
@@ -167,7 +167,7 @@ def worker(
     threads: Threads = None,
     duty: Duty = 1.0,
     task: TrainedTask = None,
-    batch: Batch = None,
+    batch: Items = None,
     offload_base: OffloadBase = False,
     own_data: OwnData = False,
     warm_start: WarmStart = False,

@@ -27,7 +27,7 @@ from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.names import COARSE
 from anabranch.orchestrator.options import GB, WRITE_BUDGET_GB
 from anabranch.orchestrator.storage.checkpoint_schedule import DAY_S, interval_s
-from anabranch.queue.client.cluster import homes_over
+from anabranch.queue.client.cluster import spread_slots
 from anabranch.queue.client.connection import primaries_of, whole_cluster
 from anabranch.queue.client.preflight import answer, loading, unfit
 from anabranch.queue.client.server_errors import PERMISSIONS, words
@@ -88,9 +88,9 @@ async def examine(
         if size is None:
             yield Check("memory", None, "memory use depends on the model size", "pass --parameters 1e9")
         else:
-            homes = record.homes if record is not None else homes_over(url.run, primaries_of(redis))
-            nodes = 1 + len(homes)
-            tightest = await _tightest(redis) if homes else info
+            extra_slots = record.extra_slots if record is not None else spread_slots(url.run, primaries_of(redis))
+            nodes = 1 + len(extra_slots)
+            tightest = await _tightest(redis) if extra_slots else info
             yield _memory(tightest, spec, size, fleet, step_s, nodes)
             yield _replica(info, await _may_be_behind(redis), memory_needed(spec, size, fleet, step_s) // nodes)
             yield _merging(spec, size, fleet, int(info.get("total_system_memory", 0)) if embedded else 0)
@@ -152,8 +152,8 @@ def _persistence(info: dict[str, Any], *, suspended: bool = False) -> Check:
     if int(info.get("aof_enabled", 0)):
         return Check("persistence", True, "the append-only file is on: a restart loses nothing that was merged")
     if suspended:
-        says = "the server saves only when it exits: a power failure costs the work since the last checkpoint"
-        return Check("persistence", None, says, "anabranch up --write-budget-gb 0 writes every merge to disk")
+        message = "the server saves only when it exits: a power failure costs the work since the last checkpoint"
+        return Check("persistence", None, message, "anabranch up --write-budget-gb 0 writes every merge to disk")
     return Check(
         "persistence",
         False,
@@ -165,8 +165,8 @@ def _persistence(info: dict[str, Any], *, suspended: bool = False) -> Check:
 async def _cluster(redis: Redis, info: dict[str, Any]) -> Check:
     """Check that the run survives the loss of a cluster node."""
     if not int(info.get("connected_slaves", 0)):
-        says = "the run's node has no replica: the run stalls while it is down, and is lost with it"
-        return Check("cluster", False, says, "give each primary a replica")
+        message = "the run's node has no replica: the run stalls while it is down, and is lost with it"
+        return Check("cluster", False, message, "give each primary a replica")
     names = ("cluster-require-full-coverage", "min-replicas-to-write")
     try:
         found: Any = await redis.config_get(*names)
@@ -240,9 +240,9 @@ async def _latency(redis: Redis) -> Check:
         await redis.ping()
         took.append(time.perf_counter() - began)
     median = statistics.median(took)
-    says = f"a round trip takes {duration_text(median)} ({duration_text(max(took))} at worst)"
+    message = f"a round trip takes {duration_text(median)} ({duration_text(max(took))} at worst)"
     slow = median > SLOW_PING_S
-    return Check("latency", not slow, says, "raise workers.heartbeat_s to 3 or more" if slow else "")
+    return Check("latency", not slow, message, "raise workers.heartbeat_s to 3 or more" if slow else "")
 
 
 async def _clock(redis: Redis) -> Check:
@@ -250,8 +250,8 @@ async def _clock(redis: Redis) -> Check:
     seconds, micro = await redis.time()
     offset = seconds + micro / 1e6 - (began + time.time()) / 2
     off = abs(offset) > OFF_S
-    says = f"the server's clock and this one differ by {duration_text(abs(offset))}"
-    return Check("clock", None if off else True, says, "this only affects log timestamps" if off else "")
+    message = f"the server's clock and this one differ by {duration_text(abs(offset))}"
+    return Check("clock", None if off else True, message, "this only affects log timestamps" if off else "")
 
 
 async def _bandwidth(redis: Redis, keys: Keys, spec: RunSpec, size: int | None, owner: str = "doctor") -> Check:
@@ -272,12 +272,12 @@ async def _bandwidth(redis: Redis, keys: Keys, spec: RunSpec, size: int | None, 
     except (AnabranchError, RedisError) as error:
         return Check("bandwidth", None, f"not measured: {error}")
     up, down = amount / up_s, amount / down_s
-    says = f"{rate_text(up)} up, {rate_text(down)} down"
+    message = f"{rate_text(up)} up, {rate_text(down)} down"
     if size is not None:
         up_s = encoded_bytes(spec.workers.codec, size) / up
         down_s = encoded_bytes(spec.workers.whole, size) / down
-        says += f": {duration_text(up_s)} to send the whole model, {duration_text(down_s)} to fetch it"
-    return Check("bandwidth", True, says)
+        message += f": {duration_text(up_s)} to send the whole model, {duration_text(down_s)} to fetch it"
+    return Check("bandwidth", True, message)
 
 
 # --- capacity -----------------------------------------------------------------------------------------------
@@ -303,21 +303,21 @@ def _memory(
 ) -> Check:
     """Check the memory of the smallest of the `nodes` that share the payloads."""
     needed, limit = memory_needed(spec, size, workers, step_s), int(info.get("maxmemory", 0))
-    says = f"{size:,} parameters and {workers} worker{'s' * (workers != 1)} need up to {size_text(needed)}"
+    message = f"{size:,} parameters and {workers} worker{'s' * (workers != 1)} need up to {size_text(needed)}"
     coarse = "" if spec.workers.codec in COARSE else 'a smaller workers.codec ("int4"), or '
     smaller = f"use {coarse}--payloads for contributions"
     if nodes > 1:
         needed = -(-needed // nodes)
-        says += f", {size_text(needed)} on each of {nodes} nodes"
+        message += f", {size_text(needed)} on each of {nodes} nodes"
         smaller = f"use {coarse}more primaries: a run spreads over those that exist at its start"
     if not limit:
         total = int(info.get("total_system_memory", 0))
         room = f"; the server has no limit, its machine {size_text(total)}" if total else "; the server has no limit"
         fits = not total or needed < HEADROOM * total
-        return Check("memory", fits, says + room, "" if fits else smaller)
+        return Check("memory", fits, message + room, "" if fits else smaller)
     fits = needed <= HEADROOM * limit
     return Check(
-        "memory", fits, f"{says}; maxmemory is {size_text(limit)}",
+        "memory", fits, f"{message}; maxmemory is {size_text(limit)}",
         "" if fits else f"set maxmemory to {size_text(needed / HEADROOM)} or more, or {smaller}",
     )  # fmt: skip
 
@@ -366,13 +366,13 @@ def _merging(spec: RunSpec, size: int, workers: int, machine: int = 0) -> Check:
     """`machine` is the memory that the synchronizer shares with the servers, or 0 if it runs elsewhere."""
     alone, each = (merging_needed(spec, size, workers, count) for count in (1, MERGERS))
     shared = f"or each of {MERGERS} others (`anabranch merger`) {size_text(each)}"
-    says = f"the synchronizer needs up to {size_text(alone)} on its machine, {shared}"
+    message = f"the synchronizer needs up to {size_text(alone)} on its machine, {shared}"
     if not machine:
-        return Check("merging", None, says)
+        return Check("merging", None, message)
     total = alone + memory_needed(spec, size, workers)
-    says += f"; with the servers, `up` needs {size_text(total)} of this machine's {size_text(machine)}"
+    message += f"; with the servers, `up` needs {size_text(total)} of this machine's {size_text(machine)}"
     fits = total < HEADROOM * machine
-    return Check("merging", fits, says, "" if fits else "use a larger machine, or mergers on other machines")
+    return Check("merging", fits, message, "" if fits else "use a larger machine, or mergers on other machines")
 
 
 def _writes(
@@ -386,11 +386,11 @@ def _writes(
     cycle = sizing.version_bytes(spec, size) + senders * encoded_bytes(spec.workers.codec, size)
     cycles = DAY_S / (spec.rounds.inner_steps * (step_s or 1.0)) * int(info.get("aof_enabled", 1))
     appended = cycle * cycles * sizing.rewrite_factor(spec, size)
-    says = f"about {size_text(saved + appended)} per day{'' if step_s else ' at one step per second'}: "
-    says += f"{size_text(appended)} for the append-only file, {size_text(saved)} for checkpoints"
-    says += f" (one every {duration_text(every_s)})" if every_s else ""
+    message = f"about {size_text(saved + appended)} per day{'' if step_s else ' at one step per second'}: "
+    message += f"{size_text(appended)} for the append-only file, {size_text(saved)} for checkpoints"
+    message += f" (one every {duration_text(every_s)})" if every_s else ""
     if saved + appended <= (budget or WRITE_BUDGET_GB * GB):
-        return Check("writes", True, says)
+        return Check("writes", True, message)
     if saved > appended:
         remedy = "a longer checkpoint.every_s writes less"
     elif budget:
@@ -399,7 +399,7 @@ def _writes(
         remedy = f"anabranch up --write-budget-gb {WRITE_BUDGET_GB:g} limits the wear of an SSD"
     else:
         remedy = "to spare an SSD, raise rounds.inner_steps, or set appendonly no and rely on checkpoints"
-    return Check("writes", None, says, remedy)
+    return Check("writes", None, message, remedy)
 
 
 def _traffic(spec: RunSpec, size: int, step_s: float | None) -> Check:
@@ -420,9 +420,9 @@ def _cycle(spec: RunSpec) -> str:
 def _disk(folder: Path, spec: RunSpec, size: int | None, step_s: float | None) -> Check:
     """Compare the run's needs with the folder's disk, and with that of its checkpoints if they are on another."""
     free = shutil.disk_usage(_existing(folder)).free
-    says = f"{size_text(free)} are free in {folder}"
+    message = f"{size_text(free)} are free in {folder}"
     if size is None:
-        return Check("disk", True, says)
+        return Check("disk", True, message)
     options, taken, elsewhere, fits = Remembered(folder), _taken(folder), "", True
     parts = folder_needed(spec, size, step_s, options.size_limits())
     if "://" in (location := options.text("checkpoints")):
@@ -435,10 +435,10 @@ def _disk(folder: Path, spec: RunSpec, size: int | None, step_s: float | None) -
         taken += _taken(Path(location))
     needed = sum(parts.values())
     details = ", ".join(f"{name} {size_text(part)}" for name, part in parts.items())
-    says += f"; the run takes up to {size_text(needed)} there ({details}){elsewhere}"
+    message += f"; the run takes up to {size_text(needed)} there ({details}){elsewhere}"
     if free + taken < needed or not fits:
-        return Check("disk", False, says, "free some space, or put --checkpoints elsewhere")
-    return Check("disk", True, says)
+        return Check("disk", False, message, "free some space, or put --checkpoints elsewhere")
+    return Check("disk", True, message)
 
 
 def _existing(folder: Path) -> Path:

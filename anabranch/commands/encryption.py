@@ -33,7 +33,7 @@ class Front:
         self.certificate = certificate(folder)
         self.ports = [port or 0 for port, _ in places]
         self.pid = 0
-        self.tell: Callable[[str | None], None] = lambda trouble: None  # receives an error, or None on recovery
+        self.on_error: Callable[[str | None], None] = lambda trouble: None  # receives an error, or None on recovery
         self._servers = [server for _, server in places]
         self._folder, self._host = folder, host
         self._process: Process | None = None
@@ -80,7 +80,7 @@ class Front:
             assert self._process is not None
             assert self._process.stdout is not None
             async for line in self._process.stdout:  # Its troubles, until it exits.
-                self.tell(f"{self.title} {line.decode(errors='replace').strip()}" if line.strip() else None)
+                self.on_error(f"{self.title} {line.decode(errors='replace').strip()}" if line.strip() else None)
             status = await self._process.wait()
             log.warning("%s exited with status %d: restarting it", self.title, status)
             wait_s = FIRST_WAIT_S
@@ -89,10 +89,10 @@ class Front:
                     await self._start()
                     break
                 except (ServerError, OSError) as error:
-                    self.tell(f"{error}; trying again")
+                    self.on_error(f"{error}; trying again")
                     await asyncio.sleep(wait_s)
                     wait_s = min(2 * wait_s, LONGEST_WAIT_S)
-            self.tell(None)
+            self.on_error(None)
 
     async def _end(self) -> None:
         if (process := self._process) is None:

@@ -33,21 +33,21 @@ from anabranch.queue.client.connection import connect, plainly, url_of, whole_cl
 from anabranch.queue.client.durability import NotStored, confirm_appended
 from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.retries import STALL
-from anabranch.queue.client.runs import Holding, heard_lately, holdings, remove_payloads, remove_run
+from anabranch.queue.client.runs import Holding, holdings, recently_active, remove_payloads, remove_run
 from anabranch.queue.client.scripts import FencedWriter
 from anabranch.queue.client.server_errors import words
 from anabranch.queue.client.streams import last_id, order, send_command, setting
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.routing import ANSWER_S
-from anabranch.queue.protocol.keys import PICTURE_FIELD, Keys
+from anabranch.queue.protocol.keys import STATUS_FIELD, Keys
 from anabranch.queue.protocol.record_changes import NEW_PREFIX, latest
 from anabranch.queue.protocol.records import (
     RunRecord,
     look_back,
     no_such_run,
     read_event,
-    read_picture,
     read_run,
+    read_status,
 )
 from anabranch.spec import RunSpec
 
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from redis.asyncio import Redis
 
 EVENTS_SHOWN = 12
-SAY_EVERY_S = 3.0  # interval between progress lines
+PROGRESS_EVERY_S = 3.0  # interval between progress lines
 LOOK_MS = 200
 FOLLOW_MS = 2000
 PAGE = 1000  # events read at once
@@ -107,7 +107,7 @@ async def obeyed(
                 report(event["reason"] if event["kind"] != "checkpoint" else f"checkpoint: {event['reason']}")
                 if not (expected := expected - 1):
                     return event
-            if time.monotonic() - reported_at >= SAY_EVERY_S:
+            if time.monotonic() - reported_at >= PROGRESS_EVERY_S:
                 reported_at = time.monotonic()
                 report(f"{await _waits_for(redis, keys)} (for {reported_at - started:.0f} s; Ctrl-C stops waiting)")
 
@@ -166,10 +166,10 @@ async def _refuses_writes(redis: Redis, keys: Keys) -> str | None:
     return None
 
 
-async def _picture(redis: Redis, keys: Keys) -> bytes | None:
-    names = [PICTURE_FIELD, NEW_PREFIX + PICTURE_FIELD]
+async def _stored_status(redis: Redis, keys: Keys) -> bytes | None:
+    names = [STATUS_FIELD, NEW_PREFIX + STATUS_FIELD]
     found: Any = await redis.hmget(keys.state, names)
-    return latest({name.encode(): data for name, data in zip(names, found, strict=True)}, PICTURE_FIELD)
+    return latest({name.encode(): data for name, data in zip(names, found, strict=True)}, STATUS_FIELD)
 
 
 async def status(url: RunUrl) -> dict[str, Any]:
@@ -178,19 +178,19 @@ async def status(url: RunUrl) -> dict[str, Any]:
     async with operator(url) as redis:
         record = await read_run(redis, keys)
         holder: Any = await redis.get(keys.lease)
-        stored = await _picture(redis, keys)
+        stored = await _stored_status(redis, keys)
         if stored is None:
             empty: dict[str, Any] = {"release": VERSION, "run": url.run, "leader": holder is not None}
             if record is None and holder is None:
                 findings.first(empty, findings.no_run(await no_such_run(redis, url.run)))
             else:
-                findings.first(empty, findings.no_synchronizer() if holder is None else findings.no_picture())
+                findings.first(empty, findings.no_synchronizer() if holder is None else findings.no_status())
             return empty
         entries: Any = []
         with suppress(CommandRefused):  # invited members cannot read the event log
             entries = await redis.xrevrange(keys.tape, count=EVENTS_SHOWN)
         trouble = await _refuses_writes(redis, keys)
-    shown = read_picture(stored)
+    shown = read_status(stored)
     if trouble is not None:
         findings.first(shown, findings.server(trouble))
     elif holder is None and shown["phase"] != "stopped":
@@ -279,9 +279,9 @@ async def _line(redis: Redis, run: str, held: Holding) -> dict[str, Any]:
 
 async def _shown(redis: Redis, keys: Keys) -> dict[str, Any]:
     """Return the stored status snapshot, or at least a phase."""
-    stored = await _picture(redis, keys)
+    stored = await _stored_status(redis, keys)
     try:
-        return read_picture(stored) if stored is not None else {"phase": NOT_BEGUN}
+        return read_status(stored) if stored is not None else {"phase": NOT_BEGUN}
     except MalformedMessage as error:
         return {"phase": str(error)}
 
@@ -352,7 +352,7 @@ async def _check_unused(redis: Redis, keys: Keys, record: RunRecord | None) -> N
         raise UsageError(_led(keys.run))
     gone_s = GONE_HEARTBEATS * (record.spec if record is not None else RunSpec()).workers.heartbeat_s
     until = time.monotonic() + (gone_s + 1.0 if gone_s <= PATIENT_S else 0.0)  # after a stop they have just left
-    while names := await heard_lately(redis, keys, gone_s):
+    while names := await recently_active(redis, keys, gone_s):
         if time.monotonic() < until:
             await asyncio.sleep(LOOK_MS / 1000)
             continue

@@ -66,7 +66,7 @@ async def publish(
     servers = [*url.hosts, *(url.beside(payloads).hosts if payloads.isdecimal() else ())]
     async with serve_page(synchronizer, replace(page, host=LOOPBACK, port=0)) as inner:
         gateway = Gateway(directory.path, (page.host, page.port), urlsplit(inner).port or 0, servers)
-        gateway.tell = partial(synchronizer.outages.note, "gateway")
+        gateway.on_error = partial(synchronizer.outages.note, "gateway")
         async with gateway.running():
             directory.write("tunnel-url", str(url.published(page.public_url, gateway.certificate)))
             local = f"http://{f'[{page.host}]' if ':' in page.host else page.host}:{gateway.ports[0]}"

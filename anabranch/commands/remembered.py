@@ -37,9 +37,9 @@ class Remembered:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
-    def text(self, flag: str, given: str | None = None, default: str = "") -> str:
-        if given is not None:
-            return given
+    def text(self, flag: str, explicit: str | None = None, default: str = "") -> str:
+        if explicit is not None:
+            return explicit
         try:
             text = self._file(flag).read_text("utf-8-sig", "replace").strip()
         except (FileNotFoundError, NotADirectoryError):
@@ -48,24 +48,24 @@ class Remembered:
             raise UsageError(f"{self._file(flag)} is not UTF-8 text: correct or delete it")
         return text
 
-    def several(self, flag: str, given: list[str] | None) -> list[str]:
+    def several(self, flag: str, explicit: list[str] | None) -> list[str]:
         """Return the values of a repeatable option. Given values replace all remembered ones."""
-        values = self.text(flag).splitlines() if given is None else given
+        values = self.text(flag).splitlines() if explicit is None else explicit
         return [value.strip() for value in values if value.strip() not in ("", _NONE)]
 
-    def number(self, flag: str, given: N | None, default: N) -> N:
-        value = self.text(flag, None if given is None else str(given), str(default))
+    def number(self, flag: str, explicit: N | None, default: N) -> N:
+        value = self.text(flag, None if explicit is None else str(explicit), str(default))
         with suppress(ValueError):
             if 0 <= (number := type(default)(value)) < math.inf:
                 return number
-        source = self._file(flag) if given is None else f"--{flag}"
+        source = self._file(flag) if explicit is None else f"--{flag}"
         raise UsageError(f"{source}: {value!r:.40} is invalid; pass --{flag} with a number of at least 0")
 
-    def address(self, flag: str, given: str | None, otherwise: str) -> str:
+    def address(self, flag: str, explicit: str | None, otherwise: str) -> str:
         """Return a listening address, or loopback with the warning `otherwise` if this machine has lost it."""
-        if given:
-            return given
-        host = self.text(flag, given) or LOOPBACK
+        if explicit:
+            return explicit
+        host = self.text(flag, explicit) or LOOPBACK
         try:
             free_port(host)
         except ServerError as error:
@@ -73,9 +73,9 @@ class Remembered:
             return LOOPBACK
         return host
 
-    def write_budget_gb(self, given: float | None = None) -> float:
+    def write_budget_gb(self, explicit: float | None = None) -> float:
         """Directories of earlier releases have no budget, which is 0."""
-        return self.number("write-budget-gb", given, 0.0 if has_begun(self._directory) else WRITE_BUDGET_GB)
+        return self.number("write-budget-gb", explicit, 0.0 if has_begun(self._directory) else WRITE_BUDGET_GB)
 
     def size_limits(self) -> LeadOptions:
         """Return the size limits of the logs, among default options."""

@@ -23,7 +23,7 @@ from anabranch.queue.client.url import RunUrl
 log = logging.getLogger("anabranch.run")
 
 RETRY_S = 1.0
-SAY_AGAIN_S = 60.0
+LOG_AGAIN_S = 60.0
 _LOOK_S = 0.05
 
 
@@ -88,14 +88,14 @@ class Safekeeping:
         return False
 
     async def _insist(self, give_up: asyncio.Event, *, appended: bool) -> None:
-        said_at = -SAY_AGAIN_S
+        logged_at = -LOG_AGAIN_S
         while True:
             began = time.monotonic()
             async with self._writing:
                 if await self._write() or give_up.is_set():
                     return
-            if time.monotonic() - said_at >= SAY_AGAIN_S:
-                said_at = time.monotonic()
+            if time.monotonic() - logged_at >= LOG_AGAIN_S:
+                logged_at = time.monotonic()
                 log.error(
                     "the final checkpoint cannot be written (%s), so `up` keeps running and retries. %s Free disk "
                     "space, or run: anabranch checkpoint %s --to FOLDER",

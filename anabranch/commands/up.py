@@ -25,7 +25,7 @@ from anabranch.orchestrator.options import GB, MEMORY, LeadOptions, PageOptions
 from anabranch.orchestrator.reporting.alerts import check_receiver, send_alerts
 from anabranch.orchestrator.reporting.trackers import fill, parse_sink
 from anabranch.orchestrator.synchronizer import Synchronizer
-from anabranch.orchestrator.web.answers import picture
+from anabranch.orchestrator.web.answers import current_status
 from anabranch.orchestrator.web.app import serve_page
 from anabranch.queue.client import access
 from anabranch.queue.client.connection import connect
@@ -100,7 +100,7 @@ async def bring_up(
             own = await _synchronizers(url, options.payloads)
             async with lead(own, spec, directory, options, _page_server(directory, url, options)) as led:
                 if front is not None:
-                    front.tell = partial(led.synchronizer.outages.note, "encryption")
+                    front.on_error = partial(led.synchronizer.outages.note, "encryption")
                 supervising = supervise(server, led.synchronizer, budget_gb * GB)
                 supervisor = asyncio.create_task(supervising, name="supervise the server")
                 saving = asyncio.create_task(_keep_users_saved(server), name="save the server's users")
@@ -174,7 +174,7 @@ async def _servers(
     for name, number in zip(("port", "payloads-port"), reached, strict=False):
         directory.write(name, str(number))
     if len(reached) > 1:
-        options = replace(options, payloads_told=str(reached[1]))
+        options = replace(options, advertised_payloads=str(reached[1]))
     return servers[0], options, front
 
 
@@ -226,7 +226,7 @@ async def lead(
                 address = await stack.enter_async_context((serve or serve_page)(synchronizer, page))
                 if directory is not None:
                     directory.write("page-port", str(urlsplit(address).port))
-            shown = partial(picture, synchronizer)
+            shown = partial(current_status, synchronizer)
             reporting = [asyncio.create_task(report(shown), name="report")]
             if options.alert_url is not None:
                 sending = send_alerts(options.alert_url, shown, partial(status, url))

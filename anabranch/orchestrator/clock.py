@@ -16,7 +16,7 @@ class SteadyClock:
     """Seconds since construction, excluding suspensions and outages."""
 
     def __init__(self, source: Callable[[], float] = time.monotonic) -> None:
-        self.hearing = True  # False: the streams cannot be read
+        self.receiving = True  # False: the streams cannot be read
         self._source = source
         self._last = source()
         self._now = 0.0
@@ -25,12 +25,12 @@ class SteadyClock:
     def now(self) -> float:
         return self._now
 
-    def hear(self, hearing: bool) -> None:
-        self.hearing = hearing
+    def set_receiving(self, receiving: bool) -> None:
+        self.receiving = receiving
 
     def tick(self) -> float:
         reading = self._source()
-        if self.hearing:
+        if self.receiving:
             self._now += min(max(0.0, reading - self._last), LONGEST_STEP_S)
         self._last = reading
         return self._now

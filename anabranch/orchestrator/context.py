@@ -19,7 +19,7 @@ from anabranch.orchestrator.reporting.metrics import Metrics
 from anabranch.orchestrator.reporting.replicas import Replicas
 from anabranch.orchestrator.reporting.tape import Tape
 from anabranch.orchestrator.storage.checkpoints import Checkpoints
-from anabranch.queue.client.connection import ServerLife, connect
+from anabranch.queue.client.connection import ServerInstance, connect
 from anabranch.queue.client.retries import REPLY_S, Outages, persist
 from anabranch.queue.client.scripts import FencedWriter
 from anabranch.queue.client.url import RunUrl
@@ -45,7 +45,7 @@ class Context:
     spec: RunSpec | None
     init: Path | None
     payloads: str  # a second server for contributions; empty: none
-    payloads_told: str  # that server's address for members
+    advertised_payloads: str  # that server's address for members
     write_budget: float  # bytes per day; 0: unlimited
     pinned: frozenset[str]  # see `RunSpec.pinned`
     clock: SteadyClock
@@ -61,7 +61,7 @@ class Context:
     fresh: bool  # this process has neither led nor stood by
     saw_model: bool  # The run had a model, so an empty server means data loss.
     lost: bool  # The previous term detected lost writes or a server restart.
-    life: ServerLife
+    instance: ServerInstance
     redis: Redis
     writer: FencedWriter
     stack: AsyncExitStack  # closes the term's resources
@@ -74,7 +74,7 @@ class Context:
 
     def open(self, name: str, most_bytes: int | None = None) -> Redis:
         """Open a connection pinned to this server instance. `most_bytes` limits the size of a reply."""
-        redis = connect(self.url, name=f"anabranch-{name}", life=self.life, most_bytes=most_bytes)
+        redis = connect(self.url, name=f"anabranch-{name}", instance=self.instance, most_bytes=most_bytes)
         self.stack.push_async_callback(redis.aclose)
         return redis
 
@@ -105,6 +105,6 @@ class Context:
             what,
             log,
             timeout_s=REPLY_S if bounded else None,
-            on_state=self.clock.hear if reading else None,
+            on_state=self.clock.set_receiving if reading else None,
             outages=self.outages,
         )

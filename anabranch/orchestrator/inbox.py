@@ -151,7 +151,7 @@ class Inbox:
 
     def begin(self) -> None:
         context = self._context
-        context.clock.hear(True)  # the run has just been loaded
+        context.clock.set_receiving(True)  # the run has just been loaded
         context.spawn(self._read(), "read streams")
         context.spawn(self._listen(context.open("joiners", MOST_BYTES)), "listen for joiners")
         context.spawn(self._watch_server(), "watch the server")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from anabranch.errors import BlobMissing, LeadershipLost, PayloadError, ServerError
 from anabranch.orchestrator.context import Context
-from anabranch.orchestrator.core.events import Event, FetchFailed, InitFailed, InitReady, Merged, Offer
+from anabranch.orchestrator.core.events import Event, FetchFailed, InitFailed, InitReady, MergeFinished, Offer
 from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Instruction, Merge
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.housekeeping.payload_slots import persist_in_other_slots
@@ -67,13 +67,13 @@ class Jobs:
         try:
             claim, reason = await self._context.persist(merge, "merge", bounded=False)
         except PartsUnread as error:
-            self._events.put_nowait(Merged(order.round, None, str(error), error.parts))
+            self._events.put_nowait(MergeFinished(order.round, None, str(error), error.parts))
             return
         if (version := self._global_model.prepared.get(order.round)) is not None:
             await persist_in_other_slots(self._context, self._global_model, version)
         if order.round not in self._state.rounds:  # a new timeline began meanwhile
             self._global_model.prepared.pop(order.round, None)
-        self._events.put_nowait(Merged(order.round, claim, reason))
+        self._events.put_nowait(MergeFinished(order.round, claim, reason))
 
     async def _initialize_from_worker(self, order: FetchInit) -> None:
         try:

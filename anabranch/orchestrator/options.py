@@ -32,7 +32,7 @@ class LeadOptions:
     init: Path | None = None  # safetensors file with version 0
     checkpoints: str | None = None  # a folder or an fsspec URL, instead of the run directory's own
     payloads: str = ""  # a second server for contributions, as `RunUrl.beside` takes it, or `MEMORY`; "": none
-    payloads_told: str = ""  # the same server for members, if they reach it elsewhere
+    advertised_payloads: str = ""  # the same server for members, if they reach it elsewhere
     drain_s: float = 0.0  # time to finish work in flight at shutdown
     journal_mb: int = 128  # size limit; 0 disables the journal
     tape_mb: int = 256  # event log size limit (a few hours of thirty workers); 0 is unlimited

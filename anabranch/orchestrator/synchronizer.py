@@ -41,7 +41,7 @@ from anabranch.orchestrator.reporting.tape import Tape
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored, Snapshot
 from anabranch.orchestrator.storage.loading import load_run
 from anabranch.orchestrator.term import Term
-from anabranch.queue.client.connection import ServerLife, connect
+from anabranch.queue.client.connection import ServerInstance, connect
 from anabranch.queue.client.preflight import check_server, look, unfit
 from anabranch.queue.client.retries import REPLY_S, STALL, Outages, persist
 from anabranch.queue.client.scripts import FencedWriter, Holder
@@ -91,7 +91,7 @@ class Synchronizer:
         if options.payloads:
             url.beside(options.payloads)  # validates the address
         self.payloads = options.payloads
-        self._payloads_told = options.payloads_told or options.payloads
+        self._advertised_payloads = options.advertised_payloads or options.payloads
         self.keys = Keys(url.run)
         self.clock = clock or SteadyClock()
         self.tape = Tape(directory, options.tape_mb * MB)
@@ -140,14 +140,14 @@ class Synchronizer:
         return self.term.global_model if self.term is not None else None
 
     @property
-    def hearing(self) -> bool:
+    def receiving(self) -> bool:
         """Whether the server answers."""
-        return self.clock.hearing and self.outages.why != NO_ANSWER
+        return self.clock.receiving and self.outages.why != NO_ANSWER
 
     @property
     def trouble(self) -> Finding | None:
         """The finding that keeps this process from leading or standing by, if any."""
-        why = self.outages.why or (None if self.clock.hearing else NO_ANSWER)
+        why = self.outages.why or (None if self.clock.receiving else NO_ANSWER)
         return self._standing_still or (findings.server(why) if why is not None else None)
 
     async def run(self) -> None:
@@ -231,8 +231,8 @@ class Synchronizer:
     async def _one_term(self) -> None:
         """From standing by to the end of leading; returns when `end` was called."""
         async with AsyncExitStack() as stack:
-            life = ServerLife()
-            redis = connect(self.url, name="anabranch-leader", life=life)
+            instance = ServerInstance()
+            redis = connect(self.url, name="anabranch-leader", instance=instance)
             stack.push_async_callback(redis.aclose)
             writer = FencedWriter(redis, self.keys, self.owner)
             lease_s = (self.spec or RunSpec()).leader.lease_s
@@ -243,10 +243,10 @@ class Synchronizer:
                 return
             stack.push_async_callback(self._release, writer)
             try:
-                await self._lead(redis, life, writer, lease_s, stack)
+                await self._lead(redis, instance, writer, lease_s, stack)
             except LeadershipLost as error:
                 if self.term is not None:
-                    self.saw_model = self.saw_model or self.term.core.state.born
+                    self.saw_model = self.saw_model or self.term.core.state.initialized
                     if isinstance(error, ServerChanged | ServerUnfit):
                         self._memory = self.term.memory() or self._memory
                 self._lost = self._lost or isinstance(error, ServerChanged)
@@ -254,7 +254,7 @@ class Synchronizer:
                 raise
 
     async def _lead(
-        self, redis: Redis, life: ServerLife, writer: FencedWriter, lease_s: float, stack: AsyncExitStack
+        self, redis: Redis, instance: ServerInstance, writer: FencedWriter, lease_s: float, stack: AsyncExitStack
     ) -> None:
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -263,7 +263,7 @@ class Synchronizer:
                     spec=self.spec,
                     init=self.init,
                     payloads=self.payloads,
-                    payloads_told=self._payloads_told,
+                    advertised_payloads=self._advertised_payloads,
                     write_budget=self._write_budget,
                     pinned=self._pinned,
                     applied=self._applied,
@@ -280,7 +280,7 @@ class Synchronizer:
                     fresh=self.fresh,
                     saw_model=self.saw_model,
                     lost=self._lost,
-                    life=life,
+                    instance=instance,
                     redis=redis,
                     writer=writer,
                     stack=stack,
@@ -356,14 +356,14 @@ class Synchronizer:
                 self.changed.set()
                 self.known.set()
             if not self.saw_model:
-                self.saw_model = await self._persist(partial(self._is_born, redis))
+                self.saw_model = await self._persist(partial(self._is_initialized, redis))
             await asyncio.sleep(min(max(holder.left_s, 0.01), max(1.0, lease_s / 4)))
             await self._wait_until_fit(redis)
         self.standby_for = None
         self.known.set()
         log.info("leading run %s, epoch %d", self.keys.run, writer.epoch)
 
-    async def _is_born(self, redis: Redis) -> bool:
+    async def _is_initialized(self, redis: Redis) -> bool:
         try:
             found: Any = await redis.hexists(self.keys.state, fragment_field(0))
         except CommandRefused as error:
@@ -383,6 +383,6 @@ class Synchronizer:
             "take the lease",
             log,
             timeout_s=REPLY_S,
-            on_state=self.clock.hear,
+            on_state=self.clock.set_receiving,
             outages=self.outages,
         )

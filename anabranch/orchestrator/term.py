@@ -29,7 +29,7 @@ from anabranch.orchestrator.core.events import (
     Snapshotted,
     Started,
 )
-from anabranch.orchestrator.core.port import Batch, Core
+from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.timers import Timers
 from anabranch.orchestrator.housekeeping.expiry import end_expired_invitations
@@ -76,7 +76,7 @@ class Term:
         self._context = context
         self._loaded = loaded
         self._clock = context.clock
-        self._broadcast = loaded.heard  # number of the last entry; before the first write it must not be 0
+        self._broadcast = loaded.last_broadcast  # number of the last entry; before the first write it must not be 0
         self._events: asyncio.Queue[Event] = asyncio.Queue()
         self._timers = Timers()
         self._drained = asyncio.Event()  # nothing is being merged any more
@@ -95,8 +95,8 @@ class Term:
             None if "limits.superseded_ttl_s" in self._pinned else Retention(),
         )
         limits = loaded.state.spec.limits
-        self._homes = PayloadSlots(context, loaded.global_model, loaded.replaced)
-        self._inbox = Inbox(context, self._events, self._members, limits.max_members, lambda: self._homes.fullest)
+        self._slots = PayloadSlots(context, loaded.global_model, loaded.replaced)
+        self._inbox = Inbox(context, self._events, self._members, limits.max_members, lambda: self._slots.fullest)
         self._jobs = Jobs(context, self._events, loaded.global_model, loaded.state)
         self._checkpoints = CheckpointSchedule(context, self._events, self._single_use_snapshot, loaded.global_model)
 
@@ -112,7 +112,7 @@ class Term:
         shares = PayloadQuotas(self._context, self._events, self.parameters)
         self._context.spawn(shares.watch(), "watch payload shares")
         self._context.spawn(CheckpointService(self._context).serve(), "serve checkpoints")
-        self._homes.begin()
+        self._slots.begin()
         self._checkpoints.keep(self.checkpoint_every_s)
 
     def checkpoint_every_s(self) -> float | None:
@@ -143,12 +143,12 @@ class Term:
         with suppress(LeadershipLost, WriteRefused, ServerError, *STALL):
             async with asyncio.timeout(PART_S):
                 await self._context.writer.write(self._batch_writer.parting())
-                await self._homes.part()
+                await self._slots.part()
 
     def snapshot(self) -> Snapshot | None:
         """Capture the run if it has a model. Unstored decisions are included, because they are never undone."""
         state, global_model = self.core.state, self.global_model
-        if global_model.layout is None or not state.born:
+        if global_model.layout is None or not state.initialized:
             return None
         versions = global_model.matching([fragment.digest for fragment in state.fragments])
         if versions is None:
@@ -157,7 +157,7 @@ class Term:
         return take_snapshot(state, global_model.layout, versions, stored, global_model.description, self._bring())
 
     def _single_use_snapshot(self) -> Snapshot | None:
-        if self.core.state.born:
+        if self.core.state.initialized:
             self._events.put_nowait(Snapshotted(self.core.state.tokens))
         return snapshot.single_use() if (snapshot := self.snapshot()) is not None else None
 
@@ -187,7 +187,9 @@ class Term:
 
     async def _act(self) -> None:
         core, loaded, context = self.core, self._loaded, self._context
-        opening = self._batch_writer.opening(context.life.run_id, loaded.restored, loaded.broadcast, loaded.replaced)
+        opening = self._batch_writer.opening(
+            context.instance.run_id, loaded.restored, loaded.broadcast, loaded.replaced
+        )
         if loaded.returned is not None:
             core.step(Returned(loaded.returned), self._clock.now)
         if loaded.redefined is not None:
@@ -195,10 +197,10 @@ class Term:
             core.step(Redefined(loaded.redefined), self._clock.now)
         core.step(Started(context.fresh, init_given=context.init is not None), self._clock.now)
         async with self._deciding:
-            await self._carry_out(everything=True, begun=opening, untold=loaded.untold)
+            await self._carry_out(everything=True, begun=opening, unlogged=loaded.unlogged)
         if core.state.stopped:  # A stop during our standby applies to us too.
             self._checkpoints.begin(last=True)
-        if context.init is not None and not core.state.born:
+        if context.init is not None and not core.state.initialized:
             self._jobs.initialize_from_file(context.init)
         stored_at = self._clock.now
         while True:
@@ -208,7 +210,7 @@ class Term:
                 for event in events:
                     core.step(event, now)
                     if isinstance(event, Heard) and isinstance(event.message, messages.Progress):
-                        context.metrics.heard(event.message, now)
+                        context.metrics.receive(event.message, now)
                 last = any(isinstance(event, Saved) and event.last for event in events)  # nothing is stored after it
                 due = last or now - stored_at >= store_every(len(core.state.members))
                 stored_at = now if due else stored_at
@@ -236,9 +238,9 @@ class Term:
         return events
 
     async def _carry_out(
-        self, *, everything: bool = False, begun: Transaction | None = None, untold: Sequence[TapeEvent] = ()
+        self, *, everything: bool = False, begun: Transaction | None = None, unlogged: Sequence[TapeEvent] = ()
     ) -> None:
-        """Store the next batch and apply its effects. `begun` and `untold` are passed to `BatchWriter.describe`."""
+        """Store the next batch and apply its effects. `begun` and `unlogged` are passed to `BatchWriter.describe`."""
         if (batch := self.core.take(everything=everything)) is None:
             return
         now = self._clock.now
@@ -249,7 +251,7 @@ class Term:
             return
         if batch.everything:
             self.global_model.bottleneck = self._bottleneck.finding(self.core.state)
-        transaction, tape_events = self._batch_writer.describe(batch, now, begun, untold)
+        transaction, tape_events = self._batch_writer.describe(batch, now, begun, unlogged)
         self._context.tape.unstored = tape_events
         if any(isinstance(i, do.Commit) for i in batch.instructions):
             fail_at("before commit")
@@ -283,7 +285,7 @@ class Term:
         if events:
             self._context.changed.set()
 
-    def _follow_up(self, batch: Batch, write_s: float) -> None:
+    def _follow_up(self, batch: Decisions, write_s: float) -> None:
         """Apply the effects of a stored batch."""
         for instruction in batch.instructions:
             match instruction:

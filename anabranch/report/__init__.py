@@ -38,7 +38,7 @@ def collect(run: str) -> list[dict[str, Any]]:
         shown = run_async(status(url))
         if "members" not in shown:
             raise UsageError(f"{url.redacted}: {shown['phase']}")
-        return [_told(url.run, shown, run_async(curves(url)), run_async(happened(url, EVENTS_SHOWN)))]
+        return [_section(url.run, shown, run_async(curves(url)), run_async(happened(url, EVENTS_SHOWN)))]
     folder = Path(run)
     if all((folder / part / "run").is_dir() for part in STORM):
         return [_recorded(folder / part / "run", part) for part in STORM]
@@ -54,13 +54,13 @@ def _recorded(folder: Path, title: str) -> dict[str, Any]:
     state, history = state_of(checkpoint, parse_stored(checkpoint.manifest["spec"]))
     shown = view(state, saved_at(unpack(checkpoint.state)["core"]))
     shown["ledger"] = ledger_rows(shown)
-    return _told(title, shown, history, events)
+    return _section(title, shown, history, events)
 
 
-def _told(title: str, shown: dict[str, Any], history: History, events: list[dict[str, Any]]) -> dict[str, Any]:
+def _section(title: str, shown: dict[str, Any], history: History, events: list[dict[str, Any]]) -> dict[str, Any]:
     rare = [event for event in events if event["kind"] not in ROUTINE][-EVENTS_SHOWN:]
-    told = [{key: event.get(key) for key in ("time", "kind", "reason")} for event in rare]
-    return {"title": title, "shown": shown, "curves": history.run.columns(RUN), "events": told}
+    entries = [{key: event.get(key) for key in ("time", "kind", "reason")} for event in rare]
+    return {"title": title, "shown": shown, "curves": history.run.columns(RUN), "events": entries}
 
 
 def render(runs: list[dict[str, Any]]) -> str:
@@ -68,8 +68,8 @@ def render(runs: list[dict[str, Any]]) -> str:
     given = [run["title"] for run in runs]
     same = [given[:at].count(title) for at, title in enumerate(given)]
     titles = [f"{title} ({before + 1})" if before else title for title, before in zip(given, same, strict=True)]
-    told = [{**run, "title": title} for run, title in zip(runs, titles, strict=True)]
-    data = to_json({"runs": told}).replace("<", "\\u003c")
+    entries = [{**run, "title": title} for run, title in zip(runs, titles, strict=True)]
+    data = to_json({"runs": entries}).replace("<", "\\u003c")
     modules = {name: _module((_STATIC / name).read_text("utf-8")) for name in _SHARED}
     parts = {
         "title": "anabranch report",

@@ -71,7 +71,7 @@ OLD_S = 60.0  # age at which a pressure file is stale
 Look = Callable[[], Awaitable[Load]]
 
 
-async def watch(source: Source, every_s: float, tell: Callable[[Load], None]) -> None:
+async def watch(source: Source, every_s: float, on_load: Callable[[Load], None]) -> None:
     """Poll until cancelled. An unreadable source makes the pressure unknown and is logged once."""
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ANSWER_S)) as http:
         look = _look_of(source, http)
@@ -91,7 +91,7 @@ async def watch(source: Source, every_s: float, tell: Callable[[Load], None]) ->
                         "%s: %s. While the serving pressure is unknown, this worker synchronizes like any other",
                         source, str(error) or type(error).__name__,
                     )  # fmt: skip
-            tell(load)
+            on_load(load)
             await asyncio.sleep(max(0.0, started + every_s - time.monotonic()))
 
 

@@ -53,16 +53,15 @@ Chosen = dict[str, Any]
 
 def calibrate(recordings: Sequence[Loads]) -> Chosen:
     """Each policy at the recorded budget: expected late requests because of synchronizing, in per cent of all."""
-    lives = [
-        life for loads in recordings for worker in loads.workers if _seconds(life := loads.of(worker)) >= LEAST_S
-    ]
-    if not lives:
+    histories = [loads.of(worker) for loads in recordings for worker in loads.workers]
+    histories = [history for history in histories if _seconds(history) >= LEAST_S]
+    if not histories:
         raise UsageError(
             f"the recording is too short: {LEAST_S:.0f} s from a machine that also serves requests are needed"
         )
-    first, second = ([_half(life, part) for life in lives] for part in (0, 1))
+    first, second = ([_half(history, part) for history in histories] for part in (0, 1))
     shipped = recordings[-1].spec.serving
-    lasts_s, slope = _lasts_s(lives), _slope(lives)
+    lasts_s, slope = _lasts_s(histories), _slope(histories)
 
     def judged(settings: ServingSpec, halves: Sequence[Sequence[Look]]) -> float:
         seeds = range(DRAWS if settings.policy == "random" else 1)
@@ -80,9 +79,9 @@ def calibrate(recordings: Sequence[Loads]) -> Chosen:
         {"policy": "schedule", "late_pct": statistics.fmean(_bound(h, shipped, lasts_s, slope) for h in second)}
     )
     return {
-        "rows": rows, "settings": _policy_settings(best), "seconds": sum(map(_seconds, lives)),
+        "rows": rows, "settings": _policy_settings(best), "seconds": sum(map(_seconds, histories)),
         "every_s": shipped.every_s, "synchronization_s": lasts_s, "late_per_pressure": slope,
-        "schedule": _times(lives[0], shipped, lasts_s, slope),
+        "schedule": _times(histories[0], shipped, lasts_s, slope),
     }  # fmt: skip
 
 
@@ -91,32 +90,32 @@ def _policy_settings(settings: ServingSpec) -> Chosen:
     return {key: getattr(settings, key) for key in ("policy", "every_s", *keys)}
 
 
-def _seconds(life: Sequence[Look]) -> float:
-    return sum(look.passed_s for look in life)
+def _seconds(history: Sequence[Look]) -> float:
+    return sum(look.passed_s for look in history)
 
 
-def _half(life: Sequence[Look], part: int) -> list[Look]:
-    middle = len(life) // 2
-    return list(life[:middle] if part == 0 else life[middle:])
+def _half(history: Sequence[Look], part: int) -> list[Look]:
+    middle = len(history) // 2
+    return list(history[:middle] if part == 0 else history[middle:])
 
 
-def _lasts_s(lives: Sequence[Sequence[Look]]) -> float:
+def _lasts_s(histories: Sequence[Sequence[Look]]) -> float:
     """How long a synchronization takes on average; 2 s if there was none."""
-    looks = list(itertools.chain.from_iterable(lives))
+    looks = list(itertools.chain.from_iterable(histories))
     began = sum(look.began for look in looks)
     return sum(look.passed_s for look in looks if look.synchronizing) / began if began else 2.0
 
 
-def _slope(lives: Sequence[Sequence[Look]]) -> float:
+def _slope(histories: Sequence[Sequence[Look]]) -> float:
     """Fit the extra share of late requests at full pressure by least squares through zero, relative to requests
     outside synchronizations. Without evidence return 1, which affects only the scale of the results."""
     bands: dict[int, list[int]] = {}
-    for look in itertools.chain.from_iterable(lives):
+    for look in itertools.chain.from_iterable(histories):
         if not look.synchronizing and look.pressure is not None:
             band = bands.setdefault(int(10 * look.pressure), [0, 0])
             band[0], band[1] = band[0] + look.late, band[1] + look.requests
     above = weight = 0.0
-    for look in itertools.chain.from_iterable(lives):
+    for look in itertools.chain.from_iterable(histories):
         if look.synchronizing and look.pressure is not None and look.requests:
             late, requests = bands.get(int(10 * look.pressure), [0, 0])
             above += look.pressure * (look.late - look.requests * late / max(1, requests))
@@ -128,10 +127,10 @@ def _cost(look: Look, slope: float) -> float:
     return look.requests * slope * (look.pressure or 0.0)
 
 
-def _late(life: Sequence[Look], settings: ServingSpec, lasts_s: float, slope: float, seed: int) -> float:
+def _late(history: Sequence[Look], settings: ServingSpec, lasts_s: float, slope: float, seed: int) -> float:
     """Requests that the live policy would have made late, in per cent."""
     serving, late, until = Serving(), 0.0, 0.0
-    for number, look in enumerate(life):
+    for number, look in enumerate(history):
         observe(serving, look.pressure, settings, settings.every_s, look.passed_s)
         if look.at_s < until:
             late += _cost(look, slope)
@@ -141,13 +140,13 @@ def _late(life: Sequence[Look], settings: ServingSpec, lasts_s: float, slope: fl
         if POLICIES[settings.policy](opportunity(serving, settings.every_s, look.passed_s, draw), settings):
             serving.credit -= 1
             until = look.at_s + lasts_s
-    return 100 * late / max(1, sum(look.requests for look in life))
+    return 100 * late / max(1, sum(look.requests for look in history))
 
 
-def _times(life: Sequence[Look], settings: ServingSpec, lasts_s: float, slope: float) -> list[float]:
+def _times(history: Sequence[Look], settings: ServingSpec, lasts_s: float, slope: float) -> list[float]:
     """Return the cheapest synchronization times within the budget, in seconds from the first sample."""
-    at = [look.at_s - life[0].at_s for look in life]
-    so_far = [0.0, *itertools.accumulate(_cost(look, slope) for look in life)]
+    at = [look.at_s - history[0].at_s for look in history]
+    so_far = [0.0, *itertools.accumulate(_cost(look, slope) for look in history)]
 
     def cost(start: float) -> float:
         return so_far[bisect_left(at, start + lasts_s)] - so_far[bisect_left(at, start)]
@@ -155,8 +154,8 @@ def _times(life: Sequence[Look], settings: ServingSpec, lasts_s: float, slope: f
     return best_times(cost, int(at[-1] / settings.every_s), at[-1], apart_s=max(settings.every_s / 4, lasts_s))
 
 
-def _bound(life: Sequence[Look], settings: ServingSpec, lasts_s: float, slope: float) -> float:
+def _bound(history: Sequence[Look], settings: ServingSpec, lasts_s: float, slope: float) -> float:
     """Requests that a schedule which knows the load would have made late, in per cent."""
-    starts = [life[0].at_s + start for start in _times(life, settings, lasts_s, slope)]
-    met = [look for look in life if any(start <= look.at_s < start + lasts_s for start in starts)]
-    return 100 * sum(_cost(look, slope) for look in met) / max(1, sum(look.requests for look in life))
+    starts = [history[0].at_s + start for start in _times(history, settings, lasts_s, slope)]
+    met = [look for look in history if any(start <= look.at_s < start + lasts_s for start in starts)]
+    return 100 * sum(_cost(look, slope) for look in met) / max(1, sum(look.requests for look in history))

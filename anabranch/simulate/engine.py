@@ -14,7 +14,7 @@ from typing import Protocol
 
 from anabranch.orchestrator.core.events import Event, Started
 from anabranch.orchestrator.core.instructions import AT_ONCE, Instruction, NewTimeline, SetTimer, Tell
-from anabranch.orchestrator.core.port import Batch, Core
+from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.timers import Timers
 from anabranch.queue.protocol.messages import Message
@@ -27,7 +27,7 @@ class Environment(Protocol):
         """Begin this work now. It is one of `AT_ONCE`, but never `SetTimer`."""
         ...
 
-    def hear(self, number: int, message: Message, reason: str) -> None:
+    def receive(self, number: int, message: Message, reason: str) -> None:
         """Take in an entry of the broadcast."""
         ...
 
@@ -73,7 +73,7 @@ class Engine:
             self._carry_out(batch)
         return self.log[mark:]
 
-    def _carry_out(self, batch: Batch) -> None:
+    def _carry_out(self, batch: Decisions) -> None:
         """Begin the work that may begin at once, store the batch, then let the world hear it."""
         self.log += batch.instructions
         for instruction in batch.instructions:
@@ -81,17 +81,17 @@ class Engine:
                 self._timers.set(instruction, self.now)
             elif isinstance(instruction, AT_ONCE):
                 self._world.begin(instruction)
-        told = []
+        broadcasts = []
         for instruction in batch.instructions:
             match instruction:
                 case Tell():
                     self.broadcast += 1
-                    told.append((self.broadcast, instruction))
+                    broadcasts.append((self.broadcast, instruction))
                 case NewTimeline(jump=jump):
                     self.broadcast += jump
         self.core.stored(batch, self.broadcast, self.now)
-        for number, tell in told:
-            self._world.hear(number, tell.message, tell.reason)
+        for number, broadcast in broadcasts:
+            self._world.receive(number, broadcast.message, broadcast.reason)
         for instruction in batch.instructions:
             if not isinstance(instruction, (Tell, *AT_ONCE)):
                 self._world.store(instruction)

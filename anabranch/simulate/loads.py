@@ -9,7 +9,7 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Event, Heard
-from anabranch.orchestrator.core.port import Batch, Core
+from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.replay.decisions import replay_decisions
 from anabranch.queue.protocol.messages import Progress
 from anabranch.spec import RunSpec
@@ -57,7 +57,7 @@ class Watcher:
         self._began: float | None = None
         self._last: dict[int, tuple[float, Progress, int]] = {}
 
-    def watch(self, core: Core, what: Event | Batch, now: float) -> None:
+    def watch(self, core: Core, what: Event | Decisions, now: float) -> None:
         self._began = now if self._began is None else self._began
         self.spec = core.state.spec
         if not isinstance(what, Heard) or not isinstance(message := what.message, Progress) or message.load is None:

@@ -119,7 +119,7 @@ def play_day(plan: Plan, spec: RunSpec, seed: int = 0) -> dict[str, Any]:
         "inner_steps": spec.rounds.inner_steps,
         "final_inner_steps": world.state.spec.rounds.inner_steps,
         "merge_s": merge_steps * unit_s,
-        "version_s": world.state.averages.life_s(world.state.pacing) * unit_s,
+        "version_s": world.state.averages.sync_period_s(world.state.pacing) * unit_s,
         "inner_steps_needed": _inner_steps_needed(spec, machines),
         "workers": rows,
     }

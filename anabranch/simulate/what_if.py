@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.orchestrator.core.events import Event, Heard, Merged
+from anabranch.orchestrator.core.events import Event, Heard, MergeFinished
 from anabranch.orchestrator.core.instructions import Merge, Tell
-from anabranch.orchestrator.core.port import Batch, Core
+from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.orchestrator.core.status.goodput import goodput
 from anabranch.orchestrator.replay.decisions import replay_decisions
@@ -45,7 +45,7 @@ def read_recording(paths: Sequence[Path]) -> Recording:
     """The longest term in a journal. Raises UsageError where there is nothing to go by."""
     terms: list[Recording] = []
 
-    def watch(core: Core, what: Event | Batch, now: float) -> None:
+    def watch(core: Core, what: Event | Decisions, now: float) -> None:
         if not terms or terms[-1].state.nonce != core.state.nonce:
             terms.append(Recording(core.state, now))
         terms[-1].watch(core.state, what, now)
@@ -69,39 +69,39 @@ class Recording:
         self.state = state
         self.first = self.last = now
         self.merged, self.rounds = state.tokens, state.merges  # before it
-        self.lives: dict[int, Seen] = {}
+        self.incarnations: dict[int, Seen] = {}
         self.merges_s: list[float] = []
         self._called: dict[int, float] = {}  # by round
         self._closed: dict[int, float] = {}
 
-    def watch(self, state: State, what: Event | Batch, now: float) -> None:
+    def watch(self, state: State, what: Event | Decisions, now: float) -> None:
         """An event that the core was given, or a batch that it gave."""
         self.state, self.last = state, now
-        if isinstance(what, Batch):
+        if isinstance(what, Decisions):
             for instruction in what.instructions:
                 if isinstance(instruction, Tell) and isinstance(instruction.message, messages.Call):
                     self._called.setdefault(instruction.message.round, now)
                 elif isinstance(instruction, Merge):
                     self._closed[instruction.round] = now
         elif isinstance(what, Heard):
-            self._hear(state, what.message, now)
-        elif isinstance(what, Merged) and what.round in self._closed:
+            self._receive(state, what.message, now)
+        elif isinstance(what, MergeFinished) and what.round in self._closed:
             self.merges_s.append(now - self._closed.pop(what.round))
 
-    def _hear(self, state: State, message: messages.Message, now: float) -> None:
+    def _receive(self, state: State, message: messages.Message, now: float) -> None:
         if not isinstance(message, messages.Progress | messages.Contribution):
             return
         member: Member | None = state.members.get(message.incarnation)
         if member is None or not member.is_worker:
             return
-        life = self.lives.setdefault(message.incarnation, Seen(member.name, now, now))
-        life.until = now
+        seen = self.incarnations.setdefault(message.incarnation, Seen(member.name, now, now))
+        seen.until = now
         if isinstance(message, messages.Progress):
-            life.transfer_s = message.transfer_s
+            seen.transfer_s = message.transfer_s
             if message.steps:
-                life.step_s, life.tokens = message.step_s, round(message.processed / message.steps)
+                seen.step_s, seen.tokens = message.step_s, round(message.processed / message.steps)
         elif message.round in self._called:
-            life.answers_s.append(now - self._called[message.round])
+            seen.answers_s.append(now - self._called[message.round])
 
     @property
     def seconds(self) -> float:
@@ -110,18 +110,18 @@ class Recording:
     @property
     def latency_s(self) -> float:
         """The one-way message latency, assuming that the fastest answer was immediate."""
-        return min((answer for life in self.lives.values() for answer in life.answers_s), default=0.0) / 2
+        return min((answer for seen in self.incarnations.values() for answer in seen.answers_s), default=0.0) / 2
 
     def machines(self) -> list[Machine]:
         """Model the recorded workers. Without a reported transfer time (schema 1), use the fastest answer's."""
         return [
             Machine(
-                f"{life.name}.{incarnation}", life.step_s, SPREAD, life.tokens,
-                up_s=life.transfer_s or min(life.answers_s, default=2 * self.latency_s) - 2 * self.latency_s,
-                joins_at=life.since - self.first, leaves_at=life.until - self.first,
+                f"{seen.name}.{incarnation}", seen.step_s, SPREAD, seen.tokens,
+                up_s=seen.transfer_s or min(seen.answers_s, default=2 * self.latency_s) - 2 * self.latency_s,
+                joins_at=seen.since - self.first, leaves_at=seen.until - self.first,
             )
-            for incarnation, life in self.lives.items()
-            if life.step_s > 0 and life.tokens > 0
+            for incarnation, seen in self.incarnations.items()
+            if seen.step_s > 0 and seen.tokens > 0
         ]  # fmt: skip
 
 

@@ -21,7 +21,7 @@ from anabranch.merge.next_version import VersionData, next_version
 from anabranch.merge.version_parts import members_hold
 from anabranch.model import Float32, merger_for
 from anabranch.orchestrator.core import instructions as do
-from anabranch.orchestrator.core.events import Fetched, Heard, InitReady, Merged, Offer
+from anabranch.orchestrator.core.events import Fetched, Heard, InitReady, MergeFinished, Offer
 from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.state import State
 from anabranch.queue.protocol import messages
@@ -138,9 +138,9 @@ class World:
         learner.upload_s = up_s
         self.workers.append(worker)
         nonce = hashlib.sha256(name.encode()).digest()[:16]
-        self.engine.feed(self._heard(worker, messages.Register(name=name, nonce=nonce)))
+        self.engine.feed(self._arrival(worker, messages.Register(name=name, nonce=nonce)))
         [worker.incarnation] = [m.incarnation for m in self.state.members.values() if m.name == name]
-        learner.go_on_under(self.state.timeline)
+        learner.switch_timeline(self.state.timeline)
         for fragment in self.state.fragments:
             version = fragment.version, fragment.digest, self._as_given(fragment.index)
             learner.offer(NewVersion(fragment.index, *version, self.state.timeline))
@@ -188,11 +188,11 @@ class World:
     def _entry(self) -> bytes:
         return b"%d-0" % next(self._entries)
 
-    def _heard(self, worker: Worker, message: messages.Message, entry: bytes | None = None) -> Heard:
+    def _arrival(self, worker: Worker, message: messages.Message, entry: bytes | None = None) -> Heard:
         return Heard(worker.name, self._entry() if entry is None else entry, message)
 
     def _post(self, worker: Worker, message: messages.Message) -> None:
-        self.engine.later(self.latency_s, self._heard(worker, message))
+        self.engine.later(self.latency_s, self._arrival(worker, message))
 
     # --- workers ------------------------------------------------------------------------------------------
 
@@ -216,7 +216,7 @@ class World:
     def _report(self, worker: Worker) -> None:
         transfer_s = self.latency_s + max(worker.up_s, worker.down_s)
         message = self._vitals(worker).message(worker.incarnation, worker.learner, transfer_s=transfer_s)
-        self.engine.later(self.latency_s, self._heard(worker, message, b""))
+        self.engine.later(self.latency_s, self._arrival(worker, message, b""))
 
     def _send(self, worker: Worker, item: Outgoing | DeclinedCall) -> None:
         if isinstance(item, DeclinedCall):
@@ -227,7 +227,7 @@ class World:
         contribution = item.message(worker.incarnation, _claim(worker.name, bytes(32)))
         worker.up_free = max(self.now, worker.up_free) + worker.up_s
         worker.moves(worker.up_free)
-        self.engine.later(worker.up_free - self.now + self.latency_s, self._heard(worker, contribution, entry))
+        self.engine.later(worker.up_free - self.now + self.latency_s, self._arrival(worker, contribution, entry))
         self.engine.at(worker.up_free, partial(self._sent, worker))
 
     def _sent(self, worker: Worker) -> None:
@@ -262,21 +262,21 @@ class World:
             case do.Note(what="ledger mismatch" | "refused", reason=reason):
                 self.notes.append(reason)
 
-    def hear(self, number: int, message: messages.Message, reason: str) -> None:
+    def receive(self, number: int, message: messages.Message, reason: str) -> None:
         match message:
             case messages.Call():
                 self._call(message)
             case messages.Merged():
                 self.on_merged(message)
-                self._tell(number, message.verdicts)
+                self._deliver(number, message.verdicts)
                 self._commit(message)
             case messages.Verdicts():
-                self._tell(number, message.verdicts)
+                self._deliver(number, message.verdicts)
             case messages.Recall():
                 self._recall(message)
-                self._tell(number, [])
+                self._deliver(number, [])
             case _:
-                self._tell(number, [])
+                self._deliver(number, [])
 
     def _merge(self, order: do.Merge) -> None:
         new = next_version(
@@ -292,12 +292,12 @@ class World:
         took_s = max(0.0, self._merging_until[0] - self.now) + self._merge_s(order.fragment, len(order.parts))
         self._merging_until[0] = self.now + took_s
         if isinstance(new, str):
-            self.engine.later(took_s, Merged(order.round, None, new))
+            self.engine.later(took_s, MergeFinished(order.round, None, new))
             return
         course = self._courses[order.fragment]
         course.merged([(offer.sender, self._samples.get(offer.entry), weight) for offer, weight in order.parts])
         self._prepared[order.round] = new
-        self.engine.later(took_s, Merged(order.round, _claim("_", _digest(new.theta))))
+        self.engine.later(took_s, MergeFinished(order.round, _claim("_", _digest(new.theta))))
 
     def _merge_s(self, fragment: int, workers: int) -> float:
         if self.merge_s:
@@ -314,7 +314,7 @@ class World:
     def _call(self, call: messages.Call) -> None:
         def arrive() -> None:
             for worker in self.workers:
-                worker.learner.heard(call)
+                worker.learner.receive(call)
                 worker.learner.distant = worker.incarnation in call.distant
                 self._defer(worker, worker.incarnation in call.deferred)
                 if worker.incarnation in call.called and (answer := worker.learner.call(call)) is not None:
@@ -364,7 +364,7 @@ class World:
         worker.learner.offer(version)
         self._fetch(worker)
 
-    def _tell(self, number: int, verdicts: list[messages.Verdict]) -> None:
+    def _deliver(self, number: int, verdicts: list[messages.Verdict]) -> None:
         """Let every worker read an entry of the broadcast: outcomes come before the version they belong to."""
 
         def arrive() -> None:

@@ -43,7 +43,7 @@ def quantization_of(model: torch.nn.Module) -> str:
 
 def answer_request(measures: Measures, client: Client, background: Background, store: TorchStore) -> bool:
     """Evaluate if the run has asked and the checkpoint's versions have arrived. Returns whether it did."""
-    incarnation = client.life
+    incarnation = client.current
     if incarnation is None or (request := incarnation.evaluation) is None:
         return False
     if any(map(operator.lt, incarnation.ledger.report()["adopted"], request.versions)):

@@ -57,7 +57,7 @@ class Notice:
         if self.reason is None:
             self.reason = reason
             # Use a thread, because a signal handler must not take a lock that the main thread may hold.
-            threading.Thread(target=self._tell, name="anabranch notice", daemon=True).start()
+            threading.Thread(target=self._notify, name="anabranch notice", daemon=True).start()
 
     def _take(self, number: int, _frame: FrameType | None) -> None:
         if is_for_a_fork(number, self._owner):
@@ -65,7 +65,7 @@ class Notice:
         self.let_go()
         self.give(signal.Signals(number).name)
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         log.info("%s: stopping after this step; a second signal stops immediately", self.reason)
         self._on_notice()
 

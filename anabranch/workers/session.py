@@ -128,7 +128,7 @@ class Session(Participation):
         self._processor, self._allow_differences = processor, allowed(allow_differences)
         self._description: dict[str, Any] = {"extra": []}  # `_prepare` fills it before the client reads it.
         self._early = False  # whether the run had no model yet when the tensors were selected
-        self._born: RunRecord | None = None
+        self._first_record: RunRecord | None = None
         self._loaded: LoadedWeights | None = None
         self._wake = threading.Event()
         where = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
@@ -141,7 +141,7 @@ class Session(Participation):
             warm_start=warm_start,
             serving=serving,
             description=self._description if can_init else None,
-            on_birth=partial(setattr, self, "_born"),
+            on_initialized=partial(setattr, self, "_first_record"),
             awaits_server=timeout_s < math.inf,
         )
         yields = serving is not None and serving.yields
@@ -203,12 +203,14 @@ class Session(Participation):
         self._compare_with_first()
         report(self._selection)
         self._client.waiting.over()
-        if self._client.life is None and self._client.job is not None:  # The run has stopped after its job.
+        if self._client.current is None and self._client.job is not None:  # The run has stopped after its job.
             self._load_final(FINAL_S)
         self.cold = self.cold and self.tokens > 0
-        life = self._client.life  # None if the run has stopped
+        incarnation = self._client.current  # None if the run has stopped
         # The token count tells restarts apart where a restored run gives out an incarnation number again.
-        self._data_seed = derive_seed(self.name, self.tokens, life and (life.record.spec.seed, life.number))
+        self._data_seed = derive_seed(
+            self.name, self.tokens, incarnation and (incarnation.record.spec.seed, incarnation.number)
+        )
         self._await_warmth()
         identity = self._client.identity
         self._watch = Watch(self._selection, self._buffers, trains=identity.role == "worker")
@@ -230,10 +232,10 @@ class Session(Participation):
 
     def _compare_with_first(self) -> None:
         """Compare a model that joined before the run had one, so that a differing worker never contributes."""
-        if not self._early or (life := self._client.life) is None:
+        if not self._early or (incarnation := self._client.current) is None:
             return
         until = time.monotonic() + DESCRIPTION_S
-        while (record := life.record if life.record.layout is not None else self._born) is None:
+        while (record := incarnation.record if incarnation.record.layout is not None else self._first_record) is None:
             if self.stopped:
                 return
             if time.monotonic() > until:
@@ -253,7 +255,7 @@ class Session(Participation):
 
     def _await_warmth(self) -> None:
         until = time.monotonic() + WAIT_S
-        while self.cold and not self.stopped and not self._life().warm_start.over and time.monotonic() < until:
+        while self.cold and not self.stopped and not self._incarnation().warm_start.over and time.monotonic() < until:
             self.poll(JOIN_POLL_S)
 
     def close(
@@ -295,17 +297,17 @@ class Session(Participation):
         self.notice.let_go()  # the `batches` generator may still hold the signal handlers
 
     def _load_global_model(self, within_s: float, *, in_order: bool, left: bool) -> None:
-        life = self._client.life
+        incarnation = self._client.current
         if not within_s:
             report_local_model("final_s is 0", logging.INFO)
         elif self.notice.reason is not None:
             report_local_model(f"{self.notice.reason}: there is no time to fetch it")
-        elif not in_order or self._background.error is not None or life is None or self.layout is None:
+        elif not in_order or self._background.error is not None or incarnation is None or self.layout is None:
             report_local_model("training did not end normally")
         else:
             log.info("waiting at most %g s for the latest global model (final_s=0 skips this)", within_s)
             try:
-                self._load(within_s, left=life if left else None)
+                self._load(within_s, left=incarnation if left else None)
             except AnabranchError as error:
                 report_local_model(str(error))
             else:
@@ -333,19 +335,21 @@ class Session(Participation):
 
     def _hand_over_the_rest(self, within_s: float) -> float:
         """Queue the last contributions, one at a time for a sharded model. Returns the seconds spent."""
-        life = self._client.life
-        if life is None or self._client.stopped is not None or not self._client.joined.is_set():
+        incarnation = self._client.current
+        if incarnation is None or self._client.stopped is not None or not self._client.joined.is_set():
             return 0.0
-        if life.is_deferred:
-            self._background.wait_for(life.fetch_deferred(within_s / 2), within_s / 2 + EXTRA_S)
+        if incarnation.is_deferred:
+            self._background.wait_for(incarnation.fetch_deferred(within_s / 2), within_s / 2 + EXTRA_S)
             self._boundary()
         began = time.monotonic()
-        for last in life.learner.farewell():
+        for last in incarnation.learner.farewell():
             if not self._companion.has_shares:
-                self._background.call_soon(partial(life.outbox.submit, last))
+                self._background.call_soon(partial(incarnation.outbox.submit, last))
                 continue
-            self._background.call_soon(partial(life.outbox.submit, replace(last, kept=False, needed_again=False)))
-            self._background.wait_for(life.outbox.flush(), began + within_s - time.monotonic())
+            self._background.call_soon(
+                partial(incarnation.outbox.submit, replace(last, kept=False, needed_again=False))
+            )
+            self._background.wait_for(incarnation.outbox.flush(), began + within_s - time.monotonic())
             if time.monotonic() - began >= within_s or not self._background.goes_on:
                 log.warning("leaving without some of the last contributions: they could not be sent in time")
                 break
@@ -386,12 +390,14 @@ class Session(Participation):
 
     def _shared(self, shards: Shards[T], batch: int) -> Iterator[T]:
         client = self._client
-        if (life := client.life) is None:
+        if (incarnation := client.current) is None:
             raise UsageError("batches() of a shared dataset: join the run first (`start`, or `with session:`)")
         feed = self._feed
         if feed is None or (feed.items, feed.fingerprint) != (len(shards), shards.fingerprint):
             wake = partial(self._background.call_soon, client.range_requests.wake)
-            feed = self._feed = DataFeed(len(shards), shards.fingerprint, life.record.spec.seed, life.ledger, wake)
+            feed = self._feed = DataFeed(
+                len(shards), shards.fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake
+            )
             self._background.call_soon(partial(client.feed, feed))
         while not self.stopped:
             items = feed.next(batch, DATA_POLL_S)
@@ -462,7 +468,7 @@ class Session(Participation):
             "global model without the unsent work. Load initial weights before joining"
         )
         with self._store.distrusted():
-            self._companion.adopted(self._life().learner.recover())
+            self._companion.adopted(self._incarnation().learner.recover())
         self._loaded.adopted()
 
     def _evaluate(self) -> None:
@@ -479,7 +485,7 @@ class Session(Participation):
         if self._store is None or not self._store.accelerators:
             return loss
         unread = loss if isinstance(loss, torch.Tensor) and self.wants_loss else None
-        learner = self._life().learner
+        learner = self._incarnation().learner
         needed = self._idles or unread is not None or learner.has_versions
         read = self._store.wait(learner.awaited(), unread) if needed else None
         return read if isinstance(loss, torch.Tensor) else loss
@@ -491,7 +497,7 @@ class Session(Participation):
         self._background.call_soon(self._client.progressed)
 
     def _count(self, tokens: int) -> None:
-        ledger = self._life().ledger
+        ledger = self._incarnation().ledger
         if (held := max(map(ledger.holds, range(len(ledger))))) + tokens > STEP_TOKENS:
             raise UsageError(
                 f"tokens = {tokens:,}: together with the {held:,} since the last adoption, this exceeds the limit "
@@ -534,12 +540,12 @@ class Session(Participation):
     @property
     def record(self) -> RunRecord:
         """The run's stored definition, with its settings in `spec`. Raises `MemberRefused` before joining."""
-        return self._life().record
+        return self._incarnation().record
 
     @property
     def settings(self) -> RunSpec:
         """The run's settings, including later changes of its epochs and learning-rate schedule."""
-        return self._life().settings
+        return self._incarnation().settings
 
     @property
     def packed(self) -> bool:
@@ -570,7 +576,7 @@ class Session(Participation):
         return adopted
 
     def versions(self) -> list[int]:
-        report: list[int] = self._life().ledger.report()["adopted"]
+        report: list[int] = self._incarnation().ledger.report()["adopted"]
         return report
 
     def report_heldout(self, loss: float, tokens: int) -> None:
@@ -581,11 +587,11 @@ class Session(Participation):
             tokens: The session's `tokens` at the time of the evaluated model.
         """
         tokens, read = whole("tokens", tokens, 0, most=MOST_TOKENS), one_value("loss", loss)
-        told = None if read is None else float(read)
+        value = None if read is None else float(read)
         vitals = self._client.vitals
 
         def publish() -> None:  # runs in the I/O thread, so that a heartbeat sees both values or neither
-            vitals.measured_tokens, vitals.heldout_loss = tokens, told
+            vitals.measured_tokens, vitals.heldout_loss = tokens, value
             self._client.progressed()
 
         self._background.call_soon(publish)
@@ -624,24 +630,24 @@ class Session(Participation):
     def _adopted(self) -> bool:
         return self._client.joined.is_set() and all(v >= 0 for v in self.versions())
 
-    def _life(self) -> Incarnation:
-        if (life := self._client.life) is None:
+    def _incarnation(self) -> Incarnation:
+        if (incarnation := self._client.current) is None:
             raise MemberRefused("the session has not joined; use anabranch.join or `with Session(...)`")
-        return life
+        return incarnation
 
     def _boundary(self, step_s: float = 0.0) -> list[int]:
         """Run the work that requires a step boundary. The next boundary is expected in `step_s`."""
-        if (life := self._client.life) is None or self._is_final:
+        if (incarnation := self._client.current) is None or self._is_final:
             return []
-        self._exchange_state(life.warm_start)
-        if self._diary is not None and life is not self._noted:
-            self._diary.note("life", life.number)
-            life.learner.note, self._noted = self._diary.note, life
+        self._exchange_state(incarnation.warm_start)
+        if self._diary is not None and incarnation is not self._noted:
+            self._diary.note("life", incarnation.number)
+            incarnation.learner.note, self._noted = self._diary.note, incarnation
 
         def send(item: Outgoing | DeclinedCall) -> None:
-            self._background.call_soon(partial(life.outbox.submit, item))
+            self._background.call_soon(partial(incarnation.outbox.submit, item))
 
-        adopted = life.learner.boundary(self._client.vitals.loss, send, step_s)
+        adopted = incarnation.learner.boundary(self._client.vitals.loss, send, step_s)
         if self._store is not None:
             self._store.known_finite.clear()
         self._companion.adopted(adopted)
@@ -649,16 +655,16 @@ class Session(Participation):
             self._background.call_soon(self._client.progressed)
             if self._loaded is not None:
                 self._loaded.adopted()
-        if life.learner.spoilt:
-            self._forget_spoilt(life)
+        if incarnation.learner.non_finite:
+            self._reset_non_finite(incarnation)
         return adopted
 
-    def _forget_spoilt(self, life: Incarnation) -> None:
-        from anabranch.workers.model.optimizer_state import forget_spoilt
+    def _reset_non_finite(self, incarnation: Incarnation) -> None:
+        from anabranch.workers.model.optimizer_state import reset_non_finite
 
-        life.learner.spoilt = False
+        incarnation.learner.non_finite = False
         self._companion.recovered()
-        if count := forget_spoilt(self._optimizers, self._adopter.copies.keys, self._companion.agree):
+        if count := reset_non_finite(self._optimizers, self._adopter.copies.keys, self._companion.agree):
             log.warning(
                 "training diverged (NaN or infinity): continuing from the global model, and resetting the "
                 "optimizer state of %d parameters. If this recurs, lower the learning rate or check the data",
@@ -667,8 +673,8 @@ class Session(Participation):
 
     def _exchange_state(self, warm: WarmStart) -> None:
         """Send the optimizer state to a joining worker, or load a peer's."""
-        if warm.in_vain and self._state is not None:
-            warm.in_vain = False
+        if warm.discard_parts and self._state is not None:
+            warm.discard_parts = False
             self._state.drop()
         if not warm.wanted and warm.arrived is None:
             return

@@ -107,7 +107,7 @@ def watch(cloud: str, tell: Callable[[str], object]) -> threading.Event:
 
 
 def _watch(name: str, address: str, tell: Callable[[str], object], over: threading.Event) -> None:
-    heard, enabled = True, name != "azure"
+    reachable, enabled = True, name != "azure"
     while not over.wait(ASK_EVERY_S):
         try:
             if not enabled:
@@ -115,16 +115,16 @@ def _watch(name: str, address: str, tell: Callable[[str], object], over: threadi
                 enabled = True
             reason = CLOUDS[name][1](address)
         except (OSError, HTTPException, ValueError, KeyError, TypeError) as error:
-            if heard:
+            if reachable:
                 log.warning(
                     "--spot %s: %s does not respond (%s), so preemption notices will be missed. Check that this "
                     "machine is in that cloud and can access its metadata service", name, address, error,
                 )  # fmt: skip
-            heard = False
+            reachable = False
         else:
             if reason is not None:
                 tell(f"{name} is preempting this machine ({reason})")
                 return
-            if not heard:
+            if not reachable:
                 log.info("--spot %s: %s is responding again", name, address)
-            heard = True
+            reachable = True

@@ -114,8 +114,8 @@ class JobWorld(World):
         if not worker.over:  # A killed worker answers no call.
             super()._send(worker, item)
 
-    def hear(self, number: int, message: messages.Message, reason: str) -> None:
-        super().hear(number, message, reason)
+    def receive(self, number: int, message: messages.Message, reason: str) -> None:
+        super().receive(number, message, reason)
         if isinstance(message, JobStatus):
             self.engine.at(self.now + self.latency_s, partial(setattr, self, "status", message))
         elif isinstance(message, messages.Leases):

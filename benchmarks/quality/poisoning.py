@@ -27,18 +27,18 @@ class PoisonedWorld(World):
         self._kept: dict[tuple[str, int], Float32] = {}
         super().__init__(*given, **named)
 
-    def _heard(self, worker: Worker, message: messages.Message, entry: bytes | None = None) -> Heard:
+    def _arrival(self, worker: Worker, message: messages.Message, entry: bytes | None = None) -> Heard:
         if worker.name in self.attackers:
             if isinstance(message, messages.Contribution) and entry and self.now > BEGINS * self.end:
                 self._payloads[entry] = self._poison(worker.name, message.fragment, self._payloads[entry])
             if self.attack == "claims":
                 message = exaggerated(message)
-        return super()._heard(worker, message, entry)
+        return super()._arrival(worker, message, entry)
 
-    def _tell(self, number: int, verdicts: list[messages.Verdict]) -> None:
+    def _deliver(self, number: int, verdicts: list[messages.Verdict]) -> None:
         """Scale verdicts back for workers that inflate their token counts."""
         liars = {w.incarnation for w in self.workers if self.attack == "claims" and w.name in self.attackers}
-        super()._tell(
+        super()._deliver(
             number,
             [v.model_copy(update={"tokens": v.tokens // MILLION}) if v.incarnation in liars else v for v in verdicts],
         )

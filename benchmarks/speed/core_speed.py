@@ -14,7 +14,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from anabranch.orchestrator.core.events import Event, Fetched, Heard, InitReady, Merged, Started
+from anabranch.orchestrator.core.events import Event, Fetched, Heard, InitReady, MergeFinished, Started
 from anabranch.orchestrator.core.instructions import Fetch, Instruction, Merge
 from anabranch.orchestrator.core.port import Core
 from anabranch.orchestrator.core.state import State
@@ -90,9 +90,9 @@ class Fleet:
             case Fetch(offer=offer):
                 self.engine.later(0.0, Fetched(offer.message.incarnation, offer.sender, offer.entry))
             case Merge():
-                self.engine.later(0.0, Merged(work.round, _claim("_")))
+                self.engine.later(0.0, MergeFinished(work.round, _claim("_")))
 
-    def hear(self, number: int, message: messages.Message, reason: str) -> None:
+    def receive(self, number: int, message: messages.Message, reason: str) -> None:
         match message:
             case messages.Call():
                 self.calls.append(message)

@@ -20,7 +20,7 @@ from anabranch.commands.operate import command
 from anabranch.commands.up import Up, bring_up, members_left
 from anabranch.orchestrator.core.status.view import LEDGER
 from anabranch.orchestrator.options import LeadOptions
-from anabranch.orchestrator.web.answers import picture
+from anabranch.orchestrator.web.answers import current_status
 from anabranch.queue.client.url import URL_VARIABLE
 from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.process.fit import describe
@@ -118,7 +118,7 @@ class LiveRun:
         for child in [*self._children.values(), *self._leaving]:
             if not await asyncio.to_thread(child.wait, _END_S) or child.process.returncode != 0:
                 raise CheckFailed(f"{child.name} ended with status {child.process.returncode}\n{_tail(child.log)}")
-        return picture(self.up.synchronizer)
+        return current_status(self.up.synchronizer)
 
     def end(self) -> None:
         """Nothing keeps running, whatever happened."""
@@ -133,7 +133,7 @@ class LiveRun:
         if self.up.task.done():
             self.up.task.result()
             raise CheckFailed("the synchronizer ended by itself")
-        shown = picture(self.up.synchronizer)
+        shown = current_status(self.up.synchronizer)
         for name, one in workers(shown).items():
             losses, reports = self.losses.setdefault(name, []), self._reports.setdefault(name, [])
             if one["loss"] is not None and one["loss"] not in losses[-1:]:

@@ -238,7 +238,7 @@ def test_a_run_directory_stands_for_its_url(
     monkeypatch.delenv("ANABRANCH_URL", raising=False)
     monkeypatch.chdir(tmp_path)
     assert "not a run directory" in failing("status", str(tmp_path))
-    for folder in (tmp_path / "mine", tmp_path / common.HOME):
+    for folder in (tmp_path / "mine", tmp_path / common.RUN_DIR):
         folder.mkdir(parents=True)
         (folder / "url").write_text(nobody + "\n")
     assert "is the server running" in failing("status", "mine")
@@ -271,11 +271,11 @@ def test_the_url_is_found_where_other_commands_find_it(
     nobody: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    RunDirectory(common.HOME).write("url", f"{nobody}?run=at-home")
+    RunDirectory(common.RUN_DIR).write("url", f"{nobody}?run=at-home")
     assert invoke("url", "--bare") == f"{nobody}?run=at-home\n"
     monkeypatch.setenv("ANABRANCH_URL", f"{nobody}?run=set")
     assert invoke("url", "--bare") == f"{nobody}?run=set\n"
-    assert invoke("url", "--dir", str(common.HOME), "--bare") == f"{nobody}?run=at-home\n"
+    assert invoke("url", "--dir", str(common.RUN_DIR), "--bare") == f"{nobody}?run=at-home\n"
 
 
 def test_a_folder_stands_for_a_url_in_any_alphabet(tmp_path: Path) -> None:

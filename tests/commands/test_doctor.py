@@ -310,7 +310,7 @@ async def test_everything_that_is_examined(tmp_path: Path, monkeypatch: pytest.M
         "cluster_enabled": 1, "connected_slaves": 1,
     }  # fmt: skip
     layout = SimpleNamespace(fragments=[SimpleNamespace(size=4 * 10**8), SimpleNamespace(size=6 * 10**8)])
-    record: Any = SimpleNamespace(spec=TWO_BYTES, layout=layout, homes=(3,), payloads="")
+    record: Any = SimpleNamespace(spec=TWO_BYTES, layout=layout, extra_slots=(3,), payloads="")
 
     @asynccontextmanager
     async def operator(url: RunUrl, *, check: bool) -> AsyncIterator[Any]:

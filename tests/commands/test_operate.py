@@ -24,7 +24,7 @@ from anabranch.queue.client.runs import STEP
 from anabranch.queue.client.scripts import FencedWriter
 from anabranch.queue.client.streams import send_command
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.protocol.keys import PICTURE_FIELD, Keys
+from anabranch.queue.protocol.keys import STATUS_FIELD, Keys
 from anabranch.queue.protocol.messages import pack
 from anabranch.queue.protocol.record_changes import NEW_PREFIX
 from anabranch.queue.protocol.records import RunRecord
@@ -112,7 +112,7 @@ async def test_without_a_leader_status_says_so(run_url: str, run_name: str) -> N
     shown = await status(url)
     assert (shown["leader"], shown["phase"]) == (False, "no synchronizer leads this run")
     async with operator(url) as redis:  # as before a leader has shown anything
-        await redis.hdel(Keys(run_name).state, PICTURE_FIELD, NEW_PREFIX + PICTURE_FIELD)
+        await redis.hdel(Keys(run_name).state, STATUS_FIELD, NEW_PREFIX + STATUS_FIELD)
         shown = await status(url)
         assert (shown["leader"], shown["phase"]) == (False, "no synchronizer leads this run")
         await redis.set(Keys(run_name).lease, "somebody")
@@ -127,7 +127,7 @@ async def test_status_is_what_the_leader_stored(run_url: str, run_name: str) -> 
     event = {"id": 1, "kind": "merged", "reason": "all arrived"}
     async with operator(url) as redis:
         await redis.set(keys.spec, RunRecord(make_spec(run_name, merge={"matrix": "radial"}), None, 1, "0.9").pack())
-        await redis.hset(keys.state, PICTURE_FIELD, pack(picture))
+        await redis.hset(keys.state, STATUS_FIELD, pack(picture))
         await redis.xadd(keys.tape, {"e": pack(event)})
         await redis.set(keys.lease, "somebody")
         whole = {"release": "0.9", "schema": 1, **picture, "leader": True, "ledger": [], "events": [event]}
@@ -137,9 +137,9 @@ async def test_status_is_what_the_leader_stored(run_url: str, run_name: str) -> 
         missing = troubles.no_synchronizer()
         found = {"phase": missing.says, "findings": [missing.plain(), finding]}
         assert await status(url) == {**whole, "leader": False, **found}
-        await redis.hset(keys.state, PICTURE_FIELD, pack({**picture, "phase": "stopped"}))
+        await redis.hset(keys.state, STATUS_FIELD, pack({**picture, "phase": "stopped"}))
         assert await status(url) == {**whole, "leader": False, "phase": "stopped"}, "nobody has to lead it"
-        await redis.hset(keys.state, PICTURE_FIELD, b"\xc1")
+        await redis.hset(keys.state, STATUS_FIELD, b"\xc1")
         [row] = await runs(url)
         assert row.pop("phase").startswith("record of 1 bytes is not msgpack")
         assert row.pop("bytes") > 0
@@ -257,7 +257,7 @@ async def test_without_a_place_for_checkpoints_that_is_the_answer(run_url: str, 
 async def test_who_waits_for_a_synchronizer_is_told_so(
     run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("anabranch.commands.operate.SAY_EVERY_S", 0.05)
+    monkeypatch.setattr("anabranch.commands.operate.PROGRESS_EVERY_S", 0.05)
     url, said = RunUrl.parse(run_url), list[str]()
     async with bench(run_url, make_spec(run_name)):
         pass
@@ -423,7 +423,7 @@ async def test_a_run_is_removed_though_its_second_server_is_gone(
         await redis.set(keys.spec, RunRecord(make_spec(run_name), None, payloads=nobody).pack())
         if picture is not None:
             stored = pack({**picture, "members": [], "departed": []})
-            await redis.hset(keys.state, PICTURE_FIELD, stored)
+            await redis.hset(keys.state, STATUS_FIELD, stored)
     said.append(await remove(url, said.append))
     what = (
         rf"run {run_name}: {stands}, 0\.0 MB in {1 + (picture is not None)} keys; its event log names no checkpoint"
@@ -455,11 +455,11 @@ async def test_workers_that_have_just_left_are_waited_for(
 ) -> None:
     heard, asked = [["w"], ["w"], []], list[float]()
 
-    async def heard_lately(redis: Redis, keys: Keys, within_s: float) -> list[str]:
+    async def recently_active(redis: Redis, keys: Keys, within_s: float) -> list[str]:
         asked.append(within_s)
         return heard.pop(0)
 
-    monkeypatch.setattr(operate, "heard_lately", heard_lately)
+    monkeypatch.setattr(operate, "recently_active", recently_active)
     monkeypatch.setattr(operate, "LOOK_MS", 0)
     url = RunUrl.parse(run_url)
     async with operator(url) as redis:

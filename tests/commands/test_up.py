@@ -48,7 +48,7 @@ class Stage:
             monkeypatch.setattr(leading, name, self.task(name))
         monkeypatch.setattr(leading, "Synchronizer", self.synchronizer)
         monkeypatch.setattr(leading, "serve_page", self.page)
-        monkeypatch.setattr(leading, "picture", lambda synchronizer: f"picture of {synchronizer.name}")
+        monkeypatch.setattr(leading, "current_status", lambda synchronizer: f"picture of {synchronizer.name}")
         self.ending = asyncio.Event()
 
     def task(self, name: str) -> Any:

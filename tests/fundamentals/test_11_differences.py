@@ -47,5 +47,5 @@ async def test_only_what_changed_travels(run_url: str, run_name: str) -> None:
 
 
 def _adopted(run: Bench, worker: SyntheticWorker) -> bool:
-    life = worker.client.life
+    life = worker.client.current
     return life is not None and [life.ledger.version(p) for p in range(2)] == run.versions()

@@ -60,11 +60,11 @@ def test_after_a_stall_nobody_is_gone() -> None:
 def test_it_stands_still_while_the_streams_cannot_be_read() -> None:
     source = Source()
     clock = SteadyClock(source)
-    clock.hearing = False
+    clock.receiving = False
     for _ in range(10):
         source.reading += 0.25
         assert clock.tick() == 0.0
-    clock.hearing = True
+    clock.receiving = True
     source.reading += 0.25
     assert clock.tick() == 0.25, "the outage is not made up for"
 
@@ -77,7 +77,7 @@ async def test_only_reading_the_streams_holds_it_and_only_payloads_take_their_ti
     context: Any = SimpleNamespace(clock=clock, outages=Outages(logging.getLogger("anabranch")))
 
     async def fail_once() -> None:
-        heard.append(clock.hearing)
+        heard.append(clock.receiving)
         if len(heard) % 2:
             raise NoConnection
 

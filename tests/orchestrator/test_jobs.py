@@ -10,7 +10,7 @@ import pytest
 
 from anabranch.errors import BlobMissing, MalformedMessage, ServerError, UnusablePayload
 from anabranch.orchestrator import jobs
-from anabranch.orchestrator.core.events import FetchFailed, InitFailed, InitReady, Merged
+from anabranch.orchestrator.core.events import FetchFailed, InitFailed, InitReady, MergeFinished
 from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Merge
 from anabranch.orchestrator.jobs import Jobs
 from anabranch.orchestrator.model.backend import PartsUnread
@@ -48,7 +48,7 @@ async def test_a_merge_whose_round_is_over_leaves_no_version_in_memory(open_):
         return done
 
     stage = Stage(SimpleNamespace(rounds={7: None} if open_ else {}), merge=merge, prepared=prepared)
-    assert await stage.come_of(Merge("", 7, 0, 0, ())) == [Merged(7, *done)]
+    assert await stage.come_of(Merge("", 7, 0, 0, ())) == [MergeFinished(7, *done)]
     assert list(prepared) == ([7] if open_ else [])
 
 
@@ -101,7 +101,7 @@ async def test_what_a_merge_could_not_read_is_told():
         raise PartsUnread("it ran out", unread)
 
     stage = Stage(SimpleNamespace(rounds={7: None}), merge=merge, prepared={})
-    assert await stage.come_of(Merge("", 7, 0, 0, ())) == [Merged(7, None, "it ran out", unread)]
+    assert await stage.come_of(Merge("", 7, 0, 0, ())) == [MergeFinished(7, None, "it ran out", unread)]
 
 
 INITIAL = ModelVersions(

@@ -37,7 +37,7 @@ URL = RunUrl.parse("redis://127.0.0.1:0/0?run=mine")  # no port: nothing is reac
 
 
 async def test_a_term_is_given_everything_that_outlives_it(tmp_path, monkeypatch):
-    options = LeadOptions(init=Path("w"), payloads="7001", payloads_told="7002", archive_mb=1)
+    options = LeadOptions(init=Path("w"), payloads="7001", advertised_payloads="7002", archive_mb=1)
     mine, given = Synchronizer(URL, make_spec("mine"), directory=tmp_path, options=options), []
     mine.fresh, mine.saw_model, mine._lost, mine._memory = False, True, True, object()
 
@@ -46,16 +46,16 @@ async def test_a_term_is_given_everything_that_outlives_it(tmp_path, monkeypatch
         raise Fenced("another one leads")
 
     monkeypatch.setattr(module, "load_run", load_run)
-    own = {name: object() for name in ("redis", "life", "writer", "stack")}
+    own = {name: object() for name in ("redis", "instance", "writer", "stack")}
     with pytest.raises(Fenced, match="another one leads"):
-        await mine._lead(own["redis"], own["life"], own["writer"], 60.0, own["stack"])
+        await mine._lead(own["redis"], own["instance"], own["writer"], 60.0, own["stack"])
     context, memory = given
     assert memory is mine._memory
     told = {name: getattr(mine, name) for name in (
         "url", "spec", "init", "payloads", "clock", "tape", "journal", "archive", "checkpoints", "outages", "metrics",
         "replicas", "stopped", "changed",
     )}  # fmt: skip
-    told |= {**own, "payloads_told": "7002", "fresh": False, "saw_model": True, "lost": True}
+    told |= {**own, "advertised_payloads": "7002", "fresh": False, "saw_model": True, "lost": True}
     told |= {"pinned": frozenset(), "applied": frozenset(), "write_budget": 0.0}
     assert (mine.payloads, mine.init) == ("7001", Path("w"))
     assert None not in (mine.journal, mine.archive, mine.checkpoints)
@@ -117,7 +117,7 @@ async def test_who_stands_by_says_for_whom_and_takes_over(monkeypatch, caplog):
     ]  # fmt: skip
     born.append(CommandRefused("not permitted", "NOPERM"))
     with pytest.raises(CommandRefused, match="not permitted"):
-        await mine._is_born(redis)
+        await mine._is_initialized(redis)
 
 
 @pytest.mark.parametrize(
@@ -133,10 +133,10 @@ async def test_what_a_term_leaves_to_the_next_depends_on_how_it_ended(error, mem
     async def work(*given):
         pass
 
-    async def lead(redis, life, writer, lease_s, stack):
-        done.append((life.run_id, writer.epoch, lease_s))
+    async def lead(redis, instance, writer, lease_s, stack):
+        done.append((instance.run_id, writer.epoch, lease_s))
         mine.term = SimpleNamespace(
-            core=SimpleNamespace(state=SimpleNamespace(born=True)), memory=lambda: "what it held"
+            core=SimpleNamespace(state=SimpleNamespace(initialized=True)), memory=lambda: "what it held"
         )
         raise error
 
@@ -273,13 +273,13 @@ class Acting:
 
     def __init__(self, events, loaded=None, *, init=None, **state):
         self.done, self._events, self._broadcast = [], events, 0
-        told = {"returned": None, "redefined": None, "restored": None, "broadcast": 0, "replaced": (), "untold": ()}
+        told = {"returned": None, "redefined": None, "restored": None, "broadcast": 0, "replaced": (), "unlogged": ()}
         self._loaded = SimpleNamespace(**{**told, **(loaded or {})})
-        state = {"stopped": False, "born": True, "draining": False, "members": {}, "rounds": {}, **state}
+        state = {"stopped": False, "initialized": True, "draining": False, "members": {}, "rounds": {}, **state}
         self.core = SimpleNamespace(state=SimpleNamespace(**state), step=self.note("step"))
         self._context = SimpleNamespace(
-            life=SimpleNamespace(run_id="life"), fresh=True, init=init,
-            metrics=SimpleNamespace(heard=self.note("heartbeat")),
+            instance=SimpleNamespace(run_id="life"), fresh=True, init=init,
+            metrics=SimpleNamespace(receive=self.note("heartbeat")),
         )  # fmt: skip
         self._clock = SimpleNamespace(now=10.0, tick=self.tick)
         self._batch_writer = SimpleNamespace(opening=lambda *given: given)
@@ -299,9 +299,9 @@ class Acting:
             raise Over
         return [self._events.pop(0)]
 
-    async def _carry_out(self, *, everything=False, begun=None, untold=()):
+    async def _carry_out(self, *, everything=False, begun=None, unlogged=()):
         assert self._deciding.locked()
-        self.done.append(("store", everything, *([begun, untold] if begun else [])))
+        self.done.append(("store", everything, *([begun, unlogged] if begun else [])))
 
     async def act(self):
         with pytest.raises(Over):
@@ -314,7 +314,7 @@ async def test_a_term_begins_with_what_it_found_and_stores_figures_now_and_then(
     events = [heartbeat, ev.MemorySeen(0.5), ev.MemorySeen(0.6), ev.MemorySeen(0.7), ev.Saved("here", last=True)]
     found = {
         "returned": "it went back", "redefined": "it was changed", "restored": (1, 2), "broadcast": 7,
-        "replaced": ("old",), "untold": ("event",),
+        "replaced": ("old",), "unlogged": ("event",),
     }  # fmt: skip
     term = Acting(list(events), found)
     assert await term.act() == [
@@ -331,7 +331,7 @@ async def test_a_term_begins_with_what_it_found_and_stores_figures_now_and_then(
 async def test_a_term_of_a_run_that_is_over_or_not_begun_does_what_is_left_to_do():
     first = ("step", ev.Started(True, init_given=True), 10.0), ("store", True, ("life", None, 0, ()), ())
     assert await Acting([], init="w", stopped=True).act() == [*first, ("checkpoint", True)]
-    assert await Acting([], init="w", born=False).act() == [*first, ("read", "w")]
+    assert await Acting([], init="w", initialized=False).act() == [*first, ("read", "w")]
     for stage, drained in (("merging", False), ("collecting", True)):
         term = Acting([ev.Draining()], draining=True, rounds={7: SimpleNamespace(stage=stage)})
         await term.act()
@@ -367,7 +367,7 @@ async def test_what_is_decided_is_stored_before_anything_follows_from_it(decided
         _bottleneck=SimpleNamespace(finding={"state": "slow merging"}.get),
     )  # fmt: skip
     term.core.state = "state"
-    await Term._carry_out(term, everything=True, begun=begun, untold=["before"])
+    await Term._carry_out(term, everything=True, begun=begun, unlogged=["before"])
     assert done == [
         ("take", True), *(("begin", one, 5.0) for one in decided), ("describe", batch, 5.0, begun, ["before"]),
         ("store", "all of it", names_versions), ("measure", "picture"), ("record", ["event"]), ("follow up", batch),
@@ -406,7 +406,7 @@ async def test_a_copy_takes_the_place_of_what_the_server_holds():
 
     model = SimpleNamespace(spec=bench.state.spec, upload_all=upload_all)
     stored = Stored(
-        later, RunRecord(bench.state.spec, None, homes=(5,)), broadcast=5, members=(3, 4),
+        later, RunRecord(bench.state.spec, None, extra_slots=(5,)), broadcast=5, members=(3, 4),
         claims=(claims[0].model_copy(update={"id": "1"}), claims[0].model_copy(update={"id": "f"})),
     )  # fmt: skip
     copy.manifest["description"] = {"config": 7}
@@ -417,7 +417,7 @@ async def test_a_copy_takes_the_place_of_what_the_server_holds():
     assert (state.timeline, state.next_round, state.next_incarnation) == ("7-x", 99, 88)
     assert [fragment.digest for fragment in state.fragments] == [claims[0].digest, claims[1].digest]
     assert [member.name for member in state.members.values()] == ["a"]
-    assert loaded.record == RunRecord(model.spec, layout, description={"config": 7}, homes=(5,))
+    assert loaded.record == RunRecord(model.spec, layout, description={"config": 7}, extra_slots=(5,))
     assert loaded.global_model is model
     assert (loaded.restored, [one.id for one in loaded.replaced]) == ((3, 4), ["f"])
-    assert (loaded.broadcast, loaded.heard) == (7, 12)
+    assert (loaded.broadcast, loaded.last_broadcast) == (7, 12)

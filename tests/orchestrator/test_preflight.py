@@ -21,7 +21,7 @@ from anabranch.errors import CommandRefused, ServerChanged, ServerUnreachable, U
 from anabranch.orchestrator import synchronizer as module
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.synchronizer import Synchronizer
-from anabranch.orchestrator.web.answers import picture
+from anabranch.orchestrator.web.answers import current_status
 from anabranch.orchestrator.web.app import serve_page
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.preflight import crowded, look
@@ -37,7 +37,7 @@ NOEVICTION = "maxmemory-policy is allkeys-lru, which may delete the model; set i
 
 
 def phase_of(synchronizer: Synchronizer) -> str:
-    return str(picture(synchronizer)["phase"])
+    return str(current_status(synchronizer)["phase"])
 
 
 @pytest.mark.parametrize(("limit", "share"), [(1000, 0.5), (0, 0.0)])
@@ -247,7 +247,7 @@ async def test_a_server_that_is_stopped_without_a_word(server_factory: ServerFac
         os.kill(server.pid, signal.SIGSTOP)
         try:
             await said_in_time(run, "Redis does not answer", to_operators=False)
-            assert not run.synchronizer.hearing
+            assert not run.synchronizer.receiving
         finally:
             os.kill(server.pid, signal.SIGCONT)
         await well_again(run)

@@ -25,7 +25,7 @@ from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.reporting.tape import FILE_NAME
 from anabranch.orchestrator.storage.checkpoints import FOLDER, complete_checkpoints
 from anabranch.orchestrator.synchronizer import Synchronizer
-from anabranch.orchestrator.web.answers import picture
+from anabranch.orchestrator.web.answers import current_status
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.scripts import FencedWriter, Transaction, Written
 from anabranch.queue.client.streams import send_command
@@ -59,7 +59,7 @@ async def test_a_second_synchronizer_waits_and_says_so(
         await wait_until(lambda: second.standby_for is not None, "it is standby")
         assert second.standby_for == run.synchronizer.owner
         assert second.core is None
-        assert picture(second)["phase"] == f"standby: {run.synchronizer.owner} leads"
+        assert current_status(second)["phase"] == f"standby: {run.synchronizer.owner} leads"
         assert f"standby: run {run_name} is led by {run.synchronizer.owner}" in caplog.text
         second.end()
         await task
@@ -250,10 +250,10 @@ async def test_a_member_with_versions_keeps_an_emptied_server_from_a_new_birth(r
         )  # fmt: skip
         await run.redis.xadd(run.keys.progress("old"), {"m": messages.encode(report, run_name)})
         await wait_until(lambda: run.state.orphaned, "it is understood")
-        assert "the server lost this run" in picture(run.synchronizer)["phase"]
+        assert "the server lost this run" in current_status(run.synchronizer)["phase"]
         run.add("new", QUICK)
         await wait_until(lambda: any(m.name == "new" for m in run.state.members.values()), "a new worker joined")
-        assert not run.state.born
+        assert not run.state.initialized
 
 
 @pytest.mark.parametrize("content", [None, b"not safetensors", b""])
@@ -307,7 +307,7 @@ async def test_pause_opens_no_round_and_resume_does(run_url: str, run_name: str)
         merged, steps = run.versions(), worker.step
         await wait_until(lambda: worker.step > steps + 40, "the worker trains on")
         assert run.versions() == merged
-        assert picture(run.synchronizer)["phase"] == "paused"
+        assert current_status(run.synchronizer)["phase"] == "paused"
         await command(run, "resume")
         await run.reach(max(merged) + 1)
         assert [event["what"] for event in await run.taped("announced", 2)] == ["pause", "resume"]

@@ -13,7 +13,7 @@ import pytest
 
 from anabranch.errors import Fenced
 from anabranch.orchestrator.core import instructions as do
-from anabranch.orchestrator.core.port import Batch
+from anabranch.orchestrator.core.port import Decisions
 from anabranch.orchestrator.storage.batch_writer import BatchWriter
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.queue.client.connection import connect
@@ -152,7 +152,7 @@ async def test_every_write_of_an_old_epoch_is_refused_inside_redis(run_url: str,
         old = FencedWriter(run.redis, run.keys, run.synchronizer.owner)
         old.epoch, old._number = context.writer.epoch, context.writer._number
         transactions = {  # before the leader notices that it is none any more, and forgets what it has prepared
-            what: batch_writer.describe(Batch(1, tuple(instructions), True, True), 0.0)[0]
+            what: batch_writer.describe(Decisions(1, tuple(instructions), True, True), 0.0)[0]
             for what, instructions in every_write(run).items()
         }
         redis = connect(RunUrl.parse(run_url), name="usurper")

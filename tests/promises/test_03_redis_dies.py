@@ -14,7 +14,7 @@ import pytest
 
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.synchronizer import Synchronizer
-from anabranch.orchestrator.web.answers import picture
+from anabranch.orchestrator.web.answers import current_status
 from anabranch.orchestrator.web.app import serve_page
 from anabranch.queue.client.scripts import chunk_keys
 from anabranch.queue.client.url import RunUrl
@@ -249,7 +249,7 @@ async def test_a_full_server_opens_no_round_until_there_is_room(server_factory: 
 
         await wait_until(noticed, "it is noticed")
         await wait_until(lambda: not run.state.rounds, "rounds in flight are closed")
-        assert "% full: no round opens" in picture(run.synchronizer)["phase"]
+        assert "% full: no round opens" in current_status(run.synchronizer)["phase"]
         next_round = run.state.next_round
         await fill(run, 1.0)
         worker = run.workers["w"]

@@ -35,7 +35,7 @@ PACKAGE = Path(anabranch.__file__).parent
 REMARKS = {
     ("orchestrator/reporting/tape.py", "stamp"),  # when an event happened, for people
     ("orchestrator/storage/batch_writer.py", "_status_snapshot"),  # the instants of curves, for people
-    ("orchestrator/web/answers.py", "picture"),  # now, beside the times of events
+    ("orchestrator/web/answers.py", "current_status"),  # now, beside the times of events
     ("orchestrator/reporting/alerts.py", "_alert"),  # when it was told
     ("orchestrator/reporting/trackers.py", "log"),  # MLflow wants one beside the tokens
     ("cli/runs.py", "demo"),  # the name of a new run directory

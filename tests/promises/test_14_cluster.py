@@ -19,12 +19,12 @@ from anabranch.commands.doctor import examine
 from anabranch.commands.invitations import invitations
 from anabranch.commands.operate import remove, runs, status
 from anabranch.errors import ServerUnreachable, UnsuitableServer
-from anabranch.queue.client.cluster import homes_over
-from anabranch.queue.client.connection import at_home, connect, homes_of
+from anabranch.queue.client.cluster import spread_slots
+from anabranch.queue.client.connection import at_slot, connect, extra_slots_of
 from anabranch.queue.client.runs import lasting
 from anabranch.queue.client.scripts import chunk_keys
 from anabranch.queue.client.url import RunUrl
-from anabranch.queue.protocol.keys import Keys, home_of, payload_id
+from anabranch.queue.protocol.keys import Keys, blob_slot, payload_id
 from anabranch.queue.protocol.records import read_run
 from anabranch.queue.server.embedded import EmbeddedServer
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
@@ -187,7 +187,7 @@ async def test_all_of_it_goes_by_tls(encrypted: Cluster, run_name: str, tmp_path
 async def test_payloads_that_nodes_lost_are_uploaded_again(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     """A node for payloads and its replica end, and come back with nothing."""
     async with scripted_run(cluster, run_name, tmp_path, MANY) as run:
-        primary = await asyncio.to_thread(cluster.owner, run_name, homes_of(run.redis)[0])
+        primary = await asyncio.to_thread(cluster.owner, run_name, extra_slots_of(run.redis)[0])
         assert primary is not None
         lost = [*cluster.replicas(primary), primary]
         for node in lost:
@@ -203,7 +203,7 @@ async def test_payloads_that_nodes_lost_are_uploaded_again(cluster: Cluster, run
 async def test_a_replica_that_lacks_payloads_is_given_them(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     """It takes over with what it had before the versions of now."""
     async with scripted_run(cluster, run_name, tmp_path, MANY) as run:
-        primary = await asyncio.to_thread(cluster.owner, run_name, homes_of(run.redis)[0])
+        primary = await asyncio.to_thread(cluster.owner, run_name, extra_slots_of(run.redis)[0])
         assert primary is not None
         [replica] = await asyncio.to_thread(cluster.replicas, primary)
         await asyncio.to_thread(replica.kill)
@@ -219,10 +219,10 @@ async def test_a_replica_that_lacks_payloads_is_given_them(cluster: Cluster, run
 async def settled_payloads(run: Bench) -> dict[int, set[bytes]]:
     """Keys that the state names in other slots than the run's own, by home; nothing is merged from now on."""
     await run.settle()
-    named = {home: set[bytes]() for home in homes_of(run.redis)}
+    named = {home: set[bytes]() for home in extra_slots_of(run.redis)}
     for fragment in range(2):
         for claim in (await stored_claims(run.redis, run.keys, fragment)).values():
-            if home := home_of(claim.id):
+            if home := blob_slot(claim.id):
                 named[home] |= {name.encode() for name in chunk_keys(run.keys, claim)}
     return named
 
@@ -235,7 +235,7 @@ async def nothing_lacks(run: Bench) -> None:
 
     async def as_named() -> bool:
         for home, names in named.items():
-            found = [name async for some in lasting(at_home(run.redis, home), run.keys.at(home)) for name in some]
+            found = [name async for some in lasting(at_slot(run.redis, home), run.keys.at(home)) for name in some]
             if set(found) != names:
                 return False
         return True
@@ -248,7 +248,7 @@ async def nothing_lacks(run: Bench) -> None:
 async def test_a_silent_payload_node_is_named(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     url = RunUrl.parse(cluster.url(run_name))
     async with scripted_run(cluster, run_name, tmp_path, MANY) as run:
-        primary = await asyncio.to_thread(cluster.owner, run_name, homes_of(run.redis)[0])
+        primary = await asyncio.to_thread(cluster.owner, run_name, extra_slots_of(run.redis)[0])
         assert primary is not None
         silent = [*await asyncio.to_thread(cluster.replicas, primary), primary]
         for node in silent:
@@ -270,7 +270,7 @@ async def test_a_silent_payload_node_is_named(cluster: Cluster, run_name: str, t
 
 async def test_no_round_opens_while_a_payload_node_is_full(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     async with scripted_run(cluster, run_name, tmp_path, MANY) as run:
-        primary = await asyncio.to_thread(cluster.owner, run_name, homes_of(run.redis)[0])
+        primary = await asyncio.to_thread(cluster.owner, run_name, extra_slots_of(run.redis)[0])
         assert primary is not None
         used = primary.ask("INFO", "memory")["used_memory"]
         primary.ask("CONFIG", "SET", "maxmemory", int(used * 1.05))
@@ -287,8 +287,8 @@ async def test_a_run_that_began_without_other_places_goes_on_without(cluster: Cl
     async with bench(url, spec) as run:
         record = await read_run(run.redis, run.keys)
         assert record is not None
-        assert record.homes
-        await run.redis.set(run.keys.spec, replace(record, homes=()).pack())
+        assert record.extra_slots
+        await run.redis.set(run.keys.spec, replace(record, extra_slots=()).pack())
     async with bench(url, spec) as run:
         run.add("w")
         await run.reach(1)
@@ -298,13 +298,13 @@ async def test_a_run_that_began_without_other_places_goes_on_without(cluster: Cl
 async def test_what_a_leader_left_without_a_name_gets_an_end(cluster: Cluster, run_name: str) -> None:
     url = RunUrl.parse(cluster.url(run_name))
     async with bench(str(url), make_spec(run_name)) as run:
-        home = homes_of(run.redis)[0]
+        home = extra_slots_of(run.redis)[0]
         orphan = run.keys.blob("_", payload_id(home), 0)
-        await at_home(run.redis, home).set(orphan, b"x")
+        await at_slot(run.redis, home).set(orphan, b"x")
     async with bench(str(url), make_spec(run_name)) as run:
 
         async def has_an_end() -> bool:
-            return bool(await at_home(run.redis, home).pttl(orphan) != -1)
+            return bool(await at_slot(run.redis, home).pttl(orphan) != -1)
 
         await wait_until(has_an_end, "it runs out")
 
@@ -321,7 +321,7 @@ async def test_what_is_lost_with_node_and_leader_is_made_good(
 ) -> None:
     """Only members have what the replica lacks: no version comes back with other bits, and every book balances."""
     url, witness = RunUrl.parse(cluster.url(run_name)), Witness()
-    home = (0, *homes_over(run_name, len(cluster.primaries())))[place]
+    home = (0, *spread_slots(run_name, len(cluster.primaries())))[place]
     options = {"tensors": MANY if home else FEW, "size": 64}
     spec = make_spec(run_name, leader={"lease_s": 0.3}, workers={"heartbeat_s": 0.5}, task={"options": options})
     workers = {

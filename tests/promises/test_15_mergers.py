@@ -6,13 +6,13 @@ merged, exactly once.
 
 from __future__ import annotations
 
-from anabranch.orchestrator.web.answers import picture
+from anabranch.orchestrator.web.answers import current_status
 from tests.support.faults.lives import mergers, merges_again, scripted_training, shared_out
 
 
 def said(run):
     """What is wrong, as the page has it."""
-    return [finding["kind"] for finding in picture(run.synchronizer)["findings"]]
+    return [finding["kind"] for finding in current_status(run.synchronizer)["findings"]]
 
 
 async def test_a_run_goes_on_when_mergers_are_killed(server_factory, run_name, tmp_path):

@@ -20,7 +20,7 @@ from anabranch.errors import UsageError
 from anabranch.orchestrator.reporting import history
 from anabranch.orchestrator.reporting.tape import ROUTINE, events_in
 from anabranch.queue.client.url import RunUrl
-from anabranch.report import EVENTS_SHOWN, _told, collect, render
+from anabranch.report import EVENTS_SHOWN, _section, collect, render
 from anabranch.workers.member.registration import Identity
 from anabranch.workers.member.synthetic import Pace
 from tests.support.browser import EVIL, launched, opened
@@ -85,11 +85,11 @@ async def test_the_tape_from_the_server_and_from_files(run_url: str, run_name: s
 
 def test_of_a_long_run_a_report_has_the_newest_events() -> None:
     events = [{"id": number, "time": number, "kind": "joined", "reason": "x"} for number in range(EVENTS_SHOWN + 5)]
-    told = _told("run", {}, history.History(), events)["events"]
+    told = _section("run", {}, history.History(), events)["events"]
     assert [event["time"] for event in told] == list(range(5, EVENTS_SHOWN + 5))
     assert told[0] == {"time": 5, "kind": "joined", "reason": "x"}
     routine = [{**event, "kind": "merged"} for event in events]
-    assert _told("run", {}, history.History(), [*events[:2], *routine])["events"] == [
+    assert _section("run", {}, history.History(), [*events[:2], *routine])["events"] == [
         {"time": number, "kind": "joined", "reason": "x"} for number in (0, 1)
     ]
 

@@ -37,10 +37,10 @@ async def test_who_is_deferred_adopts_nothing_until_it_is_recalled(run_url: str,
         await run.reach(1)
         busy = run.add("busy", serving=Source(half))
         await wait_until(lambda: run.tape("deferred"), "it is deferred")
-        await wait_until(lambda: busy.client.life is not None and busy.client.life.is_deferred, "it knows")
+        await wait_until(lambda: busy.client.current is not None and busy.client.current.is_deferred, "it knows")
         await asyncio.wait_for(busy.ready.wait(), 60)
-        assert busy.client.life is not None
-        books = busy.client.life.ledger
+        assert busy.client.current is not None
+        books = busy.client.current.ledger
         member = next(m for m in run.state.members.values() if m.name == "busy")
         await run.reach(min(run.versions()) + 3)
         held = [books.version(fragment) for fragment in range(len(books))]
@@ -59,8 +59,10 @@ async def test_after_a_gap_it_adopts_for_a_recall_may_be_in_it(run_url: str, run
         run.add("free")
         await run.reach(1)
         busy = run.add("busy", serving=Source(half))
-        await wait_until(lambda: busy.client.life is not None and busy.client.life.is_deferred, "it is deferred")
-        life = busy.client.life
+        await wait_until(
+            lambda: busy.client.current is not None and busy.client.current.is_deferred, "it is deferred"
+        )
+        life = busy.client.current
         assert life is not None
         await run.reach(min(run.versions()) + 2)
         await run.settle()
@@ -105,7 +107,7 @@ async def test_a_loop_that_gives_way(run_url: str, run_name: str, caplog: pytest
             yielded_s, train_s = vitals.yielded_s - before[0], vitals.train_s - before[1]
             assert 0.5 < yielded_s / train_s < 2.0
             assert vitals.rest_s >= yielded_s
-            life = session._client.life
+            life = session._client.current
             assert life is not None
             line = MemberLog(vitals).line(life.ledger, [1] * len(life.ledger), run_tokens=0, paused=False)
             assert line is not None

@@ -24,7 +24,7 @@ from anabranch.model import layout_for
 from anabranch.orchestrator.clock import SteadyClock
 from anabranch.orchestrator.core import events as ev
 from anabranch.orchestrator.core import instructions as do
-from anabranch.orchestrator.core.port import Batch, Core
+from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.reporting.tape import plain
@@ -104,7 +104,7 @@ class Zeros(Bench):
         return super().fetched(offer, length)
 
     def commit(self, order: do.Merge) -> list[do.Instruction]:
-        return self.send(ev.Merged(order.round, zero_claim(SYNCHRONIZER)))
+        return self.send(ev.MergeFinished(order.round, zero_claim(SYNCHRONIZER)))
 
     @property
     def given(self) -> list[tuple[float, ev.Event]]:
@@ -190,7 +190,7 @@ class Live:
             step(event, now)
             self.steps.append(event)
 
-        def noted_take(*, everything: bool = False) -> Batch | None:
+        def noted_take(*, everything: bool = False) -> Decisions | None:
             batch = take(everything=everything)
             self.said += batch.instructions if batch is not None else ()
             return batch
@@ -249,7 +249,7 @@ async def live(run_url: str, spec: RunSpec, tmp_path: Path) -> AsyncIterator[Liv
         await wait_until(lambda: synchronizer.term is not None, "it leads")
         assert synchronizer.term is not None
         made = Live(synchronizer.term, clock, redis, Keys(url.run))
-        await wait_until(lambda: synchronizer.term.core.state.born and made._rests(), "it is born")
+        await wait_until(lambda: synchronizer.term.core.state.initialized and made._rests(), "it is born")
         made.said.clear()  # from here on both begin alike
         yield made
     finally:

@@ -10,7 +10,7 @@ import pytest
 from anabranch._util.recordings import segments
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Saved
-from anabranch.orchestrator.core.state import Fragment, State
+from anabranch.orchestrator.core.state import FragmentState, State
 from anabranch.orchestrator.replay.journal import FOLDER, Journal, JournaledCore
 from anabranch.settings import changed
 from anabranch.simulate import what_if as module
@@ -61,7 +61,7 @@ def test_the_same_settings_give_what_was_recorded_and_others_something_else(
 
 
 def test_what_was_merged_before_the_recording_is_not_counted() -> None:
-    state = State(SPEC, "x", fragments=[Fragment(0, 10, b"")], counts={"all arrived": 7})
+    state = State(SPEC, "x", fragments=[FragmentState(0, 10, b"")], counts={"all arrived": 7})
     recording = Recording(state, 0.0)
     state.count("grace expired", 3)
     recording.watch(state, Saved("", ""), 60.0)

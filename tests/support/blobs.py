@@ -12,7 +12,7 @@ class Blobs(RedisBlobs):
     def __init__(self) -> None:
         self.held: dict[str, memoryview] = {}
         self.ttls: list[float] = []
-        self._redis, self._homes = None, {0: self}
+        self._redis, self._slots = None, {0: self}
 
     async def put(self, owner: str, data: memoryview, codec: str, ttl_s: float) -> msg.Claim:
         claim = make_claim(owner, data.cast("B"), codec)

@@ -16,7 +16,7 @@ from anabranch.checkpoints.place import MANIFEST, open_place
 from anabranch.merge.fragments import Layout
 from anabranch.merge.names import Kind
 from anabranch.model import Float32, flatten, layout_for
-from anabranch.orchestrator.core.state import Fragment, State
+from anabranch.orchestrator.core.state import FragmentState, State
 from anabranch.orchestrator.model.version import Version
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, Snapshot, take_snapshot
 from anabranch.queue.payloads.blobs import make_claim
@@ -44,7 +44,7 @@ def versions(number: int, *, merged: bool = True, layout: Layout = LAYOUT) -> li
 
 
 def state(number: int, spec: RunSpec = SPEC, *, timeline: str = "0-abcd", layout: Layout = LAYOUT) -> State:
-    fragments = [Fragment(f.index, f.size, b"", version=number) for f in layout.fragments]
+    fragments = [FragmentState(f.index, f.size, b"", version=number) for f in layout.fragments]
     return State(spec, "nonce", timeline=timeline, fragments=fragments, heldout=[(0, 3.0), (10, 2.5)])
 
 

@@ -298,8 +298,8 @@ def each_life(client: Client, change: Callable[[Incarnation], None]) -> None:
 
 def life_of(client: Client) -> Incarnation:
     """Of a client that was welcome."""
-    assert client.life is not None
-    return client.life
+    assert client.current is not None
+    return client.current
 
 
 @contextmanager

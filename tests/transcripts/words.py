@@ -26,13 +26,9 @@ def event_line(event: ev.Event, name: Name) -> Line:
             return _SHELL, _CORE, kind, f"{sender}'s payload is here, its digest is right"
         case ev.FetchFailed(sender=sender, reason=reason, gone=gone):
             return _SHELL, _CORE, kind, f"{sender}'s payload is {'gone' if gone else 'unusable'}: {reason}"
-        case ev.Merged(round=number, claim=claim):
-            return (
-                _SHELL,
-                _CORE,
-                kind,
-                f"round {number}: " + ("nothing" if claim is None else "computed and uploaded"),
-            )
+        case ev.MergeFinished(round=number, claim=claim):
+            result = "nothing" if claim is None else "computed and uploaded"
+            return _SHELL, _CORE, "Merged", f"round {number}: {result}"  # the name in journals
         case ev.InitReady(sizes=sizes):
             return _SHELL, _CORE, kind, f"version 0: {len(sizes)} fragments of {_list(sizes)} parameters"
         case ev.Returned(reason=reason):

@@ -80,7 +80,7 @@ async def test_who_skips_every_step_adopts_what_others_merge(run_url: str, run_n
             return min(skips.versions()) >= 2
 
         await wait_until(there, "it adopts them")
-        assert skips._life().ledger.steps == 0
+        assert skips._incarnation().ledger.steps == 0
 
 
 @pytest.mark.parametrize("policy", ["overwrite", "rebase"])
@@ -472,9 +472,9 @@ async def test_a_step_that_cannot_be_counted_is_refused_where_it_is_made(run_url
         for value in wrong["loss"]:
             with pytest.raises(UsageError, match=r"^loss = "):
                 session.step(8, value)
-        assert session._life().ledger.report()["processed"] == 0, "nothing was counted"
+        assert session._incarnation().ledger.report()["processed"] == 0, "nothing was counted"
         session.step(torch.ones(8, dtype=torch.bool).sum())
-        assert session._life().ledger.report()["processed"] == 8
+        assert session._incarnation().ledger.report()["processed"] == 8
 
 
 async def test_steps_that_claim_too_much_together_are_refused(run_url: str, run_name: str) -> None:

@@ -37,17 +37,17 @@ class Alone:
         for fragment in range(2):
             self.ledger.adopt(fragment, 0)
         self.learner = SimpleNamespace(
-            ledger=self.ledger, spoilt=False,
+            ledger=self.ledger, non_finite=False,
             boundary=lambda loss, send, step_s: call("boundary", loss, step_s, gives=[]),
         )  # fmt: skip
         self.life = SimpleNamespace(
             number=3, ledger=self.ledger, learner=self.learner, record=record, is_deferred=False,
-            warm_start=SimpleNamespace(in_vain=False, wanted=False, arrived=None, over=False),
+            warm_start=SimpleNamespace(discard_parts=False, wanted=False, arrived=None, over=False),
             outbox=SimpleNamespace(submit=partial(call, "submit"), flush=lambda: "all is sent"),
         )  # fmt: skip
         self.waiting = SimpleNamespace(what="", waited_s=2.0, on=partial(call, "waits"), over=lambda: None)
         session._client = self.client = SimpleNamespace(
-            identity=session._client.identity, vitals=self.vitals, life=self.life, joined=Event(), stopped=None,
+            identity=session._client.identity, vitals=self.vitals, current=self.life, joined=Event(), stopped=None,
             over=None, tokens=0, waiting=self.waiting, progressed=partial(call, "progressed"),
         )  # fmt: skip
         session._background = self.background = SimpleNamespace(
@@ -118,7 +118,7 @@ def test_a_diary_is_told_of_each_life_once(alone):
     for _ in range(2):
         its.session.skip()
     its.life.learner.note("copied", 0)
-    its.client.life = SimpleNamespace(**{**vars(its.life), "number": 4})
+    its.client.current = SimpleNamespace(**{**vars(its.life), "number": 4})
     its.session.skip()
     assert noted == [("life", 3), ("copied", 0), ("life", 4)]
 
@@ -131,13 +131,13 @@ def test_after_values_that_are_not_finite_the_optimizer_begins_anew_and_it_is_sa
     its = alone(model=model, optimizer=optimizer, companion=companion)
     for parameter in model.parameters():
         optimizer.state[parameter] = {"momentum_buffer": torch.full_like(parameter, math.nan)}
-    its.learner.spoilt = True
+    its.learner.non_finite = True
     for _ in range(2):
         its.session.skip()
     [line] = caplog.messages
     assert line.startswith("training diverged (NaN or infinity): continuing from the global model, and resetting")
     assert "optimizer state of 4 parameters" in line
-    assert (told, its.learner.spoilt) == (["recovered"], False)
+    assert (told, its.learner.non_finite) == (["recovered"], False)
 
 
 def test_a_measured_loss_is_reported_at_once_with_its_tokens(alone):
@@ -185,7 +185,7 @@ def test_a_joiner_waits_for_a_peers_optimizer_state_no_longer_than_is_said(alone
 def test_what_a_joiner_waits_for_is_said(alone):
     its = alone()
     its.client.joined.set()
-    its.client.life = SimpleNamespace(**{**vars(its.life), "ledger": (ledger := Ledger(2))})
+    its.client.current = SimpleNamespace(**{**vars(its.life), "ledger": (ledger := Ledger(2))})
     its.session._await_model()
     its.session._prepare(RunRecord(parse_spec({"rounds": {"fragments": 2}}), None))
     its.session._await_model()

@@ -36,11 +36,11 @@ def write_questions(path: Path) -> None:
 
 
 def _documented() -> Iterator[tuple[str, str]]:
-    homes: dict[str, Any] = {kind.__name__: kind for kind in _TYPES}
-    homes |= {name: importlib.import_module(name) for name in _MODULES}
-    for where, home in homes.items():
-        for name in sorted(getattr(home, "__all__", dir(home))):
-            thing = getattr(home, name, None)
+    owners: dict[str, Any] = {kind.__name__: kind for kind in _TYPES}
+    owners |= {name: importlib.import_module(name) for name in _MODULES}
+    for where, owner in owners.items():
+        for name in sorted(getattr(owner, "__all__", dir(owner))):
+            thing = getattr(owner, name, None)
             text = inspect.cleandoc(getattr(thing, "__doc__", None) or "").partition("\n\n")[0].replace("\n", " ")
             sentence = text[:1].isupper() and " " in text and "->" not in text and len(text) <= _LONGEST
             if callable(thing) and not name.startswith("_") and sentence:

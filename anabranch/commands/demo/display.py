@@ -29,7 +29,7 @@ class DemoState:
     page: str = ""
     elapsed_s: float = 0.0
     total_s: float = 0.0
-    picture: dict[str, Any] = field(default_factory=dict)
+    status: dict[str, Any] = field(default_factory=dict)
     ended: dict[str, int] = field(default_factory=dict)  # exit statuses of children that ended early
 
 
@@ -64,7 +64,7 @@ class DemoDisplay:
             self._console.print(self._line(state), soft_wrap=True, highlight=False)
 
     def _line(self, state: DemoState) -> str:
-        shown = state.picture
+        shown = state.status
         rounds = sum(shown.get("rounds", {}).values())
         heldout = shown.get("heldout") or [[0, None]]
         ended = "".join(f"  {name} has ended (status {status})" for name, status in state.ended.items())
@@ -75,7 +75,7 @@ class DemoDisplay:
         )
 
     def _panel(self, state: DemoState) -> Panel:
-        shown = state.picture
+        shown = state.status
         parts: list[Any] = [
             Padding(ProgressBar(total=max(1.0, state.total_s), completed=state.elapsed_s)),  # which ends its line
             Text(self._line(state)),

@@ -27,7 +27,7 @@ from anabranch.commands.up import Up, bring_up
 from anabranch.errors import AnabranchError
 from anabranch.orchestrator.core.status.view import LEDGER
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
-from anabranch.orchestrator.web.answers import picture
+from anabranch.orchestrator.web.answers import current_status
 from anabranch.queue.client.url import URL_VARIABLE
 from anabranch.spec import RunSpec, parse_spec
 
@@ -171,9 +171,9 @@ class Demo:
             up.task.result()
             raise AnabranchError("the synchronizer exited unexpectedly")
         self._look_after_children()
-        self.state.picture = picture(up.synchronizer)
+        self.state.status = current_status(up.synchronizer)
         self._show(self.state)
-        return self.state.picture
+        return self.state.status
 
     def _look_after_children(self) -> None:
         """Report children that exited early, and fail if no worker is left."""
@@ -239,7 +239,7 @@ class Demo:
     # --- summary ------------------------------------------------------------------------------------------
 
     def _summary(self, up: Up, seconds: float) -> dict[str, Any]:
-        shown = picture(up.synchronizer)
+        shown = current_status(up.synchronizer)
         heldout = shown.get("heldout") or [[0, None]]
         same = {name: shown.get(name) for name in ("tokens", "parameters", "goodput", "bytes_sent", "checkpoint")}
         rounds, refused = shown.get("rounds", {}), shown.get("refused", {})

@@ -37,12 +37,12 @@ def busy(what: str) -> Iterator[None]:
             yield
         return
 
-    def tell() -> None:
+    def notify() -> None:
         began = time.monotonic()
         while not done.wait(BUSY_EVERY_S):
             console.print(f"{what} (for {time.monotonic() - began:.0f} s)", soft_wrap=True, highlight=False)
 
-    thread = threading.Thread(target=tell, name="tell", daemon=True)
+    thread = threading.Thread(target=notify, name="notify", daemon=True)
     thread.start()
     try:
         yield

@@ -58,12 +58,12 @@ def summary_line(shown: dict[str, Any]) -> str:
     return f"{shown['phase']}: " + ", ".join(part for part in parts if part)
 
 
-async def report(picture: Callable[[], dict[str, Any]]) -> None:
+async def report(current_status: Callable[[], dict[str, Any]]) -> None:
     """Log phase changes, periodic summaries and new findings."""
     phase, logged_at, logged = "", 0.0, ""
     seen: dict[str, float] = {}  # when each finding was last seen, keyed by its text without numbers
     while True:
-        shown, now = picture(), time.monotonic()
+        shown, now = current_status(), time.monotonic()
         line = summary_line(shown)
         if shown["phase"] != phase or (line != logged and now - logged_at >= SUMMARY_EVERY_S):
             phase, logged_at, logged = shown["phase"], now, line

@@ -107,7 +107,7 @@ class Unread(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Merged:
+class MergeFinished:
     """A merge finished. If it failed, `claim` is None and `unread` lists any unreadable contributions."""
 
     round: int
@@ -193,7 +193,7 @@ Event = (
     | Redefined
     | Fetched
     | FetchFailed
-    | Merged
+    | MergeFinished
     | InitReady
     | InitFailed
     | TimerFired

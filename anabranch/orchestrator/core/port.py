@@ -5,8 +5,8 @@ The core makes every decision of a run. It never waits, reads a clock or does I/
 
 1. Build a `Core` from a state (see `stored_state.py`) and first call `step(Started(…), now)`.
 2. Call `step(event, now)` for one or more events (`events.py`). Messages of members and operators are `Heard`.
-3. Call `take()` to get the decisions as a `Batch`, or None. Only one batch may be outstanding.
-4. Start the `AT_ONCE` instructions. Their results (`Fetched`, `Merged`, …) are events for step 2.
+3. Call `take()` to get the decisions as a `Decisions`, or None. Only one batch may be outstanding.
+4. Start the `AT_ONCE` instructions. Their results (`Fetched`, `MergeFinished`, …) are events for step 2.
 5. If the batch `writes`, store its other instructions and the member records that it names in one atomic transaction.
    None of it may be visible earlier.
 6. Call `stored(batch, number, now)` with the number of the last broadcast entry.
@@ -32,7 +32,7 @@ from anabranch.orchestrator.core.events import (
     InitFailed,
     InitReady,
     MemorySeen,
-    Merged,
+    MergeFinished,
     Redefined,
     Returned,
     Saved,
@@ -62,7 +62,7 @@ SWEEPS_PER_HEARTBEAT = 2
 
 
 @dataclass(frozen=True)
-class Batch:
+class Decisions:
     """An immutable, ordered group of decisions."""
 
     number: int  # counted from 1 per core
@@ -80,7 +80,7 @@ class Core:
         self.state = state
         self._decided: list[Instruction] = []
         self._taken = 0
-        self._out: Batch | None = None
+        self._out: Decisions | None = None
 
     def step(self, event: Event, now: float) -> None:
         self._decided += self._dispatch(event, now)
@@ -89,7 +89,7 @@ class Core:
         if not isinstance(event, Heard) or opening.makes_due(self.state, event.message):
             self._decided += opening.open_due(self.state, now)
 
-    def take(self, *, everything: bool = False) -> Batch | None:
+    def take(self, *, everything: bool = False) -> Decisions | None:
         """Return the decisions since the last call. `everything` forces a batch that also stores heartbeat data."""
         assert self._out is None, f"batch {self._taken} is not stored yet"
         state, decided = self.state, tuple(self._decided)
@@ -102,12 +102,12 @@ class Core:
             marks = frozenset(state.changed), frozenset(state.removed), tuple(state.unmarked), tuple(state.committing)
             state.changed.clear()
             state.removed.clear()
-            self._out = Batch(self._taken, decided, True, everything, *marks)
+            self._out = Decisions(self._taken, decided, True, everything, *marks)
         else:
-            self._out = Batch(self._taken, decided, False)
+            self._out = Decisions(self._taken, decided, False)
         return self._out
 
-    def stored(self, batch: Batch, number: int, now: float) -> None:
+    def stored(self, batch: Decisions, number: int, now: float) -> None:
         """Outcomes of the batch are on the broadcast stream, at or before this number."""
         assert batch is self._out, "another batch is out"
         state, self._out = self.state, None
@@ -125,14 +125,14 @@ class Core:
         state = self.state
         match event:
             case Heard():
-                yield from self._heard(event, now)
+                yield from self._received(event, now)
             case Unreadable():
                 yield from self._unreadable(event.sender, event.entry, event.reason)
             case Fetched():
                 yield from judgement.fetched(state, event, now)
             case FetchFailed():
                 yield from judgement.fetch_failed(state, event, now)
-            case Merged():
+            case MergeFinished():
                 yield from closing.merged(state, event, now)
                 yield from operators.later_interval(state)
                 yield from inner_steps.adapt(state, now)
@@ -163,7 +163,7 @@ class Core:
             case Started():
                 yield from self._start(event, now)
 
-    def _heard(self, event: Heard, now: float) -> Iterator[Instruction]:
+    def _received(self, event: Heard, now: float) -> Iterator[Instruction]:
         state, message = self.state, event.message
         match message:
             case messages.Progress():
@@ -182,7 +182,7 @@ class Core:
             case messages.StateRequest():
                 yield from warm_start.asked(state, event, message, now)
             case messages.StateOffer():
-                yield from warm_start.given(state, event, message)
+                yield from warm_start.offered(state, event, message)
             case messages.Evaluated():
                 yield from evaluations.answered(state, event, message)
             case messages.JobReport():

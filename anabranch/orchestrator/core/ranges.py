@@ -35,7 +35,7 @@ def asked(state: State, event: Heard, request: RangeRequest) -> Iterator[Instruc
     """Grant ranges that are free. Grants that the worker has not confirmed are repeated: a repeat does no harm."""
     yield Consume("range request read", event.sender, (event.entry,))
     member = yield from outcomes.speaker(state, request.incarnation, event.sender)
-    if member is None or not member.is_worker or not state.born:
+    if member is None or not member.is_worker or not state.initialized:
         return
     if state.data is None and request.recipe is not None and request.recipe.steps:
         yield from progress.declare_script(state, member, request, request.recipe)
@@ -60,9 +60,9 @@ def asked(state: State, event: Heard, request: RangeRequest) -> Iterator[Instruc
         member.shares_data = True
         state.changed.add(member.incarnation)
     yield from progress.admit(state, data, member, request)
-    unheard = [lease for lease in member.leases.values() if lease.number > request.after]
-    member.wants = min(max(0, request.wanted - len(unheard)), MOST_WANTED if data.in_order else _share(state, data))
-    yield from _grant(state, member, unheard, answer=True)
+    unseen = [lease for lease in member.leases.values() if lease.number > request.after]
+    member.wants = min(max(0, request.wanted - len(unseen)), MOST_WANTED if data.in_order else _share(state, data))
+    yield from _grant(state, member, unseen, answer=True)
 
 
 def _refusal(state: State, data: DataQueue, request: RangeRequest) -> str:

@@ -358,7 +358,7 @@ class Round:
 
 
 @dataclass
-class Fragment:
+class FragmentState:
     """A fragment's current version and buffered contributions."""
 
     index: int
@@ -479,7 +479,7 @@ class State:
     revision: int = REVISION
     timeline: str = ""
     layout_hash: str | None = None
-    fragments: list[Fragment] = field(default_factory=list)
+    fragments: list[FragmentState] = field(default_factory=list)
     members: dict[int, Member] = field(default_factory=dict)
     rounds: dict[int, Round] = field(default_factory=dict)
     averages: Averages = field(default_factory=Averages)
@@ -527,8 +527,12 @@ class State:
     committing: list[float] = field(default_factory=list)  # closing instants of commits not yet stored
 
     @property
-    def born(self) -> bool:
+    def initialized(self) -> bool:
         return bool(self.fragments)
+
+    @property
+    def may_open_rounds(self) -> bool:
+        return self.initialized and not (self.paused or self.stopped or self.full or self.draining)
 
     @property
     def pacing(self) -> RoundsSpec:

@@ -4,7 +4,7 @@ After a rollback, a version number may be reused for different weights, so a ver
 number and a nonce, compared only for equality. Members whose version and digest match the restored state keep their
 work. The others rejoin, and their pending tokens are recorded as lost, so no ledger needs reconciling.
 
-A loss is suspected when a connection or the stored run names another server instance (`ServerLife`), when a write is
+A loss is suspected when a connection or the stored run names another server instance (`run_id`), when a write is
 out of sequence or has a lower epoch (`fenced_write.lua`), or when a member reports a newer version. The run resumes
 from the newest of server, leader memory and checkpoints, so emptying the server under a live leader loses nothing.
 """
@@ -78,16 +78,18 @@ class Place(NamedTuple):
     broadcast: int  # entries
 
 
-def suspicion(*, born: bool, damage: str | None, lost: bool, life: tuple[str | None, str | None]) -> str | None:
-    """Return why the server may have lost writes, if it may. `lost` means that this process noticed a loss. `life`
+def suspicion(
+    *, initialized: bool, damage: str | None, lost: bool, run_ids: tuple[str | None, str | None]
+) -> str | None:
+    """Return why the server may have lost writes, if it may. `lost` means that this process noticed a loss. `run_ids`
     holds the server's run_id as stored and as it is now."""
     if damage is not None:
         return damage
-    if not born:
+    if not initialized:
         return "the server has lost all data of this run"
     if lost:
         return "the server lost acknowledged writes or was restarted"
-    if None not in life and life[0] != life[1]:
+    if None not in run_ids and run_ids[0] != run_ids[1]:
         return "the server was restarted or replaced: its last writes may be lost"
     return None
 
@@ -102,14 +104,14 @@ def is_put_back(copy: Place, stored: Place | None, damage: str | None) -> bool:
     return damage is not None or stored is None or copy > stored
 
 
-def nothing_left(run: str, *, born: bool, damage: str | None, saw_model: bool) -> str | None:
+def nothing_left(run: str, *, initialized: bool, damage: str | None, saw_model: bool) -> str | None:
     """Return why a run without a copy must not be written to, if so. An earlier leader may still hold it."""
     if damage is not None:
         return (
             f"run {run!r}: {damage}, and there is no checkpoint to resume from, so nothing is written. Pass "
             "--checkpoints, or use `anabranch restore`"
         )
-    if saw_model and not born:
+    if saw_model and not initialized:
         return (
             f"run {run!r} was in progress, but the server has lost all its data. This synchronizer has no copy, so "
             "it exits without initializing a new model. Pass --checkpoints to all synchronizers of a run"

@@ -10,7 +10,7 @@ from functools import partial
 from anabranch.errors import ServerError
 from anabranch.orchestrator.context import Context
 from anabranch.queue.client.access import end_expired
-from anabranch.queue.client.connection import at_home, homes_of
+from anabranch.queue.client.connection import at_slot, extra_slots_of
 from anabranch.queue.client.retries import REPLY_S, STALL
 
 log = logging.getLogger("anabranch.synchronizer")
@@ -21,7 +21,7 @@ LOOK_EVERY_S = 2.0
 async def end_expired_invitations(context: Context) -> None:
     """Run until cancelled, or until the server refuses the commands."""
     run, second = context.keys.run, context.open_second("expiry")
-    others = [at_home(context.redis, home) for home in homes_of(context.redis)]  # each node has users of its own
+    others = [at_slot(context.redis, slot) for slot in extra_slots_of(context.redis)]  # Users are per node.
     others += [second] if second is not None else []
     while True:
         try:

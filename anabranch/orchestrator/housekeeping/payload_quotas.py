@@ -16,7 +16,7 @@ from anabranch.errors import ServerError
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.events import Event, Troubled
 from anabranch.queue.client.access import end, invited
-from anabranch.queue.client.connection import at_home, homes_of
+from anabranch.queue.client.connection import at_slot, extra_slots_of
 from anabranch.queue.client.retries import REPLY_S, STALL
 from anabranch.queue.client.runs import held_by_members, unlink
 
@@ -42,7 +42,7 @@ class PayloadQuotas:
         self._times = Counter[str]()
         second = context.open_second("shares")
         self._servers = [context.redis] if second is None else [context.redis, second]
-        self._servers += [at_home(context.redis, home) for home in homes_of(context.redis)]
+        self._servers += [at_slot(context.redis, slot) for slot in extra_slots_of(context.redis)]
 
     async def watch(self) -> None:
         looks = 0

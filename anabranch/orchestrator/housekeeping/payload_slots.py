@@ -22,11 +22,11 @@ from anabranch.errors import AnabranchError, CommandRefused
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.rounds.opening import FULL, ROOM
 from anabranch.orchestrator.model.global_model import GlobalModel
-from anabranch.queue.client.connection import at_home, at_once, homes_of, node_of
+from anabranch.queue.client.connection import at_once, at_slot, extra_slots_of, node_of
 from anabranch.queue.client.retries import REPLY_S, STALL
 from anabranch.queue.client.runs import lasting
 from anabranch.queue.client.scripts import Released, WriteRefused, chunk_keys
-from anabranch.queue.protocol.keys import home_of
+from anabranch.queue.protocol.keys import blob_slot
 
 if TYPE_CHECKING:
     from anabranch.orchestrator.model.version import Version
@@ -43,7 +43,7 @@ DISK_S = 2.0  # a server without a replica may lose that much when it is started
 
 async def persist_in_other_slots(context: Context, model: GlobalModel, version: Version) -> None:
     """Remove the TTL of a version's payloads before its commit, so that deciding never waits for their nodes."""
-    claims = [claim for part, claim in version.claims.items() if part != "difference" and home_of(claim.id)]
+    claims = [claim for part, claim in version.claims.items() if part != "difference" and blob_slot(claim.id)]
     while claims:
         try:
             await context.persist(lambda: _keep_all(context, claims), "persist the model")
@@ -64,8 +64,8 @@ class PayloadSlots:
         self._context = context
         self._model = model
         self._replaced = replaced
-        self._homes = homes_of(context.redis)
-        self._lives = dict[int, str]()  # server run_id by slot
+        self._slots = extra_slots_of(context.redis)
+        self._run_ids = dict[int, str]()  # server run_id by slot
         self._full = dict[int, float]()  # share of their memory that is taken
         self._certain = -math.inf  # Writes up to this time are durable.
 
@@ -74,18 +74,18 @@ class PayloadSlots:
         return max(self._full.values(), default=0.0)
 
     def begin(self) -> None:
-        if self._homes:
+        if self._slots:
             self._context.spawn(self._watch_run(), "watch write durability")
-        for home in self._homes:
-            self._context.spawn(self._watch(home), "watch a node with payloads")
-            self._context.spawn(self._look_after(home), "maintain payloads")
+        for slot in self._slots:
+            self._context.spawn(self._watch(slot), "watch a node with payloads")
+            self._context.spawn(self._look_after(slot), "maintain payloads")
 
     async def part(self) -> None:
         """Give released payloads a TTL in case no leader follows, long enough for one that does."""
         released = [Released(one.claim, max(one.ttl_s, ORPHAN_S), one.since) for one in self._context.writer.released]
-        for home in self._homes:
+        for slot in self._slots:
             with suppress(AnabranchError, *STALL):
-                await self._release(home, [one for one in released if home_of(one.claim.id) == home])
+                await self._release(slot, [one for one in released if blob_slot(one.claim.id) == slot])
 
     # --- monitoring -----------------------------------------------------------------------------------------
 
@@ -105,10 +105,10 @@ class PayloadSlots:
                     offset, since = int(info.get("master_repl_offset", 0)), began
             await asyncio.sleep(LOOK_EVERY_S)
 
-    async def _watch(self, home: int) -> None:
+    async def _watch(self, slot: int) -> None:
         """Report when this slot's node is unreachable or full."""
-        redis, outages, node = at_home(self._context.redis, home), self._context.outages, ""
-        silent, full = f"payloads in {{{self._context.keys.run}/{home:04x}}}", f"memory for {home:04x}"
+        redis, outages, node = at_slot(self._context.redis, slot), self._context.outages, ""
+        silent, full = f"payloads in {{{self._context.keys.run}/{slot:04x}}}", f"memory for {slot:04x}"
         try:
             while True:
                 try:
@@ -120,10 +120,10 @@ class PayloadSlots:
                     outages.note(silent, message, is_reason=True)
                 else:
                     outages.note(silent, None)
-                    node, self._lives[home] = node_of(redis), str(info.get("run_id", ""))
+                    node, self._run_ids[slot] = node_of(redis), str(info.get("run_id", ""))
                     has_replica, alone = int(info.get("connected_slaves", 1)) > 0, self._context.writer.alone
-                    (alone.discard if has_replica else alone.add)(home)
-                    share = self._full[home] = _share(info)
+                    (alone.discard if has_replica else alone.add)(slot)
+                    share = self._full[slot] = _share(info)
                     if share >= FULL:
                         outages.note(full, f"{node} is {FULL:.0%} full or more: no round opens; raise its maxmemory")
                     elif share < ROOM:
@@ -135,26 +135,26 @@ class PayloadSlots:
 
     # --- maintenance ----------------------------------------------------------------------------------------
 
-    async def _look_after(self, home: int) -> None:
-        life, keep_at, sweep_at = "", 0.0, 0.0
+    async def _look_after(self, slot: int) -> None:
+        last_id, keep_at, sweep_at = "", 0.0, 0.0
         while True:
-            now, lives = time.monotonic(), self._lives.get(home)
+            now, run_id = time.monotonic(), self._run_ids.get(slot)
             with suppress(AnabranchError, *STALL):  # `_watch` reports errors.
-                if lives is not None and (lives != life or now >= keep_at):
-                    await self._keep(home)
-                    life, keep_at = lives, now + KEEP_EVERY_S
-                released = [one for one in self._context.writer.released if home_of(one.claim.id) == home]
-                await self._release(home, [one for one in released if one.since < self._certain])
+                if run_id is not None and (run_id != last_id or now >= keep_at):
+                    await self._keep(slot)
+                    last_id, keep_at = run_id, now + KEEP_EVERY_S
+                released = [one for one in self._context.writer.released if blob_slot(one.claim.id) == slot]
+                await self._release(slot, [one for one in released if one.since < self._certain])
                 if now >= sweep_at:
-                    await self._sweep(home)
+                    await self._sweep(slot)
                     sweep_at = now + SWEEP_EVERY_S
             await asyncio.sleep(LOOK_EVERY_S)
 
-    async def _release(self, home: int, released: Sequence[Released]) -> None:
+    async def _release(self, slot: int, released: Sequence[Released]) -> None:
         """Expire released payloads. They stay listed until that succeeds."""
         if not released:
             return
-        keys, redis = self._context.keys, at_home(self._context.redis, home)
+        keys, redis = self._context.keys, at_slot(self._context.redis, slot)
         ends = [(name, int(one.ttl_s * 1000)) for one in released for name in chunk_keys(keys, one.claim)]
         async with asyncio.timeout(REPLY_S):
             await at_once(redis, [("PEXPIRE", name, ms) if ms else ("UNLINK", name) for name, ms in ends])
@@ -169,12 +169,12 @@ class PayloadSlots:
         for version in (*model.versions, *model.prepared.values(), *initial):
             yield from version.claims.values()
 
-    async def _keep(self, home: int) -> None:
+    async def _keep(self, slot: int) -> None:
         """Persist referenced payloads, and upload those that the node lacks."""
         writer = self._context.writer
         for version in [*self._model.versions, *self._model.prepared.values()]:
             for part, claim in version.claims.items():
-                if home_of(claim.id) != home or part == "difference":
+                if blob_slot(claim.id) != slot or part == "difference":
                     continue
                 try:
                     await self._bounded(claim)
@@ -190,11 +190,11 @@ class PayloadSlots:
         async with asyncio.timeout(REPLY_S):
             await self._context.writer.keep(claim)
 
-    async def _sweep(self, home: int) -> None:
+    async def _sweep(self, slot: int) -> None:
         """Give unreferenced payloads a TTL. Leadership is checked after each scan, because a frozen leader could
         otherwise expire its successor's payloads."""
-        context, redis = self._context, at_home(self._context.redis, home)
-        async for names in lasting(redis, context.keys.at(home)):
+        context, redis = self._context, at_slot(self._context.redis, slot)
+        async for names in lasting(redis, context.keys.at(slot)):
             if await context.redis.get(context.keys.epoch) != context.writer.token.encode():
                 return
             claims = [*self._named(), *self._replaced, *(one.claim for one in context.writer.released)]

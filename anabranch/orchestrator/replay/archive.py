@@ -107,7 +107,7 @@ class Archive(Segments):
             self._reached[fragment] = claims
 
 
-def _parcel(part: list[Any]) -> int:
+def _push_number(part: list[Any]) -> int:
     """Return the push number, or 0 for an answer. Older releases archived only answers."""
     return part[6] if len(part) > 6 else 0
 
@@ -125,13 +125,13 @@ class Index:
     """Each fragment's last Θ, and the payloads that workers received and sent (for `workers/replay/retrain.py`)."""
 
     thetas: dict[int, Float32] = field(default_factory=dict)
-    given: dict[bytes, tuple[str, Payload]] = field(default_factory=dict)
+    worker_weights: dict[bytes, tuple[str, Payload]] = field(default_factory=dict)
     sent: dict[tuple[int, int, bytes | int], tuple[int, Payload]] = field(default_factory=dict)
 
     def note(self, fragment: int, parts: list[list[Any]]) -> None:
         for part in parts:
             _, incarnation, tokens, base, _, payload = part[:6]
-            self.sent[incarnation, fragment, _parcel(part) or base] = tokens, payload
+            self.sent[incarnation, fragment, _push_number(part) or base] = tokens, payload
 
 
 @dataclass
@@ -189,7 +189,7 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
         else:
             _, _, round_, base, codec, parts, claims = frame
             deltas = [decode(cast("Codec", codec), part[5], fragment.size, fragment.exact) for part in parts]
-            weights, bounded = [part[4] for part in parts], [_parcel(part) > 0 for part in parts]
+            weights, bounded = [part[4] for part in parts], [_push_number(part) > 0 for part in parts]
             old = reached[fragment.index]
             made = next_version(merger, fragment, old, deltas, weights, broadcast=broadcast, bounded=bounded)
             where = f"round {round_}, fragment {fragment.index}, version {base + 1}"
@@ -206,7 +206,7 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
         reached[fragment.index] = new
         if index is not None:
             index.thetas[fragment.index] = new.theta
-            index.given[next(digest for part, digest, _ in claims if part == "theta")] = there["theta"]
+            index.worker_weights[next(digest for part, digest, _ in claims if part == "theta")] = there["theta"]
         if frame[0] == MERGED:
             total.merges, total.contributions = total.merges + 1, total.contributions + len(parts)
             if index is not None:

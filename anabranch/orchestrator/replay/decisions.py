@@ -15,7 +15,7 @@ from anabranch._util.recordings import Comparison, read_frames
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Event
 from anabranch.orchestrator.core.instructions import Instruction
-from anabranch.orchestrator.core.port import Batch, Core
+from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.stored_state import from_image, image, pack_record
 from anabranch.orchestrator.replay import journal
@@ -41,7 +41,7 @@ class Replayed(Comparison):
         return f"{what}, {self.terms} term{'s' * (self.terms != 1)}{note}"
 
 
-Watch = Callable[[Core, Event | Batch, float], None]
+Watch = Callable[[Core, Event | Decisions, float], None]
 
 
 def replay_decisions(
@@ -67,7 +67,7 @@ def replay_decisions(
 def _replay_segment(path: Path, before: Core | None, total: Replayed, watch: Watch) -> Core | None:
     """Replay one segment. Within a term, it must start in the state of `before`, the previous segment's core."""
     core: Core | None = None
-    out: Batch | None = None
+    out: Decisions | None = None
     now = 0.0
     for frame in read_frames(path):
         if frame[0] == journal.IMAGE:
@@ -117,7 +117,7 @@ def _comparable(state: State) -> bytes:
     return pack_record(strip(unpack(image(state))))
 
 
-def _recorded_wording(batch: Batch, recorded: list[list[Any]]) -> Callable[[str], str]:
+def _recorded_wording(batch: Decisions, recorded: list[list[Any]]) -> Callable[[str], str]:
     """Map a batch's texts to the recorded ones. Messages quote a reason whole, truncated or without its prefix."""
     pairs = [(instruction.reason, old[1]) for instruction, old in zip(batch.instructions, recorded, strict=False)]
     texts = {new.partition(": ")[2]: old.partition(": ")[2] for new, old in pairs if ": " in new}
@@ -132,7 +132,7 @@ def _old_checksums(instruction: Instruction, wording: Callable[[str], str]) -> I
         yield journal.decision_record(instruction, lambda text: wording(text)[:limit])[2]  # noqa: B023
 
 
-def _compare(batch: Batch | None, recorded: list[list[Any]], now: float, total: Replayed) -> str | None:
+def _compare(batch: Decisions | None, recorded: list[list[Any]], now: float, total: Replayed) -> str | None:
     """Describe the first difference between a batch and its record, and count reworded reasons."""
     if batch is None:
         return f"at {now:.3f} s the replay decides nothing, but the journal has {len(recorded)} decisions"

@@ -25,9 +25,9 @@ import msgpack
 from pydantic import TypeAdapter
 
 from anabranch._util.recordings import AGAIN_S, Segments
-from anabranch.orchestrator.core.events import Event, Heard
+from anabranch.orchestrator.core.events import Event, Heard, MergeFinished
 from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Instruction, Merge, Tell
-from anabranch.orchestrator.core.port import Batch, Core
+from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.stored_state import image
 from anabranch.orchestrator.options import MB, LeadOptions
@@ -35,7 +35,9 @@ from anabranch.queue.protocol import messages
 
 IMAGE, EVENT, TAKEN, STORED = range(4)
 
-_EVENTS: dict[str, TypeAdapter[Any]] = {kind.__name__: TypeAdapter(kind) for kind in get_args(Event)}
+#: The stored name of each event. `MergeFinished` keeps the name that released journals have.
+_NAMES: dict[type, str] = {kind: kind.__name__ for kind in get_args(Event)} | {MergeFinished: "Merged"}
+_EVENTS: dict[str, TypeAdapter[Any]] = {name: TypeAdapter(kind) for kind, name in _NAMES.items()}
 
 _pack = msgpack.Packer().pack  # shared, because creating a packer costs more than packing a frame
 
@@ -52,7 +54,7 @@ def event_frame(event: Event, now: float, run: str) -> bytes:
         data = event.data or messages.encode(event.message, run)  # in simulations nothing was read
         frame: bytes = _pack((EVENT, now, "Heard", event.sender, event.entry, data))
     else:
-        kind = type(event).__name__
+        kind = _NAMES[type(event)]
         frame = _pack((EVENT, now, kind, _EVENTS[kind].dump_python(event)))
     return frame
 
@@ -66,7 +68,7 @@ def read_event(frame: list[Any], run: str) -> tuple[Event, float]:
     return event, now
 
 
-def taken_frame(batch: Batch, *, everything: bool) -> bytes:
+def taken_frame(batch: Decisions, *, everything: bool) -> bytes:
     frame: bytes = _pack((TAKEN, everything, [decision_record(i) for i in batch.instructions]))
     return frame
 
@@ -128,7 +130,7 @@ class JournaledCore(Core):
         self._journal.add(event_frame(event, now, self.state.spec.name))
         super().step(event, now)
 
-    def take(self, *, everything: bool = False) -> Batch | None:
+    def take(self, *, everything: bool = False) -> Decisions | None:
         batch = super().take(everything=everything)
         if batch is not None:
             self._journal.add(taken_frame(batch, everything=everything))
@@ -136,7 +138,7 @@ class JournaledCore(Core):
                 self._journal.flush()
         return batch
 
-    def stored(self, batch: Batch, number: int, now: float) -> None:
+    def stored(self, batch: Decisions, number: int, now: float) -> None:
         super().stored(batch, number, now)
         self._journal.add(stored_frame(number, now))
         if self._journal.full:

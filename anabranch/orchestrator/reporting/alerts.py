@@ -33,7 +33,7 @@ class _Seen:
     finding: Finding
     since: float
     last: float
-    told: bool = False
+    notified: bool = False
 
 
 @dataclass
@@ -44,9 +44,9 @@ class Alerts:
     _seen: dict[str, _Seen] = field(default_factory=dict)  # by kind
 
     @property
-    def told(self) -> list[Finding]:
+    def notified(self) -> list[Finding]:
         """The findings whose alerts are firing."""
-        return [seen.finding for seen in self._seen.values() if seen.told]
+        return [seen.finding for seen in self._seen.values() if seen.notified]
 
     def take(self, findings: Iterable[Finding], now: float) -> list[dict[str, Any]]:
         """Return the alerts due at the monotonic time `now`."""
@@ -56,11 +56,11 @@ class Alerts:
                 seen.finding, seen.last = finding, now
         due = []
         for kind, seen in list(self._seen.items()):
-            if now - seen.last >= (OVER_S if seen.told else LOOK_S * 2):
+            if now - seen.last >= (OVER_S if seen.notified else LOOK_S * 2):
                 del self._seen[kind]
-                due += [self._alert(seen.finding, "resolved")] if seen.told else []
-            elif not seen.told and now - seen.since >= HOLD_S:
-                seen.told = True
+                due += [self._alert(seen.finding, "resolved")] if seen.notified else []
+            elif not seen.notified and now - seen.since >= HOLD_S:
+                seen.notified = True
                 due.append(self._alert(seen.finding, "firing"))
         return due
 
@@ -85,7 +85,7 @@ class _Leader:
     looked_at: float = -math.inf
     findings: list[Finding] | None = None  # None: not known
 
-    async def still(self, told: list[Finding], now: float) -> list[Finding]:
+    async def still(self, notified: list[Finding], now: float) -> list[Finding]:
         """Return those of our firing findings that the leader still reports."""
         if now - self.looked_at >= OVER_S / 3:
             self.looked_at, self.findings = now, None
@@ -93,8 +93,8 @@ class _Leader:
                 async with asyncio.timeout(POST_S):
                     self.findings = (await self.snapshot())["findings"]
         if self.findings is None:
-            return told
-        kinds = {finding["kind"] for finding in told}
+            return notified
+        kinds = {finding["kind"] for finding in notified}
         return [finding for finding in self.findings if finding["kind"] in kinds]
 
 
@@ -111,8 +111,8 @@ async def send_alerts(
                 alerts = Alerts(shown["run"])
             if alerts is not None:
                 found = shown["findings"]
-                if not shown["leader"] and (told := alerts.told):
-                    found = [*found, *await leader.still(told, now)]
+                if not shown["leader"] and (notified := alerts.notified):
+                    found = [*found, *await leader.still(notified, now)]
                 waiting = [*waiting, *alerts.take(found, now)][-MOST_WAITING:]
             while waiting and now - failed_at >= AGAIN_S:
                 try:

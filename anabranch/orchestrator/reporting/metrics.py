@@ -127,7 +127,7 @@ class Metrics(Collector):
         self._saved: float | None = None  # when the last checkpoint was written
         self.registry.register(self)
 
-    def heard(self, message: Progress, now: float) -> None:
+    def receive(self, message: Progress, now: float) -> None:
         """Observe adoption latency from a heartbeat, at the monotonic time `now`."""
         before = self._adopted.pop(message.incarnation, message.adopted)
         self._adopted[message.incarnation] = message.adopted

@@ -12,7 +12,7 @@ from anabranch.errors import OversizedMessage
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.ledger import COLUMNS
-from anabranch.orchestrator.core.port import Batch, Core
+from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.status import announcements, findings
 from anabranch.orchestrator.housekeeping.retention import Retention
@@ -31,8 +31,8 @@ from anabranch.queue.protocol.keys import (
     BROADCAST_FIELD,
     CORE_FIELD,
     HEAD_FIELD,
-    PICTURE_FIELD,
     SERVER_FIELD,
+    STATUS_FIELD,
     Keys,
     fragment_field,
     leaders_field,
@@ -122,12 +122,12 @@ class BatchWriter:
     # --- a batch ------------------------------------------------------------------------------------------
 
     def describe(
-        self, batch: Batch, now: float, begun: Transaction | None = None, untold: Sequence[TapeEvent] = ()
+        self, batch: Decisions, now: float, begun: Transaction | None = None, unlogged: Sequence[TapeEvent] = ()
     ) -> tuple[Transaction, list[TapeEvent]]:
-        """Return a batch's transaction (extending `begun`, if given) and its log events, preceded by `untold`."""
+        """Return a batch's transaction (extending `begun`, if given) and its log events, preceded by `unlogged`."""
         state = self._core.state
         transaction = begun if begun is not None else Transaction(self._keys)
-        tape_events = [self._tape.stamp(event) for event in untold]
+        tape_events = [self._tape.stamp(event) for event in unlogged]
         for instruction in batch.instructions:
             self._write(instruction, transaction, state)
             if (event := tape_event(instruction)) is not None:
@@ -141,7 +141,7 @@ class BatchWriter:
         self._store_state(batch, now, transaction, state)
         return transaction, tape_events
 
-    def _drop_unneeded(self, retention: Retention, batch: Batch, now: float, transaction: Transaction) -> None:
+    def _drop_unneeded(self, retention: Retention, batch: Decisions, now: float, transaction: Transaction) -> None:
         model, commits = self._global_model, [i for i in batch.instructions if isinstance(i, do.Commit)]
         for commit in commits:
             retention.add(model.versions[commit.fragment].theta_claim, commit.fragment, commit.version - 1, now)
@@ -155,7 +155,7 @@ class BatchWriter:
         keys = self._keys
         match instruction:
             case do.Tell():
-                self._tell(instruction.message, transaction, state)
+                self._broadcast(instruction.message, transaction, state)
             case do.Consume():
                 stream = keys.contributions(instruction.sender) if instruction.sender else keys.control
                 transaction.xdel(stream, instruction.entries)
@@ -173,7 +173,7 @@ class BatchWriter:
             case do.ForgetInbox(name=name):
                 transaction.drop_if_empty(keys.contributions(name))
 
-    def _tell(self, message: messages.Message, transaction: Transaction, state: State) -> None:
+    def _broadcast(self, message: messages.Message, transaction: Transaction, state: State) -> None:
         if isinstance(message, messages.Setting):
             self._run = replace(self._run, spec=state.spec)
             transaction.set(self._keys.spec, self._run.pack())
@@ -237,7 +237,7 @@ class BatchWriter:
             transaction.unlink(keys.progress(closing.name))
             transaction.drop_if_empty(keys.contributions(closing.name))
 
-    def _store_state(self, batch: Batch, now: float, transaction: Transaction, state: State) -> None:
+    def _store_state(self, batch: Decisions, now: float, transaction: Transaction, state: State) -> None:
         put = self._records.fields
         # The previous release reads only whole records, which must agree with each other about data ranges.
         decided = bool(batch.changed) or any(not isinstance(i, do.AT_ONCE) for i in batch.instructions)
@@ -245,7 +245,7 @@ class BatchWriter:
         fields: dict[str, bytes | str | int] = {HEAD_FIELD: self._for_members(announcements.head(state))}
         fields |= put(CORE_FIELD, stored_state.core_values(state, now), now, whole=decided)
         if batch.everything:
-            fields |= put(PICTURE_FIELD, self._status_snapshot(transaction, now), now, whole=since)
+            fields |= put(STATUS_FIELD, self._status_snapshot(transaction, now), now, whole=since)
             self._decided = False
         for number in sorted(state.members if batch.everything else batch.changed):
             if (member := state.members.get(number)) is not None:

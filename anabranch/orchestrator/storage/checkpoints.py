@@ -69,9 +69,9 @@ class Snapshot:
         momenta = [
             v.momentum if v.momentum is not None else np.zeros(v.theta.size, np.float32) for v in self.versions
         ]
-        given = [version.given for version in self.versions]
+        worker_weights = [version.given for version in self.versions]
         claims = [{} if version.is_here else version.claims for version in self.versions]
-        return Restored(location, self.manifest, self.layout, thetas, momenta, self.state, given, claims)
+        return Restored(location, self.manifest, self.layout, thetas, momenta, self.state, worker_weights, claims)
 
 
 def take_snapshot(

@@ -46,10 +46,10 @@ class Loaded:
     restored: tuple[int, ...] | None = None  # after a restore: incarnations whose records are replaced
     replaced: tuple[Claim, ...] = ()  # after a restore: obsolete blobs
     broadcast: int = 0  # after a restore: how far the broadcast numbering must advance
-    heard: int = 0  # number of the last broadcast entry that members may have seen
+    last_broadcast: int = 0  # number of the last broadcast entry that members may have seen
     redefined: str | None = None  # how the definition differs from what members know
     history: History = field(default_factory=History)
-    untold: Sequence[Event] = ()  # after a restore from memory: events missing from the event log
+    unlogged: Sequence[Event] = ()  # after a restore from memory: events missing from the event log
 
 
 def pack_stored(state: State, broadcast: int, now: float, history: History) -> bytes:
@@ -65,7 +65,7 @@ async def load_run(context: Context, memory: Restored | None) -> Loaded:
     loaded = await _load(context, memory)
     context.stack.callback(loaded.global_model.close)
     loaded.global_model.local.payloads = context.second_server()
-    loaded.record = replace(loaded.record, payloads=context.payloads_told)
+    loaded.record = replace(loaded.record, payloads=context.advertised_payloads)
     if context.checkpoints is not None:  # A resuming process may not have been given the definition.
         context.checkpoints.keep = loaded.state.spec.checkpoint.keep
     tape = context.tape
@@ -96,9 +96,9 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
     if memory is not None and timelines.is_overtaken(_place(memory), place):
         memory = None
     damage = await _load_tensors(context, stored, global_model)
-    life = stored.run_id, context.life.run_id
+    run_ids = stored.run_id, context.instance.run_id
     lost = memory is not None and (context.lost or place is None or _place(memory) > place)
-    suspicion = timelines.suspicion(born=state.born, damage=damage, lost=lost, life=life)
+    suspicion = timelines.suspicion(initialized=state.initialized, damage=damage, lost=lost, run_ids=run_ids)
     newest = await _newest_copy(context, stored, memory) if suspicion is not None else None
     if newest is not None and timelines.is_put_back(_place(newest), place, damage):
         global_model.close()
@@ -110,13 +110,13 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
                 raise
             log.warning("%s: falling back to %s", error, newest.location)
             return await _put_back(context, stored, newest, suspicion, nonce, roster)
-    end = timelines.nothing_left(run, born=state.born, damage=damage, saw_model=context.saw_model)
+    end = timelines.nothing_left(run, initialized=state.initialized, damage=damage, saw_model=context.saw_model)
     if end is not None:
         raise CheckpointError(end)
-    if state.born:
+    if state.initialized:
         log.info("run %s continues: %s tokens applied", run, f"{state.tokens:,}")
     record = replace(stored.record, schema=_schema(stored), release=VERSION)
-    returned = suspicion if state.born else None
+    returned = suspicion if state.initialized else None
     curves: dict[bytes, bytes] = await context.persist(partial(_curves, context), "read the history")
     history = History(curves)
     _count_on(state, history)
@@ -125,7 +125,7 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
         record,
         global_model,
         returned,
-        heard=stored.broadcast,
+        last_broadcast=stored.broadcast,
         redefined=stored.redefined,
         history=history,
     )
@@ -150,7 +150,7 @@ async def _make_room(context: Context, *, damaged: bool) -> None:
 async def _load_tensors(context: Context, stored: Stored, global_model: GlobalModel) -> str | None:
     """Fetch Θ and momentum, and return a description of any damage."""
     layout = stored.record.layout
-    if stored.damage is not None or not stored.state.born:
+    if stored.damage is not None or not stored.state.initialized:
         return stored.damage
     if layout is None:
         return "its stored layout is missing"
@@ -170,7 +170,7 @@ async def _newest_copy(context: Context, stored: Stored, memory: Restored | None
             f"{kept.location} is a checkpoint of run {kept.manifest['run']!r}, not of {run!r}: use another --dir, "
             "or `anabranch restore` it into this run"
         )
-    if kept is not None and context.init is not None and not stored.state.born:
+    if kept is not None and context.init is not None and not stored.state.initialized:
         raise CheckpointError(
             f"--init {context.init} would start a new model, but {kept.location} is a checkpoint of run {run!r}: "
             "omit --init to resume from it, or use another --dir for a new run"
@@ -187,7 +187,9 @@ def _place(copy: Restored) -> timelines.Place:
 def _stored_place(stored: Stored) -> timelines.Place | None:
     state = stored.state
     return (
-        timelines.Place(timelines.number_of(state.timeline), state.tokens, stored.broadcast) if state.born else None
+        timelines.Place(timelines.number_of(state.timeline), state.tokens, stored.broadcast)
+        if state.initialized
+        else None
     )
 
 
@@ -206,7 +208,7 @@ async def _put_back(
         return await context.persist(partial(global_model.upload, version), "upload the model", bounded=False)
 
     loaded = await put_back(global_model, upload, stored, copy, nonce, context.clock.now)
-    loaded.untold = context.tape.unstored if copy.location == MEMORY else ()
+    loaded.unlogged = context.tape.unstored if copy.location == MEMORY else ()
     loaded.returned = f"{suspicion}: restored from {copy.location}, {copy.tokens:,} tokens applied"
     return loaded
 
@@ -222,10 +224,10 @@ async def put_back(
     """Load a copy into an empty `GlobalModel`, upload it under new names, and return its state."""
     broadcast = unpack(copy.state)["broadcast"]
     state, history = state_of(copy, global_model.spec, nonce, now)
-    given = copy.given or [None] * len(copy.thetas)
+    worker_weights = copy.worker_weights or [None] * len(copy.thetas)
     claims = copy.claims or [{} for _ in copy.thetas]
     momenta = [momentum if global_model.spec.merge.outer_momentum else None for momentum in copy.momenta]
-    tensors = zip(copy.thetas, momenta, claims, copy.layout.fragments, given, strict=True)
+    tensors = zip(copy.thetas, momenta, claims, copy.layout.fragments, worker_weights, strict=True)
     versions = [Version(theta, momentum, of, planned.exact, held) for theta, momentum, of, planned, held in tensors]
     global_model.versions = await global_model.upload_all(versions, upload)
     global_model.description = copy.description
@@ -236,13 +238,17 @@ async def put_back(
     return Loaded(
         state,
         RunRecord(
-            global_model.spec, copy.layout, _schema(stored), description=copy.description, homes=stored.record.homes
+            global_model.spec,
+            copy.layout,
+            _schema(stored),
+            description=copy.description,
+            extra_slots=stored.record.extra_slots,
         ),
         global_model,
         restored=stored.members,
         replaced=tuple(claim for claim in stored.claims if claim.id not in kept),
         broadcast=max(0, broadcast - stored.broadcast),
-        heard=max(broadcast, stored.broadcast),
+        last_broadcast=max(broadcast, stored.broadcast),
         history=history,
     )
 

@@ -57,7 +57,7 @@ async def restore(url: RunUrl, where: str, *, force: bool = False) -> str:
         stack.push_async_callback(end_tasks, keeping)
         nonce = secrets.token_hex(4)
         stored = await read_stored(redis, keys, None, nonce, 0.0)
-        if stored.state.born and not force:
+        if stored.state.initialized and not force:
             raise UsageError(
                 f"the server holds run {url.run!r} with {stored.state.tokens:,} tokens applied; --force replaces it "
                 f"with {copy.location} ({copy.tokens:,} tokens)"

@@ -15,8 +15,8 @@ from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.stored_state import restore
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.model.version import LEADERS
-from anabranch.queue.client.cluster import homes_over
-from anabranch.queue.client.connection import primaries_of, settle, settled_homes
+from anabranch.queue.client.cluster import spread_slots
+from anabranch.queue.client.connection import known_slots, primaries_of, settle
 from anabranch.queue.protocol import messages, records
 from anabranch.queue.protocol.keys import (
     CORE_FIELD,
@@ -62,7 +62,8 @@ async def read_stored(
     stored, state = found.record.spec, found.state
     if spec is None or (meant := spec.as_before(stored)).hash == stored.hash:
         return found
-    if not may_change or found.record.layout is not None or state.born or state.orphaned or found.damage is not None:
+    has_begun = found.record.layout is not None or state.initialized or state.orphaned
+    if not may_change or has_begun or found.damage is not None:
         check_same(keys.run, spec, stored)
     state.spec = meant
     difference = _first_difference(spec, stored, "now", "before")
@@ -74,36 +75,38 @@ async def _read_stored(redis: Redis, keys: Keys, spec: RunSpec | None, nonce: st
     found: list[str] = []
     record = await _read(read_run(redis, keys), found)
     fields, booked = await _read_hash(redis, keys.state, found), await _read_hash(redis, keys.ledger, found)
-    was_born = any(name.startswith(b"fragment:") for name in fields) or (
+    had_model = any(name.startswith(b"fragment:") for name in fields) or (
         record is not None and record.layout is not None
     )
-    if record is None and was_born:
+    if record is None and had_model:
         found.append("its definition is missing")
     if record is None:
-        record = RunRecord(spec or RunSpec(name=keys.run), None, homes=_homes(redis, keys.run))
+        record = RunRecord(spec or RunSpec(name=keys.run), None, extra_slots=_extra_slots(redis, keys.run))
     stored = Stored(State(record.spec, nonce), record, claims=tuple(_claims(fields, keys.run)))
     try:
         stored.broadcast = int(fields.get(b"broadcast", b"0"))
         if CORE_FIELD.encode() in fields and not found:
             _restore(stored, fields, booked, nonce, now)
-        if stored.state.born != was_born and not found:
+        if stored.state.initialized != had_model and not found:
             found.append(
-                "its core record is missing or predates the initial model" if was_born else "its versions are missing"
+                "its core record is missing or predates the initial model"
+                if had_model
+                else "its versions are missing"
             )
     except (MessageError, *records.DAMAGE) as error:
-        found.append(str(error) if isinstance(error, MessageError) else records.said(error))
+        found.append(str(error) if isinstance(error, MessageError) else records.error_summary(error))
     if found:
         stored.state = State(record.spec, nonce, timeline=_timeline(fields, keys.run))
         stored.damage = f"the stored run is damaged ({found[0]})"
     return stored
 
 
-def _homes(redis: Redis, run: str) -> tuple[int, ...]:
+def _extra_slots(redis: Redis, run: str) -> tuple[int, ...]:
     """Choose a payload slot on every cluster node, or reuse the slots that members know if the record was lost."""
-    known = settled_homes(redis)
-    homes = known if known is not None else homes_over(run, primaries_of(redis))
-    settle(redis, homes)
-    return homes
+    known = known_slots(redis)
+    extra_slots = known if known is not None else spread_slots(run, primaries_of(redis))
+    settle(redis, extra_slots)
+    return extra_slots
 
 
 async def _read(reading: Awaitable[T], found: list[str]) -> T | None:
@@ -139,7 +142,7 @@ def _restore(stored: Stored, fields: dict[bytes, bytes], booked: dict[bytes, byt
         broadcast=stored.broadcast,
         now=now,
     )
-    if state.born and b"broadcast" not in fields:
+    if state.initialized and b"broadcast" not in fields:
         raise MalformedMessage("the number of the last broadcast entry is missing")
     if state.applied_parameter_tokens and not booked:
         raise MalformedMessage("the ledger is missing")

@@ -33,14 +33,14 @@ CHECKPOINTS_SHOWN = 8  # and the best
 MOST = 1000  # members or events in one answer
 
 
-def picture(synchronizer: Synchronizer) -> dict[str, Any]:
+def current_status(synchronizer: Synchronizer) -> dict[str, Any]:
     """Return the full status snapshot."""
     shared: dict[str, Any] = {
         "release": VERSION,
         "run": synchronizer.keys.run,
         "url": synchronizer.url.redacted,
         "address": address(synchronizer),
-        "hearing": synchronizer.hearing,
+        "hearing": synchronizer.receiving,
         "leader": synchronizer.term is not None,
         "time": time.time(),  # as events have it
     }

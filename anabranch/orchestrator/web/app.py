@@ -184,11 +184,11 @@ def _file(name: str) -> web.Response:
 
 
 async def _status(request: web.Request) -> web.Response:
-    return _json(answers.picture(request.app[SYNCHRONIZER]))
+    return _json(answers.current_status(request.app[SYNCHRONIZER]))
 
 
 async def _members(request: web.Request) -> web.Response:
-    query, shown = request.query, answers.picture(request.app[SYNCHRONIZER])
+    query, shown = request.query, answers.current_status(request.app[SYNCHRONIZER])
     offset = answers.number(query.get("offset"), "offset", 0)
     limit = answers.number(query.get("limit"), "limit", answers.MEMBERS_SHOWN)
     return _json(answers.select(shown, query.get("q", ""), offset, limit))
@@ -196,7 +196,7 @@ async def _members(request: web.Request) -> web.Response:
 
 async def _member(request: web.Request) -> web.Response:
     synchronizer = request.app[SYNCHRONIZER]
-    found = answers.one_member(synchronizer, answers.picture(synchronizer), request.match_info["name"])
+    found = answers.one_member(synchronizer, answers.current_status(synchronizer), request.match_info["name"])
     if found is None:
         raise web.HTTPNotFound(text="no current or recent member has this name\n")
     return _json(found)
@@ -242,7 +242,7 @@ async def _ready(request: web.Request) -> web.Response:
 
 async def _metrics(request: web.Request) -> web.Response:
     synchronizer = request.app[SYNCHRONIZER]
-    body = synchronizer.metrics.text(answers.picture(synchronizer))
+    body = synchronizer.metrics.text(answers.current_status(synchronizer))
     return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
 
@@ -264,7 +264,7 @@ class _Frames:
         """Return the snapshot as JSON, rebuilt twice per refresh interval unless that exceeds `MOST_BUSY`."""
         if now - self._made_at >= max(REFRESH_S / 2, self._took_s / MOST_BUSY):
             began = time.perf_counter()
-            shown = answers.for_page(answers.picture(self._synchronizer), self._price)
+            shown = answers.for_page(answers.current_status(self._synchronizer), self._price)
             self._made_at, self._frame = now, answers.to_json(shown).encode()
             self._took_s = time.perf_counter() - began
         return self._frame

@@ -32,9 +32,9 @@ _GREETING = ["+@connection", "-@dangerous", "-client|tracking", "+cluster|nodes"
 
 def member_rules(keys: Keys, name: str) -> list[str]:
     """Allow reading the run's shared state, writing the member's own blobs and streams, and requesting admission."""
-    told = (keys.spec, keys.lease, keys.epoch, keys.state, keys.broadcast, *(f"{begins}*" for begins in keys.blobs))
+    readable = (keys.spec, keys.lease, keys.epoch, keys.state, keys.broadcast, *(f"{blob}*" for blob in keys.blobs))
     return [
-        *(f"%R~{key}" for key in told),
+        *(f"%R~{key}" for key in readable),
         f"&{keys.knock}",
         *["-@all", *_GREETING, "+get", "+getrange", "+exists", "+hmget", "+xread", "+xrevrange", "+publish", "+time"],
         f"({' '.join(f'%W~{begins}{name}:*' for begins in keys.blobs)} +set +pexpire +unlink)",

@@ -39,7 +39,7 @@ from anabranch.queue.protocol.keys import Keys
 ASK_S = 1.0  # delay before the next node is queried in parallel
 SILENT_S = 2.0  # longer than any blocking read; after this, other nodes are asked for the owner
 _MOST_NODES = 100
-_SLOTS, _MOST_HOMES = 16384, 1 << 16
+_SLOTS, _MOST_PAYLOAD_SLOTS = 16384, 1 << 16
 
 T = TypeVar("T")
 
@@ -57,13 +57,13 @@ class Follower(Protocol):
 class Slot:
     """The slot of one run, shared by all connections of a process."""
 
-    def __init__(self, run: str, hosts: Sequence[Address], home: int = 0) -> None:
-        self.homes: tuple[int, ...] | None = None  # additional payload slots; None until known
+    def __init__(self, run: str, hosts: Sequence[Address], payload_slot: int = 0) -> None:
+        self.extra_slots: tuple[int, ...] | None = None  # additional payload slots; None until known
         self.node: Address | None = None  # the owner; None if it must be looked up
         self.nodes: tuple[Address, ...] = ()  # empty for a standalone server, or before the first lookup
         self.primaries: tuple[Address, ...] = ()
         self.asked_at = 0.0
-        self._number = key_slot(Keys(run).at(home).encode())
+        self._number = key_slot(Keys(run).at(payload_slot).encode())
         self._hosts = tuple(hosts)  # from the URL
         self._epoch = 0  # the configuration epoch in which `node` became the owner
         self._suspect: Address | None = None  # did not answer last: asked after the others
@@ -92,7 +92,7 @@ class Slot:
         try:
             while left or asked:
                 if left:
-                    asked.add(asyncio.create_task(self._hear(left.pop(0), ask), name="cluster: who has the run"))
+                    asked.add(asyncio.create_task(self._query(left.pop(0), ask), name="cluster: who has the run"))
                 # A frozen node never answers, so stop waiting once others have.
                 done, asked = await asyncio.wait(
                     asked, timeout=ASK_S if left or answered else None, return_when=asyncio.FIRST_COMPLETED
@@ -118,7 +118,7 @@ class Slot:
         why = f": {errors[-1]}" if errors else ""
         raise RedisConnectionError(f"no node of the cluster has the run at the moment{why}")
 
-    async def _hear(self, node: Address, ask: Ask) -> Address | None:
+    async def _query(self, node: Address, ask: Ask) -> Address | None:
         """Return the owner according to `node`, or None if it has none or is out of date."""
         try:
             reply = await ask(node)
@@ -170,25 +170,25 @@ class Slot:
 
 
 @lru_cache(maxsize=256)
-def slot_of(url: RunUrl, home: int = 0) -> Slot:
+def slot_of(url: RunUrl, payload_slot: int = 0) -> Slot:
     """Return the process-wide `Slot`."""
-    return Slot(url.run, url.hosts, home)
+    return Slot(url.run, url.hosts, payload_slot)
 
 
-def homes_over(run: str, nodes: int) -> tuple[int, ...]:
+def spread_slots(run: str, nodes: int) -> tuple[int, ...]:
     """Pick one payload slot for each node but the run's own. Consecutive numbers would hash unevenly, so take the
     first number that falls into each node's share of the slots."""
     keys = Keys(run)
     share = key_slot(keys.at(0).encode()) * nodes // _SLOTS
     free = set(range(nodes)) - {share}
-    homes = []
-    for home in range(1, _MOST_HOMES):
+    extra_slots = []
+    for payload_slot in range(1, _MOST_PAYLOAD_SLOTS):
         if not free:
             break
-        if (share := key_slot(keys.at(home).encode()) * nodes // _SLOTS) in free:
+        if (share := key_slot(keys.at(payload_slot).encode()) * nodes // _SLOTS) in free:
             free.remove(share)
-            homes.append(home)
-    return tuple(homes)
+            extra_slots.append(payload_slot)
+    return tuple(extra_slots)
 
 
 class Following(AbstractConnection):

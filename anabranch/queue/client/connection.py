@@ -129,7 +129,7 @@ class _Guard:
         )
 
 
-class ServerLife:
+class ServerInstance:
     """One instance of a server process, identified by its `run_id`.
 
     Connections bound to it reject any other instance. After a restart or failover, acknowledged writes may be
@@ -191,24 +191,24 @@ class RunClient(Redis):
         self.slot = slot  # None if the client is bound to one address
         self._guard = guard
         self._clone = clone
-        self._homes: dict[int, RunClient] = {}
+        self._slot_clients: dict[int, RunClient] = {}
 
     @property
     def was_reached(self) -> bool:
         """Whether the server has accepted a connection, even without replying."""
         return self._guard.reached
 
-    def at_home(self, home: int) -> RunClient:
+    def at_slot(self, payload_slot: int) -> RunClient:
         """Return the client of a payload slot. Payloads are verified by hash, so any server instance will do."""
-        if home not in self._homes:
-            self._homes[home] = client = self._clone(home=home)
+        if payload_slot not in self._slot_clients:
+            self._slot_clients[payload_slot] = client = self._clone(payload_slot=payload_slot)
             client.wires.share_line(self.wires)
-        return self._homes[home]
+        return self._slot_clients[payload_slot]
 
     async def aclose(self, close_connection_pool: bool | None = None) -> None:
         self.wires.close()
         async with AsyncExitStack() as stack:
-            for client in self._homes.values():
+            for client in self._slot_clients.values():
                 stack.push_async_callback(client.aclose)
             await super().aclose(close_connection_pool)
 
@@ -301,21 +301,21 @@ def connect(
     name: str,
     retries: int = 3,
     connections: int = 8,
-    life: ServerLife | None = None,
+    instance: ServerInstance | None = None,
     most_bytes: int | None = None,
     node: Address | None = None,
-    home: int = 0,
+    payload_slot: int = 0,
 ) -> RunClient:
     """Create a client that connects lazily and returns bytes. `retries.persist` supplies timeouts, and explains why.
 
     Args:
-        life: Raise `ServerChanged` instead of connecting to another server instance.
+        instance: Raise `ServerChanged` instead of connecting to another server instance.
         most_bytes: The reply size above which `ReplyTooLong` is raised.
-        node: A fixed cluster node. By default, the client follows the owner of the run or of payload slot `home`.
+        node: A fixed cluster node. By default, the client follows the owner of the run or of `payload_slot`.
     """
     if node is not None:
         url = url.at(node)
-    greet, guard = _greet if life is None else life.greet, _Guard(url)
+    greet, guard = _greet if instance is None else instance.greet, _Guard(url)
     pool = _Pool.from_url(
         url.server,
         client_name=name,
@@ -330,9 +330,9 @@ def connect(
         **guard.tls,
         **({} if most_bytes is None else {"parser_class": limited_parser(most_bytes)}),
     )
-    greet_plainly = guard.wrap_plainly(_greet_plainly if life is None else life.greet_plainly)
+    greet_plainly = guard.wrap_plainly(_greet_plainly if instance is None else instance.greet_plainly)
     wires = Wires(url, name, greet_plainly, CONNECT_S, guard.tls)
-    slot = slot_of(url, home) if node is None and url.hosts and not url.gateway else None
+    slot = slot_of(url, payload_slot) if node is None and url.hosts and not url.gateway else None
     if url.gateway:
         from anabranch.queue.tunnel.client import open_tunnel  # aiohttp is slow to import
 
@@ -363,20 +363,20 @@ def wires_of(redis: Redis) -> Wires | None:
     return redis.wires if isinstance(redis, RunClient) else None
 
 
-def homes_of(redis: Redis) -> tuple[int, ...]:
+def extra_slots_of(redis: Redis) -> tuple[int, ...]:
     """Return the payload slots besides the run's own. Empty outside a cluster."""
-    return settled_homes(redis) or ()
+    return known_slots(redis) or ()
 
 
-def settle(redis: Redis, homes: Sequence[int]) -> None:
+def settle(redis: Redis, extra_slots: Sequence[int]) -> None:
     """Record the run's payload slots for the whole process."""
     if slot := _slot(redis):
-        slot.homes = tuple(homes)
+        slot.extra_slots = tuple(extra_slots)
 
 
-def settled_homes(redis: Redis) -> tuple[int, ...] | None:
-    """Like `homes_of`, but None until this process has read the run's record."""
-    return slot.homes if (slot := _slot(redis)) else None
+def known_slots(redis: Redis) -> tuple[int, ...] | None:
+    """Like `extra_slots_of`, but None until this process has read the run's record."""
+    return slot.extra_slots if (slot := _slot(redis)) else None
 
 
 def node_of(redis: Redis) -> str:
@@ -390,8 +390,8 @@ def primaries_of(redis: Redis) -> int:
     return len(slot.primaries) if (slot := _slot(redis)) else 0
 
 
-def at_home(redis: Redis, home: int) -> Redis:
-    return redis.at_home(home) if home and isinstance(redis, RunClient) else redis
+def at_slot(redis: Redis, payload_slot: int) -> Redis:
+    return redis.at_slot(payload_slot) if payload_slot and isinstance(redis, RunClient) else redis
 
 
 @asynccontextmanager

@@ -16,7 +16,7 @@ from anabranch.queue.client.url import RunUrl
 
 log = logging.getLogger("anabranch.server")
 
-SAID_AFTER_S, SAID_AGAIN_S = 2.5, 10.0  # when a wait is first logged, and then repeated
+REPORT_AFTER_S, REPORT_AGAIN_S = 2.5, 10.0  # when a wait is first logged, and then repeated
 
 _LOADS = "accepts connections but does not answer; it may be loading its data"
 
@@ -30,7 +30,7 @@ async def check_server(redis: Redis, url: RunUrl, *, patient: bool = False) -> d
         info = await answer(redis, url, patient=patient)
         while patient and int(info.get("loading", 0)):
             log.info("waiting for %s: %s", url.redacted, loading(info))
-            await asyncio.sleep(min(SAID_AGAIN_S, max(1.0, float(info.get("loading_eta_seconds", 1)))))
+            await asyncio.sleep(min(REPORT_AGAIN_S, max(1.0, float(info.get("loading_eta_seconds", 1)))))
             info = await answer(redis, url, patient=patient)
     except CommandRefused as error:
         if error.code != "NOPERM":
@@ -48,7 +48,7 @@ async def check_server(redis: Redis, url: RunUrl, *, patient: bool = False) -> d
 async def answer(redis: Redis, url: RunUrl, *, patient: bool = False) -> dict[str, Any]:
     """Read INFO. A loading server accepts connections immediately, but may reply much later."""
     loop = asyncio.get_running_loop()
-    began, wait_s = loop.time(), SAID_AFTER_S
+    began, wait_s = loop.time(), REPORT_AFTER_S
     asking = asyncio.ensure_future(redis.info())
     try:
         while not (await asyncio.wait({asking}, timeout=wait_s))[0]:
@@ -58,7 +58,7 @@ async def answer(redis: Redis, url: RunUrl, *, patient: bool = False) -> dict[st
             if limited and waited_s >= CONNECT_S:
                 raise ServerUnreachable(f"{silent}: look at its log, or try again later") if reached else TimeoutError
             log.info("waiting: %s (for %.0f s)", silent, waited_s)
-            wait_s = CONNECT_S - waited_s if limited else SAID_AGAIN_S
+            wait_s = CONNECT_S - waited_s if limited else REPORT_AGAIN_S
         return asking.result()
     finally:
         asking.cancel()

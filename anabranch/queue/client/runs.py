@@ -40,7 +40,7 @@ async def holdings(redis: Redis, run: str | None = None) -> dict[str, Holding]:
     return found
 
 
-async def heard_lately(redis: Redis, keys: Keys, within_s: float) -> list[str]:
+async def recently_active(redis: Redis, keys: Keys, within_s: float) -> list[str]:
     """List workers with a heartbeat in the last `within_s`, by the server's clock."""
     seconds, microseconds = await redis.time()
     oldest_ms, found = 1000 * (seconds + microseconds / 1e6 - within_s), []
@@ -108,8 +108,8 @@ async def remove_run(redis: Redis, keys: Keys) -> None:
 async def lasting(redis: Redis, prefix: str) -> AsyncIterator[list[bytes]]:
     """Yield the payload keys under this prefix that have no TTL."""
     async for names in _names(redis, f"{prefix}blob:"):
-        lives = await at_once(redis, [("PTTL", name) for name in names])
-        yield [name for name, left_ms in zip(names, lives, strict=True) if left_ms == -1]
+        ttls_ms = await at_once(redis, [("PTTL", name) for name in names])
+        yield [name for name, left_ms in zip(names, ttls_ms, strict=True) if left_ms == -1]
 
 
 async def _names(redis: Redis, prefix: str) -> AsyncIterator[list[bytes]]:

@@ -15,8 +15,8 @@ from importlib import resources
 from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import AnabranchError, Fenced, ServerChanged
-from anabranch.queue.client.connection import at_home, at_once
-from anabranch.queue.protocol.keys import home_of
+from anabranch.queue.client.connection import at_once, at_slot
+from anabranch.queue.protocol.keys import blob_slot
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -71,7 +71,7 @@ class Transaction:
 
     def require_blob(self, claim: Claim) -> None:
         """Fail unless every chunk exists."""
-        if home_of(claim.id):
+        if blob_slot(claim.id):
             self.kept.append(claim)
             return
         for key in chunk_keys(self.keys, claim):
@@ -113,20 +113,20 @@ class Transaction:
 
     def keep_blob(self, claim: Claim) -> None:
         """Take the TTL off a blob that the state now names, and that was required."""
-        if home_of(claim.id):
+        if blob_slot(claim.id):
             return
         for key in chunk_keys(self.keys, claim):
             self._add("persist", key)
 
     def expire_blob(self, claim: Claim, ttl_s: float) -> None:
-        if home_of(claim.id):
+        if blob_slot(claim.id):
             self.released.append((claim, ttl_s))
             return
         for key in chunk_keys(self.keys, claim):
             self._add("expire", key, int(ttl_s * 1000))
 
     def drop_blob(self, claim: Claim) -> None:
-        if home_of(claim.id):
+        if blob_slot(claim.id):
             self.released.append((claim, 0.0))
             return
         for key in chunk_keys(self.keys, claim):
@@ -225,11 +225,11 @@ class FencedWriter:
     async def keep(self, claim: Claim) -> None:
         """Remove the TTL of a payload in another slot and replicate that, so that it survives a failover. Raises
         `WriteRefused` if a chunk is missing."""
-        names, home = chunk_keys(self._keys, claim), home_of(claim.id)
+        names, slot = chunk_keys(self._keys, claim), blob_slot(claim.id)
         commands: list[tuple[Value, ...]] = [(word, name) for name in names for word in ("EXISTS", "PERSIST")]
-        if home not in self.alone:
+        if slot not in self.alone:
             commands.append(("WAIT", 1, WAIT_MS))
-        replies = await at_once(at_home(self._redis, home), commands)
+        replies = await at_once(at_slot(self._redis, slot), commands)
         for name, there in zip(names, replies[::2], strict=False):
             if not there:
                 raise WriteRefused(f"missing {name}")

@@ -20,10 +20,17 @@ from redis.exceptions import RedisError
 
 from anabranch._util.loops import INLINE_BYTES, leaf, off_loop
 from anabranch.errors import BlobCorrupt, BlobMissing, CommandRefused, ServerError
-from anabranch.queue.client.connection import LEAST_BULK_BYTES, at_home, at_once, homes_of, value_limit, wires_of
+from anabranch.queue.client.connection import (
+    LEAST_BULK_BYTES,
+    at_once,
+    at_slot,
+    extra_slots_of,
+    value_limit,
+    wires_of,
+)
 from anabranch.queue.client.scripts import chunk_keys
 from anabranch.queue.payloads import wire
-from anabranch.queue.protocol.keys import home_of, payload_id
+from anabranch.queue.protocol.keys import blob_slot, payload_id
 from anabranch.queue.protocol.messages import Claim
 
 if TYPE_CHECKING:
@@ -95,26 +102,26 @@ class RedisBlobs:
         self._redis = redis
         self._keys = keys
         self._wires = wires_of(redis)
-        self._homes: dict[int, RedisBlobs] = {0: self}
+        self._slots: dict[int, RedisBlobs] = {0: self}
         self._uploaded = Counter[int]()  # bytes uploaded, by payload slot
 
-    def _at(self, home: int) -> RedisBlobs:
+    def _at(self, slot: int) -> RedisBlobs:
         """Return the store of a payload slot. Raises `BlobMissing` if the run has no such slot."""
-        if home not in self._homes:
-            if home not in homes_of(self._redis):
-                raise BlobMissing(f"the run keeps no payloads in {self._keys.at(home)}")
-            there = RedisBlobs(at_home(self._redis, home), self._keys)
-            there._homes = {home: there}
-            self._homes[home] = there
-        return self._homes[home]
+        if slot not in self._slots:
+            if slot not in extra_slots_of(self._redis):
+                raise BlobMissing(f"the run keeps no payloads in {self._keys.at(slot)}")
+            there = RedisBlobs(at_slot(self._redis, slot), self._keys)
+            there._slots = {slot: there}
+            self._slots[slot] = there
+        return self._slots[slot]
 
-    def _next_home(self, size: int) -> int:
+    def _next_slot(self, size: int) -> int:
         """Pick the least used slot. Payloads are few and uneven, so random placement would be unbalanced."""
-        if size <= INLINE_BYTES or not (homes := homes_of(self._redis)):
+        if size <= INLINE_BYTES or not (slots := extra_slots_of(self._redis)):
             return 0
-        home = min((0, *homes), key=lambda home: (self._uploaded[home], secrets.randbits(32)))
-        self._uploaded[home] += size
-        return home
+        slot = min((0, *slots), key=lambda slot: (self._uploaded[slot], secrets.randbits(32)))
+        self._uploaded[slot] += size
+        return slot
 
     async def put(self, owner: str, data: memoryview, codec: str, ttl_s: float) -> Claim:
         """Upload under a fresh id; every chunk expires after `ttl_s` unless refreshed or kept."""
@@ -122,17 +129,17 @@ class RedisBlobs:
         # Asked each time: it may be lowered while we run, and costs little beside an upload.
         limit = await value_limit(self._redis) if data.nbytes > LEAST_BULK_BYTES else None
         most = limit.bytes if limit is not None else None
-        home = self._next_home(data.nbytes)
-        blob_id = payload_id(home)
+        slot = self._next_slot(data.nbytes)
+        blob_id = payload_id(slot)
         parts = _chunks(data, _chunk_bytes(data.nbytes, most))
         keys = [self._keys.blob(owner, blob_id, number) for number in range(len(parts))]
         hashes = [b""] * len(parts)
-        await self._at(home)._store(keys, parts, ttl_s, hashes)
+        await self._at(slot)._store(keys, parts, ttl_s, hashes)
         return make_claim(owner, data, codec, blob_id, most, hashes)
 
     async def put_again(self, claim: Claim, data: memoryview, ttl_s: float) -> None:
         """Upload the bytes of an earlier claim once more."""
-        there = self._at(home_of(claim.id))
+        there = self._at(blob_slot(claim.id))
         await there._store(chunk_keys(self._keys, claim), _chunks(data.cast("B"), claim.chunk_bytes), ttl_s)
 
     async def _store(
@@ -162,7 +169,7 @@ class RedisBlobs:
     async def get(self, claim: Claim, limit_bytes: int, keep_s: float = _KEEP_S) -> memoryview:
         """Fetch and verify a blob, raising `BlobCorrupt` or `BlobMissing`. `keep_s` is its shortest possible TTL."""
         check_claim(claim, limit_bytes)
-        if (there := self._at(home_of(claim.id))) is not self:
+        if (there := self._at(blob_slot(claim.id))) is not self:
             return await there.get(claim, limit_bytes, keep_s)
         buffer = np.empty(claim.bytes, np.uint8).data
         keys, parts = chunk_keys(self._keys, claim), _chunks(buffer, claim.chunk_bytes)
@@ -219,27 +226,27 @@ class RedisBlobs:
 
     async def has(self, claim: Claim) -> bool:
         """Whether every chunk is there."""
-        there = self._at(home_of(claim.id))
+        there = self._at(blob_slot(claim.id))
         return all(await at_once(there._redis, [("EXISTS", key) for key in chunk_keys(self._keys, claim)]))
 
     async def refresh(self, claim: Claim, ttl_s: float) -> bool:
         """Restart the TTL; False if a chunk is gone."""
         try:
-            return await self._at(home_of(claim.id))._expire(chunk_keys(self._keys, claim), ttl_s)
+            return await self._at(blob_slot(claim.id))._expire(chunk_keys(self._keys, claim), ttl_s)
         except BlobMissing:
             return False
 
     @asynccontextmanager
     async def keeping(self, claims: Sequence[Claim], ttl_s: float) -> AsyncIterator[None]:
         """While the block runs none of these payloads expires, nor any that is added to the list meanwhile."""
-        homes = {0, *homes_of(self._redis)}
+        slots = {0, *extra_slots_of(self._redis)}
 
-        def there(home: int) -> list[str]:
-            return [key for claim in claims if home_of(claim.id) == home for key in chunk_keys(self._keys, claim)]
+        def there(slot: int) -> list[str]:
+            return [key for claim in claims if blob_slot(claim.id) == slot for key in chunk_keys(self._keys, claim)]
 
         async with AsyncExitStack() as stack:
-            for home in homes:
-                await stack.enter_async_context(self._at(home)._keeping(partial(there, home), ttl_s))
+            for slot in slots:
+                await stack.enter_async_context(self._at(slot)._keeping(partial(there, slot), ttl_s))
             yield
 
     @asynccontextmanager
@@ -264,7 +271,7 @@ class RedisBlobs:
         return all(await at_once(self._redis, [("PEXPIRE", key, *rest) for key in keys]))
 
     async def delete(self, claim: Claim) -> None:
-        await self._at(home_of(claim.id))._redis.unlink(*chunk_keys(self._keys, claim))
+        await self._at(blob_slot(claim.id))._redis.unlink(*chunk_keys(self._keys, claim))
 
 
 def _chunks(data: memoryview, chunk_bytes: int) -> list[memoryview]:

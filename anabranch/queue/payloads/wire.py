@@ -41,7 +41,7 @@ def store(key: str, part: memoryview, ttl_ms: int) -> Job:
 
     def job(wire: Wire) -> bool:
         wire.send(memoryview(head), part, memoryview(tail))
-        return wire.says_ok()
+        return wire.replied_ok()
 
     return job
 
@@ -142,8 +142,8 @@ class Wires:
             wire = self._take()
             sound = False
             try:
-                told = partial(loop.call_soon_threadsafe, progress)
-                sound = await in_daemon_thread(lambda: wire.work(left, failed, told))
+                notify = partial(loop.call_soon_threadsafe, progress)
+                sound = await in_daemon_thread(lambda: wire.work(left, failed, notify))
             finally:
                 if sound and not self._closed:
                     self._free.append(wire)
@@ -182,7 +182,7 @@ class Wire:
             for piece in _pieces(part, self._up):
                 self._connection.send_packed_command([piece], check_health=False)
 
-    def says_ok(self) -> bool:
+    def replied_ok(self) -> bool:
         return bool(self._connection.read_response() == b"OK")
 
     def read(self, size: int) -> bytes:

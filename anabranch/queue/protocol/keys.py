@@ -26,7 +26,7 @@ one slot of a Redis Cluster), s is the shard. Type and content of each:
 | `blob:_data:manifest` | string | `anabranch share` | JSON: the shared archives (`shared_data.py`) |
 | `blob:_data:<digest>` | string | `anabranch share` | one chunk of an archive |
 
-On a cluster, large payloads use other slots (`anabranch:{run/<home>}:`). The payload's id encodes its slot.
+On a cluster, large payloads use other slots (`anabranch:{run/<slot>}:`). The payload's id encodes its slot.
 
 A key that could not be read is renamed to `NAME:damaged` before a copy of the run takes its place.
 
@@ -64,11 +64,11 @@ def run_of(key: str) -> str:
 _RANDOM_DIGITS = 24  # the rest of a payload id encodes its slot
 
 
-def payload_id(home: int) -> str:
-    return secrets.token_hex(_RANDOM_DIGITS // 2) + (f"{home:x}" if home else "")
+def payload_id(slot: int) -> str:
+    return secrets.token_hex(_RANDOM_DIGITS // 2) + (f"{slot:x}" if slot else "")
 
 
-def home_of(blob_id: str) -> int:
+def blob_slot(blob_id: str) -> int:
     """Return a payload's slot number. 0 is the run's own slot."""
     return int(blob_id[_RANDOM_DIGITS:] or "0", 16)
 
@@ -112,11 +112,11 @@ class Keys:
         return f"{self.prefix}merger:{name}"
 
     def blob(self, owner: str, blob_id: str, chunk: int) -> str:
-        return f"{self.at(home_of(blob_id))}blob:{owner}:{blob_id}:{chunk}"
+        return f"{self.at(blob_slot(blob_id))}blob:{owner}:{blob_id}:{chunk}"
 
-    def at(self, home: int) -> str:
+    def at(self, slot: int) -> str:
         """Return the key prefix of a payload slot."""
-        return f"{self.everywhere}{home:04x}}}:" if home else self.prefix
+        return f"{self.everywhere}{slot:04x}}}:" if slot else self.prefix
 
     @property
     def blobs(self) -> tuple[str, str]:
@@ -127,7 +127,7 @@ class Keys:
 # Fields of `state`.
 HEAD_FIELD = "head"
 BROADCAST_FIELD = "broadcast"
-PICTURE_FIELD = "picture"
+STATUS_FIELD = "picture"
 SERVER_FIELD = "server"
 CORE_FIELD = "core"
 

@@ -43,7 +43,7 @@ NODE_S = 3.0  # timeout per cluster node; callers that wait for a run poll repea
 DAMAGE = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError)
 
 
-def said(error: BaseException) -> str:
+def error_summary(error: BaseException) -> str:
     """Summarize a parsing error."""
     return f"{type(error).__name__} {' '.join(str(error).split()):.200}"
 
@@ -58,7 +58,7 @@ class RunRecord:
     release: str = VERSION  # the release of the synchronizer that wrote this
     payloads: str = ""  # the optional payload server (`RunUrl.beside`)
     description: Mapping[str, Any] = field(default_factory=dict)  # metadata that came with the initial model
-    homes: tuple[int, ...] = ()  # additional payload slots on a cluster (`cluster.homes_over`)
+    extra_slots: tuple[int, ...] = ()  # additional payload slots on a cluster (`cluster.spread_slots`)
 
     def __post_init__(self) -> None:
         # An older release must be told what to install, instead of taking an unknown merge rule for damage.
@@ -81,7 +81,7 @@ class RunRecord:
                 "release": self.release,
                 "payloads": without_secret(self.payloads),
                 "description": dict(self.description),
-                **({"homes": list(self.homes)} if self.homes else {}),
+                **({"homes": list(self.extra_slots)} if self.extra_slots else {}),
             }
         )
 
@@ -106,10 +106,10 @@ class RunRecord:
                     spec = spec.changed("merge.weighting", AUTO)
             layout = Layout.from_wire(layout) if layout is not None else None
             payloads, description = str(value.get("payloads", "")), dict(value.get("description", {}))
-            homes = tuple(int(home) for home in value.get("homes", ()))
-            return cls(spec, layout, schema, release, payloads, description, homes)
+            extra_slots = tuple(int(slot) for slot in value.get("homes", ()))
+            return cls(spec, layout, schema, release, payloads, description, extra_slots)
         except (*DAMAGE, SpecError) as error:
-            raise MalformedMessage(f"the stored definition is damaged: {said(error)}") from None
+            raise MalformedMessage(f"the stored definition is damaged: {error_summary(error)}") from None
 
 
 @dataclass(frozen=True)
@@ -196,12 +196,12 @@ def read_event(fields: Mapping[bytes, bytes]) -> dict[str, Any] | None:
     return None
 
 
-def read_picture(data: bytes) -> dict[str, Any]:
+def read_status(data: bytes) -> dict[str, Any]:
     """Decode the stored status snapshot. Raises `MalformedMessage` if it is damaged."""
-    picture = unpack(data)
-    if not isinstance(picture, dict) or not {"phase", "members", "departed"} <= picture.keys():
+    status = unpack(data)
+    if not isinstance(status, dict) or not {"phase", "members", "departed"} <= status.keys():
         raise MalformedMessage("the stored status is damaged: the leader stores another within a second")
-    return picture
+    return status
 
 
 async def read_run(redis: Redis, keys: Keys) -> RunRecord | None:
@@ -209,7 +209,7 @@ async def read_run(redis: Redis, keys: Keys) -> RunRecord | None:
     if data is None:
         return None
     record = RunRecord.unpack(data)
-    settle(redis, record.homes)
+    settle(redis, record.extra_slots)
     if "://" in record.payloads:
         with suppress(CommandRefused):  # invited members use their own credentials there
             whole: Any = await redis.get(keys.payloads)
@@ -263,8 +263,8 @@ async def read_view(
         return None
     head = read_record(Head, head_data, keys.run)
     own = read_record(Own, own_data, keys.run) if own_data is not None else None
-    born = bool(fragment_data) and fragment_data[0] is not None
-    heads = [read_record(FragmentHead, data, keys.run) for data in fragment_data] if born else []
+    initialized = bool(fragment_data) and fragment_data[0] is not None
+    heads = [read_record(FragmentHead, data, keys.run) for data in fragment_data] if initialized else []
     return RunView(
         head,
         tuple(FragmentRecord(item.version, item.claim, head.timeline) for item in heads),

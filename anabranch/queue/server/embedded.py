@@ -43,8 +43,8 @@ log = logging.getLogger("anabranch.server")
 
 START_TIMEOUT_S = 10.0
 STALLED_S = 120.0  # time allowed without loading progress
-SAID_AFTER_S = 3.0  # delay before progress is logged
-SAID_AGAIN_S = 10.0
+REPORT_AFTER_S = 3.0  # delay before progress is logged
+REPORT_AGAIN_S = 10.0
 STOP_TIMEOUT_S = 10.0
 LOCK_TIMEOUT_S = 5.0  # longer than the watchdog takes to kill an orphaned server
 PORT_ATTEMPTS = 5
@@ -357,7 +357,7 @@ class EmbeddedServer:
     def _wait_ready(self, deadline: float, log_start: int) -> None:
         """Wait until the server answers. Slow loading is allowed as long as it makes progress."""
         began = time.monotonic()
-        log_at = began + SAID_AFTER_S
+        log_at = began + REPORT_AFTER_S
         read: int | None = -1
         while True:
             if self._unwanted:
@@ -377,7 +377,7 @@ class EmbeddedServer:
                     f"{self.options.directory / LOG_NAME}:\n{self.log_tail(log_start)}"
                 )
             if now >= log_at:
-                log_at = now + SAID_AGAIN_S
+                log_at = now + REPORT_AGAIN_S
                 log.info("waiting for the server: %s (for %.0f s)", self._loaded(read), now - began)
             time.sleep(_POLL_S)
 
@@ -539,7 +539,7 @@ async def wait_until_saved(directory: Path) -> None:
             os.close(_lock(directory, 0.0))
             return
         if now >= log_at:
-            log_at = now + SAID_AGAIN_S
+            log_at = now + REPORT_AGAIN_S
             log.info("waiting for the previous server to save its data in %s, which needs free space", directory)
         await asyncio.sleep(_POLL_S)
 

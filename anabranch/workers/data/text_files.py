@@ -167,7 +167,7 @@ class _Folder:
                 f"outside of {', '.join(sorted(_FOLDER_SKIPS))}"
             )
         taken = set(more)
-        self._tell(found, [path for path in self.others if path not in taken], tables)
+        self._log_files(found, [path for path in self.others if path not in taken], tables)
         if lines := [path for path in found if path.suffix in (".jsonl", ".ndjson")]:
             log.warning(
                 "%d files are JSON lines (%s …) and are used verbatim, including keys and braces: %s",
@@ -175,7 +175,7 @@ class _Folder:
             )  # fmt: skip
         return found
 
-    def _tell(self, found: list[Path], left: list[Path], tables: list[Path]) -> None:
+    def _log_files(self, found: list[Path], left: list[Path], tables: list[Path]) -> None:
         """Log one warning about all skipped files."""
         if not _size(left):
             return
@@ -251,7 +251,7 @@ def _walk(root: Path, skips: frozenset[str]) -> Iterator[tuple[Path, bool]]:
     """Yield (file, whether in a symlinked folder), visiting each folder once."""
     starts, seen = [root], set[tuple[int, int]]()
     for start in starts:
-        for folder, subfolders, names in os.walk(start, onerror=_tell_unreadable(start)):
+        for folder, subfolders, names in os.walk(start, onerror=_warn_unreadable(start)):
             about = os.stat(folder)
             if (about.st_dev, about.st_ino) in seen:
                 subfolders.clear()
@@ -267,7 +267,7 @@ def _walk(root: Path, skips: frozenset[str]) -> Iterator[tuple[Path, bool]]:
                     yield path, start is not root
 
 
-def _tell_unreadable(root: Path) -> Callable[[OSError], None]:
+def _warn_unreadable(root: Path) -> Callable[[OSError], None]:
     return lambda error: log.warning("skipped in %s: %s cannot be read (%s)", root, error.filename, error.strerror)
 
 

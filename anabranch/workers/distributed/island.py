@@ -38,7 +38,7 @@ from anabranch.workers.member.adoption import ParameterStore
 from anabranch.workers.member.final_model import report_local_model
 from anabranch.workers.member.warm_start import Part, StateStore
 from anabranch.workers.model.optimizer_copies import Adopter, OnAdopt, Optimizers, adopter_for, as_one, optimizers_of
-from anabranch.workers.model.optimizer_state import OptimizerState, forget_spoilt
+from anabranch.workers.model.optimizer_state import OptimizerState, reset_non_finite
 from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.selection import AlsoSync, follow, select
 from anabranch.workers.model.store_choice import can_pack
@@ -180,7 +180,7 @@ class Island(Participation):
             **options,
         )  # fmt: skip
         self._introduced: _Introduction | None = None
-        self._tell_loss = True
+        self._wants_loss = True
         self._closed = False
         self._signalled = False  # some rank was asked to end
 
@@ -318,9 +318,9 @@ class Island(Participation):
                 return None
             return (*items, self._others.take_adopted(), self._others.take_recovered())
 
-        while (told := self._ranks.from_rank_0(take)) is not None:
-            indices, epoch, adopted, recovered = told
-            self._forget_spoilt(recovered)
+        while (item := self._ranks.from_rank_0(take)) is not None:
+            indices, epoch, adopted, recovered = item
+            self._reset_non_finite(recovered)
             for fragment in adopted:
                 self._spread(fragment)
             mine = share_of(indices, self._ranks.rank, self._ranks.size)
@@ -334,21 +334,21 @@ class Island(Participation):
             count, loss = whole("tokens", tokens, most=STEP_TOKENS), one_value("loss", loss)
         except UsageError as raised:  # the others would wait for this rank
             refused, count, loss = raised, 0, None
-        told = self._tell_loss and loss is not None
+        has_loss = self._wants_loss and loss is not None
         mean = 0.0
-        if told and loss is not None:
+        if has_loss and loss is not None:
             mean = float(loss if isinstance(loss, (int, float)) else loss.detach())
         asked = self.notice.reason is not None
         everybody, known, total, wrong, asked_to_end = self._ranks.sum(
-            [count, count * told, mean * count * told, float(refused is not None), float(asked)]
+            [count, count * has_loss, mean * count * has_loss, float(refused is not None), float(asked)]
         )
         if refused is not None:
             raise refused
         if wrong > 0:
             raise IslandBroken("another rank of this island passed invalid arguments to step(): see its log")
         self._steps += 1
-        told_loss = total / known if known else None
-        self._at_boundary(lambda leader: leader.step(int(everybody), told_loss), asked_to_end=asked_to_end > 0)
+        mean_loss = total / known if known else None
+        self._at_boundary(lambda leader: leader.step(int(everybody), mean_loss), asked_to_end=asked_to_end > 0)
 
     def skip(self) -> None:
         [asked_to_end] = self._ranks.sum([float(self.notice.reason is not None)])
@@ -412,7 +412,7 @@ class Island(Participation):
         """Raise `IslandBroken` unless all ranks have the same model: else they would hang, or mix up tensors."""
         mine: list[tuple[str, tuple[int, ...]]] = [(name, tuple(shape)) for name, shape in shapes(self._model)]
         mine += [(name, tuple(buffer.shape)) for name, buffer in buffers_of(self._model, _ANY_BUFFER).items()]
-        rank_0 = self._ranks.tell(mine)
+        rank_0 = self._ranks.broadcast_object(mine)
         if self._ranks.sum([float(mine != rank_0)])[0] > 0:
             odd = next((f"{m} here, {r} on rank 0" for m, r in zip(mine, rank_0, strict=False) if m != r), "")
             raise IslandBroken(
@@ -436,7 +436,7 @@ class Island(Participation):
             return kind(self._selection, layout, offload_base=self._offload_base, adopter=self._adopter)
 
         def forget() -> None:
-            forget_spoilt(self._optimizers, self._adopter.copies.keys, sharded.agree)
+            reset_non_finite(self._optimizers, self._adopter.copies.keys, sharded.agree)
 
         def state(layout: Layout) -> OptimizerState:
             return self._optimizer_state(names_in(layout))
@@ -473,7 +473,7 @@ class Island(Participation):
         parts = own.parts() if self._leader is not None else None
         error: PayloadError | None = None
         for number in range(len(fragments)):
-            data = self._ranks.tell(bytes(next(parts)) if parts is not None else None)
+            data = self._ranks.broadcast_object(bytes(next(parts)) if parts is not None else None)
             if self._leader is None and error is None:
                 try:
                     own.take(Part(memoryview(data), first=number == 0, last=number == len(fragments) - 1))
@@ -500,19 +500,19 @@ class Island(Participation):
             flags[:_FLAGS] = torch.tensor([int(value) for value in view])
             flags[[_FLAGS + fragment for fragment in self._others.take_adopted()]] = 1
         self._ranks.together(lambda: dist.broadcast(flags, self._ranks.first, group=self._ranks.group))
-        failed, stopped, paused, self.tokens, tell_loss, recovered = flags[:_FLAGS].tolist()
-        self._forget_spoilt(recovered)
-        self.paused, self._tell_loss = bool(paused), bool(tell_loss)
+        failed, stopped, paused, self.tokens, wants_loss, recovered = flags[:_FLAGS].tolist()
+        self._reset_non_finite(recovered)
+        self.paused, self._wants_loss = bool(paused), bool(wants_loss)
         if failed:
-            raise self._ranks.tell_error(error)
+            raise self._ranks.broadcast_error(error)
         if stopped and self.stopped is None:
-            self.stopped = self._ranks.tell(leader.stopped if leader is not None else None)
+            self.stopped = self._ranks.broadcast_object(leader.stopped if leader is not None else None)
         return [int(fragment) for fragment in flags[_FLAGS:].nonzero().flatten()]
 
-    def _forget_spoilt(self, recovered: bool) -> None:
+    def _reset_non_finite(self, recovered: bool) -> None:
         """Reset non-finite optimizer state as rank 0 did, since all ranks have the same gradients."""
         if recovered and self._leader is None:
-            forget_spoilt(self._optimizers, self._adopter.copies.keys)
+            reset_non_finite(self._optimizers, self._adopter.copies.keys)
 
     @torch.no_grad()
     def _spread(self, fragment: int) -> None:

@@ -83,13 +83,13 @@ class Ranks:
         result: list[float] = total.tolist()
         return result
 
-    def tell(self, value: Any) -> Any:
+    def broadcast_object(self, value: Any) -> Any:
         """Broadcast rank 0's `value`."""
         box = [value if self.rank == 0 else None]
         self.together(lambda: dist.broadcast_object_list(box, self.first, group=self.group))
         return box[0]
 
-    def told_by_all(self, value: T) -> list[T]:
+    def all_gather_object(self, value: T) -> list[T]:
         """Gather every rank's `value`."""
         box: list[Any] = [None] * self.size
         self.together(lambda: dist.all_gather_object(box, value, group=self.group))
@@ -104,27 +104,27 @@ class Ranks:
         self.together(lambda: dist.recv_object_list(box, group=group or self.group, group_src=rank))
         return box[0]
 
-    def tell_error(self, error: Exception | None) -> Exception:
+    def broadcast_error(self, error: Exception | None) -> Exception:
         """Broadcast rank 0's `error`."""
-        told = self.tell(_wire(error) if error is not None else None)
-        return error if error is not None else _from_wire(told)
+        result = self.broadcast_object(_wire(error) if error is not None else None)
+        return error if error is not None else _from_wire(result)
 
     def from_rank_0(self, work: Callable[[], T]) -> T:
         """Run `work` on rank 0, and broadcast its result or exception."""
-        told: Any = None
+        result: Any = None
         error: Exception | None = None
         with self.meanwhile():
             if self.rank == 0:
                 try:
-                    told = work()
+                    result = work()
                 except Exception as raised:
                     error = raised
-        told = self.tell(told if error is None else _wire(error))
+        result = self.broadcast_object(result if error is None else _wire(error))
         if error is not None:
             raise error
-        if isinstance(told, _WireError):
-            raise _from_wire(told)
-        return cast("T", told)
+        if isinstance(result, _WireError):
+            raise _from_wire(result)
+        return cast("T", result)
 
 
 @dataclass(frozen=True)
@@ -138,8 +138,8 @@ def _wire(error: Exception) -> _WireError:
     return _WireError(type(error).__name__, str(error))
 
 
-def _from_wire(told: _WireError) -> Exception:
-    kind = getattr(errors, told.kind, None)
+def _from_wire(result: _WireError) -> Exception:
+    kind = getattr(errors, result.kind, None)
     if isinstance(kind, type) and issubclass(kind, AnabranchError):
-        return kind(told.text)
-    return AnabranchError(f"rank 0 of this island: {told.kind}: {told.text}")
+        return kind(result.text)
+    return AnabranchError(f"rank 0 of this island: {result.kind}: {result.text}")

@@ -121,7 +121,7 @@ class ShardedState:
             done = work()
         except Exception as error:  # any error must reach the other ranks, which wait for this one
             reason = str(error) if isinstance(error, StateUnusable) else f"{type(error).__name__}: {error}"
-        if reasons := [failure for failure in self._ranks.told_by_all(reason) if failure is not None]:
+        if reasons := [failure for failure in self._ranks.all_gather_object(reason) if failure is not None]:
             raise StateUnusable(reasons[0])
         result: T = done
         return result

@@ -106,15 +106,15 @@ class _Turn:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._heard = self._taken = False
+        self._listening = self._taken = False
         self._waiting = 0
 
     def __enter__(self) -> None:
         with self._changed:
             self._waiting += 1
             try:
-                self._changed.wait_for(lambda: self._heard and not self._taken)
-            finally:  # also after Ctrl-C, since `heard` waits for this count
+                self._changed.wait_for(lambda: self._listening and not self._taken)
+            finally:  # also after Ctrl-C, since `listening` waits for this count
                 self._waiting -= 1
             self._taken = True
 
@@ -124,17 +124,17 @@ class _Turn:
             self._changed.notify_all()
 
     @contextmanager
-    def heard(self) -> Iterator[None]:
+    def listening(self) -> Iterator[None]:
         """Allow commands during this block, and serve all waiting threads before leaving it."""
         with self._changed:
-            self._heard = True
+            self._listening = True
             self._changed.notify_all()
         try:
             yield
         finally:
             with self._changed:
                 self._changed.wait_for(lambda: not self._taken and not self._waiting)
-                self._heard = False
+                self._listening = False
 
 
 class ShardedStore(PackedParameters):
@@ -153,7 +153,7 @@ class ShardedStore(PackedParameters):
         self._make_store = make_store
         self._forget = forget
         self.asked: Callable[[int], object] = lambda what: None  # the other ranks' handler for `asking`
-        self.places = ranks.told_by_all(places_of(model, ranks.size))
+        self.places = ranks.all_gather_object(places_of(model, ranks.size))
         # Replicas hold identical shards: the first sends its Δ, and all receive updates.
         self.givers = [rank for rank, places in enumerate(self.places) if places not in self.places[:rank]]
         self._turn = _Turn()
@@ -177,7 +177,7 @@ class ShardedStore(PackedParameters):
         """On rank 0, allow commands during this block. On other ranks, execute them until rank 0 leaves it."""
         if self._ranks.rank == 0:
             try:
-                with self._turn.heard():
+                with self._turn.listening():
                     yield
             finally:
                 self._order(_Order.DONE)
@@ -191,7 +191,7 @@ class ShardedStore(PackedParameters):
         """Initialize all ranks. `own` holds rank 0's shard."""
         with self._turn:
             self._order(_Order.PREPARE)
-            self._ranks.tell((layout, isinstance(own, PackedStore)))
+            self._ranks.broadcast_object((layout, isinstance(own, PackedStore)))
             self._begin(own, layout)
         return self
 
@@ -344,9 +344,9 @@ class ShardedStore(PackedParameters):
 
     def agree(self, hold: list[bool]) -> list[bool]:
         """Combine the flags of all ranks with a logical AND."""
-        told = torch.tensor(hold, dtype=torch.uint8)
-        self._ranks.together(lambda: dist.all_reduce(told, dist.ReduceOp.MIN, group=self._ranks.group))
-        return [bool(value) for value in told.tolist()]
+        flags = torch.tensor(hold, dtype=torch.uint8)
+        self._ranks.together(lambda: dist.all_reduce(flags, dist.ReduceOp.MIN, group=self._ranks.group))
+        return [bool(value) for value in flags.tolist()]
 
     def _complete(self, fragment: int, groups: Float32) -> Float32:
         """Sum the ranks' parts of the int4 groups that they share. Each part is zero in the others' elements."""
@@ -362,7 +362,7 @@ class ShardedStore(PackedParameters):
 
     def _do_packed(self, what: _Order, fragment: int, shares: list[Bytes], details: _Details | None = None) -> Any:
         """Rank 0 supplies the `details`."""
-        store, (numbers, needed, digest, since) = self._own, self._ranks.tell(details)
+        store, (numbers, needed, digest, since) = self._own, self._ranks.broadcast_object(details)
         assert isinstance(store, PackedStore)
         self._updates = {number: self._updates[number] for number in needed}
         updates = [self._updates[number] for number in numbers]
@@ -402,7 +402,7 @@ class ShardedStore(PackedParameters):
                 case _Order.DONE:
                     return
                 case _Order.PREPARE:
-                    layout, packed = self._ranks.tell(None)
+                    layout, packed = self._ranks.broadcast_object(None)
                     layout = _without_buffers(layout)
                     self._begin(self._make_store(layout, packed), layout)
                     self._make_room()

@@ -90,20 +90,20 @@ def adapter_of(
             "frozen half: use --format safetensors"
         )
     dora = "magnitude_vector" in part_of.values()
-    told = _told(config, (kept or {}).get(adapters[0]) if adapters else None)
+    declared = _declared(config, (kept or {}).get(adapters[0]) if adapters else None)
     plain = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
         "target_modules": sorted(ranks),
         "bias": "none",
-        **_scale_and_base(task, config, told),
+        **_scale_and_base(task, config, declared),
         "inference_mode": True,
     }
     described = {"r": max(ranks.values(), default=0), **plain, **({"use_dora": True} if dora else {})}
     described["init_lora_weights"] = True  # irrelevant, since the weights are loaded
     whole = {match["module"] for match in matches.values() if match["whole"]}
     _describe_whole(described, whole)
-    _check_described(ranks, described, told, dora=dora)
+    _check_described(ranks, described, declared, dora=dora)
     renamed = {}
     for name, match in matches.items():
         plain_name = match["whole"] or f"lora_{part_of[name]}" + (".weight" if match["part"] in ("A", "B") else "")
@@ -121,7 +121,7 @@ def _describe_whole(described: dict[str, Any], modules: set[str]) -> None:
         described["modules_to_save"] = named
 
 
-def _told(config: Path | None, kept: object) -> dict[str, Any]:
+def _declared(config: Path | None, kept: object) -> dict[str, Any]:
     """Return the PEFT config from `config`, or else the one stored in the run, or {}."""
     if (path := _adapter_config(config)) is not None:
         return _read(path)
@@ -134,19 +134,19 @@ def _adapter_config(config: Path | None) -> Path | None:
 
 
 def _check_described(
-    ranks: Mapping[str, int], described: Mapping[str, Any], told: Mapping[str, Any], *, dora: bool
+    ranks: Mapping[str, int], described: Mapping[str, Any], declared: Mapping[str, Any], *, dora: bool
 ) -> None:
     """Raise `CheckpointError` unless the config matches the tensors."""
     if (kind := described["peft_type"]) != "LORA":
         raise CheckpointError(f"{ADAPTER_CONFIG}: peft_type is {kind!r}, the checkpoint has LoRA adapters")
-    if (init := _changes_base(told.get("init_lora_weights", True))) is not None:
+    if (init := _changes_base(declared.get("init_lora_weights", True))) is not None:
         raise CheckpointError(
             f"{ADAPTER_CONFIG}: init_lora_weights = {init!r} changed the base model, so these adapters are invalid "
             "on the original one: use --format safetensors, beside the base as it was trained on"
         )
-    if told and dora != bool(told.get("use_dora", False)):
+    if declared and dora != bool(declared.get("use_dora", False)):
         raise CheckpointError(
-            f"{ADAPTER_CONFIG}: use_dora is {told.get('use_dora', False)}, the checkpoint has "
+            f"{ADAPTER_CONFIG}: use_dora is {declared.get('use_dora', False)}, the checkpoint has "
             f"{'' if dora else 'no '}magnitude vectors: name the config of the adapters that were trained"
         )
     for module, rank in sorted(ranks.items()):
@@ -168,24 +168,25 @@ def scale_of(described: Mapping[str, Any], module: str, rank: int) -> float:
     return float(alpha / (math.sqrt(rank) if described.get("use_rslora") else rank))
 
 
-def base_of(task: Mapping[str, Any], config: Path | None, told: Mapping[str, Any]) -> str | None:
+def base_of(task: Mapping[str, Any], config: Path | None, declared: Mapping[str, Any]) -> str | None:
     """Return the base model that `--config` names, or else the adapter's config or the task."""
     if config is not None and _adapter_config(config) is None:
         return str(config if config.is_dir() else config.parent)
-    base: str | None = _told(config, told).get("base_model_name_or_path") or task.get("options", {}).get("model")
+    of_task = task.get("options", {}).get("model")
+    base: str | None = _declared(config, declared).get("base_model_name_or_path") or of_task
     return base
 
 
-def _scale_and_base(task: Mapping[str, Any], config: Path | None, told: Mapping[str, Any]) -> dict[str, Any]:
-    options, base = task.get("options", {}), base_of(task, config, told)
-    if not told and task.get("name") == "hf":
-        told = {"lora_alpha": options.get("lora_alpha", 16)}
-    if "lora_alpha" not in told:
+def _scale_and_base(task: Mapping[str, Any], config: Path | None, declared: Mapping[str, Any]) -> dict[str, Any]:
+    options, base = task.get("options", {}), base_of(task, config, declared)
+    if not declared and task.get("name") == "hf":
+        declared = {"lora_alpha": options.get("lora_alpha", 16)}
+    if "lora_alpha" not in declared:
         raise UsageError(
             "this run trained LoRA adapters, but their scale is unknown (lora_alpha): name the "
             f"{ADAPTER_CONFIG} that PEFT's save_pretrained wrote with --config, or use --format safetensors"
         )
-    return {**told, "base_model_name_or_path": base}
+    return {**declared, "base_model_name_or_path": base}
 
 
 def _read(path: Path) -> dict[str, Any]:

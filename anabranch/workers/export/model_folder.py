@@ -96,11 +96,11 @@ def _write_model(restored: Restored, tensors: Tensors, out: Path, options: Expor
         raise UsageError(
             f"--format {options.format} is for adapters, and {restored.location} holds a whole model: use {otherwise}"
         )
-    given = options.config
-    config, folder = _read_config(given) if given is not None else _config_of_run(restored)
-    replaces = given is not None and not _is_base(given, restored)
-    if given is not None and not replaces:
-        log.info("%s supplies the base model; the settings are those of training", given)
+    config_path = options.config
+    config, folder = _read_config(config_path) if config_path is not None else _config_of_run(restored)
+    replaces = config_path is not None and not _is_base(config_path, restored)
+    if config_path is not None and not replaces:
+        log.info("%s supplies the base model; the settings are those of training", config_path)
         config = _config_of_run(restored)[0]
     if not replaces and (subclass := restored.description.get("subclass")) and not _fits(tensors, config):
         log.info("%s is the script's own class: load the export with that class", subclass["name"])
@@ -108,7 +108,7 @@ def _write_model(restored: Restored, tensors: Tensors, out: Path, options: Expor
         config["architectures"] = [subclass["name"]]
     else:
         tensors = _fitting(tensors, config, restored, folder)
-    beside = folder if given is None or given.is_dir() else None
+    beside = folder if config_path is None or config_path.is_dir() else None
     beside = from_hub(restored, BESIDE_CONFIG) if folder is None else beside
     _write_shards(out, tensors, options.max_shard_mb * 1_000_000)
     _write_json(out / CONFIG, _described(config))

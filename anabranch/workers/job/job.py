@@ -119,7 +119,7 @@ class Job:
         if self._link is not None:
             return self._link.share.done, False
         status = controls.client.job
-        return (status.done, True) if status is not None and controls.client.life is None else (0.0, False)
+        return (status.done, True) if status is not None and controls.client.current is None else (0.0, False)
 
     def __iter__(self) -> Iterator[Any]:
         if self._accumulation > 1:
@@ -256,8 +256,8 @@ class Job:
 
 
 def _micro_batch_setting(controls: Controls) -> str:
-    life = controls.client.life
-    return "auto" if life is None else life.settings.job.micro_batch
+    incarnation = controls.client.current
+    return "auto" if incarnation is None else incarnation.settings.job.micro_batch
 
 
 def _epoch_steps(loader: Any, accumulation: int) -> int:

@@ -38,17 +38,17 @@ class JobLink:
         self, controls: Controls, recipe: Recipe, sizes: StepSizes, items: int, fingerprint: str, *, own_data: bool
     ) -> None:
         client, background = controls.client, controls.background
-        life = client.life
-        assert life is not None
-        if life.record.schema < SCHEMA:
+        incarnation = client.current
+        assert incarnation is not None
+        if incarnation.record.schema < SCHEMA:
             raise UsageError(
-                f"the run uses message schema {life.record.schema}, which has no shared jobs: restart its "
+                f"the run uses message schema {incarnation.record.schema}, which has no shared jobs: restart its "
                 "synchronizer with this release while no worker is live"
             )
         self._controls, self._vitals = controls, client.vitals
         wake = partial(background.call_soon, client.range_requests.wake)
         request = JobRequest(recipe, sizes.capacity, own_data)
-        feed = DataFeed(items, fingerprint, life.record.spec.seed, life.ledger, wake, request)
+        feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake, request)
         self.share = JobShare(feed, sizes, lambda: client.job, lambda: client.incarnation)
         self._reserved: deque[tuple[Items, Any]] = deque()
         self._current: Items | None = None
@@ -109,7 +109,7 @@ class JobLink:
     def await_merges(self) -> None:
         """Wait briefly until the local model is the global one, so that its loss describes the run's checkpoint."""
         controls, deadline = self._controls, time.monotonic() + MERGES_S
-        while (life := controls.client.life) is not None and any(map(life.ledger.holds, range(len(life.ledger)))):
+        while (latest := controls.client.current) and any(map(latest.ledger.holds, range(len(latest.ledger)))):
             if controls.stopped() or controls.client.paused or time.monotonic() > deadline:
                 break
             controls.await_data(True)
@@ -124,9 +124,9 @@ class JobLink:
 
     def report(self, what: str, **fields: Any) -> None:
         client = self._controls.client
-        if (life := client.life) is not None and client.stopped is None:
-            message = messages.JobReport.model_validate({"incarnation": life.number, "what": what, **fields})
-            self._controls.background.call_soon(partial(life.send_result, message))
+        if (incarnation := client.current) is not None and client.stopped is None:
+            message = messages.JobReport.model_validate({"incarnation": incarnation.number, "what": what, **fields})
+            self._controls.background.call_soon(partial(incarnation.send_result, message))
 
     def stop(self, reason: str) -> None:
         """Stop the job for all workers, and wait until their last updates are merged."""

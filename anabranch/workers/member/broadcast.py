@@ -39,5 +39,5 @@ class Broadcast:
                 log.warning("invalid broadcast entry: %s", error)
         return result
 
-    def _note_state(self, hearing: bool) -> None:
-        self.cut_off = self.cut_off or not hearing
+    def _note_state(self, receiving: bool) -> None:
+        self.cut_off = self.cut_off or not receiving

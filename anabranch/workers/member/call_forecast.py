@@ -18,27 +18,27 @@ class CallForecast:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._newest_round = 0
-        self._heard_at: float | None = None
+        self._called_at: float | None = None
         self._spacing_s: float | None = None
         self._next_fragment = 0
 
-    def hear(self, call: messages.Call) -> None:
+    def receive(self, call: messages.Call) -> None:
         """Record a call, ignoring repeats."""
         if call.round <= self._newest_round:
             return
         now, self._newest_round = self._clock(), call.round
-        if self._heard_at is not None:
-            spacing = now - self._heard_at
+        if self._called_at is not None:
+            spacing = now - self._called_at
             old = self._spacing_s
             self._spacing_s = spacing if old is None else old + SPACING_FACTOR * (spacing - old)
-        self._heard_at = now
+        self._called_at = now
         self._next_fragment = call.fragment + 1
 
     def due(self, step_s: float, count: int) -> list[int]:
         """Return the fragments likely to be called during the next step. Short steps need no forecast."""
-        if self._heard_at is None or self._spacing_s is None or step_s <= LONG_STEP * self._spacing_s:
+        if self._called_at is None or self._spacing_s is None or step_s <= LONG_STEP * self._spacing_s:
             return []
         spacing_s = max(self._spacing_s, 1e-6)
-        calls = (self._clock() + step_s - self._heard_at) / spacing_s + EARLY  # since the last one
+        calls = (self._clock() + step_s - self._called_at) / spacing_s + EARLY  # since the last one
         due = min(count, int(calls), math.ceil(step_s / spacing_s) + 1)  # calls may stop, as in a pause
         return [(self._next_fragment + offset) % count for offset in range(due)]

@@ -63,10 +63,10 @@ class Client:
         warm_start: bool = False,
         serving: Source | None = None,
         description: Mapping[str, Any] | None = None,
-        on_birth: Callable[[RunRecord], None] = lambda _: None,
+        on_initialized: Callable[[RunRecord], None] = lambda _: None,
         awaits_server: bool = False,
     ) -> None:
-        """`on_change` is called when a call, a version or a stop arrives, and `on_birth` when the run gets its
+        """`on_change` is called when a call, a version or a stop arrives, and `on_initialized` when the run gets its
         initial model; both run in the I/O thread. `description` describes the model for exports.
         `awaits_server` makes `open` wait for a server that is not up yet."""
         self._awaits_server = awaits_server
@@ -77,8 +77,8 @@ class Client:
         self.waiting = Waiting()
         self._member_log = MemberLog(self.vitals)
         self._sizes: list[int] = []
-        self.life: Incarnation | None = None  # the latest incarnation; active only while `joined` is set
-        self._process = Process(on_change, warm_start, description=description or {}, on_birth=on_birth)
+        self.current: Incarnation | None = None  # the latest incarnation; active only while `joined` is set
+        self._process = Process(on_change, warm_start, description=description or {}, on_initialized=on_initialized)
         self.joined = self._process.joined
         self.range_requests = self._process.range_requests
         self._begin = partial(Incarnation, self.connection, self._process)
@@ -87,7 +87,7 @@ class Client:
     @property
     def incarnation(self) -> int:
         """The latest incarnation number, or 0 before joining."""
-        return self.life.number if self.life is not None else 0
+        return self.current.number if self.current is not None else 0
 
     @property
     def tokens(self) -> int:
@@ -120,8 +120,8 @@ class Client:
 
     def figures(self) -> dict[str, float | None]:
         """Return the current metrics, named as in `metrics.py`. Thread-safe."""
-        life, vitals = self.life, self.vitals
-        ledger = life.ledger if life is not None else None
+        incarnation, vitals = self.current, self.vitals
+        ledger = incarnation.ledger if incarnation is not None else None
         return {
             "joined": float(self.joined.is_set() and self.over is None),
             "steps_total": ledger.steps if ledger is not None else None,
@@ -173,12 +173,12 @@ class Client:
         try:
             async with asyncio.TaskGroup() as tasks:
                 beating = tasks.create_task(self._beat(record.spec.workers.heartbeat_s), name="client: heart")
-                telling = tasks.create_task(self._tell(), name="client: log progress")
+                reporter = tasks.create_task(self._log_progress(), name="client: log progress")
                 looking = tasks.create_task(self._look(record.spec.workers.heartbeat_s), name="client: watch load")
                 while await self._live(record, store, layout):
                     pass
                 beating.cancel()
-                telling.cancel()
+                reporter.cancel()
                 looking.cancel()
         except BaseExceptionGroup as group:
             raise leaf(group) from group
@@ -192,16 +192,16 @@ class Client:
 
             await watch(self._serving, every_s, partial(setattr, self.vitals, "load"))
 
-    async def _tell(self) -> None:
+    async def _log_progress(self) -> None:
         while True:
             await asyncio.sleep(EVERY_S)
-            if (life := self.life) is not None and self.joined.is_set():
-                line = self._member_log.line(life.ledger, self._sizes, run_tokens=self.tokens, paused=self.paused)
+            if (current := self.current) is not None and self.joined.is_set():
+                line = self._member_log.line(current.ledger, self._sizes, run_tokens=self.tokens, paused=self.paused)
                 if line is not None:
                     log.info("%s", line)
 
     def _sum_up(self, why: str) -> None:
-        ledger = self.life.ledger if self.life is not None and self.joined.is_set() else None
+        ledger = self.current.ledger if self.current is not None and self.joined.is_set() else None
         self._member_log.summary(ledger, self._sizes, self.bytes_sent, why)
 
     async def _live(self, record: RunRecord, store: ParameterStore, layout: Layout) -> bool:
@@ -215,8 +215,8 @@ class Client:
         await self._same_run(record)
         try:
             async with asyncio.TaskGroup() as tasks:
-                self.life = life = self._begin(admission, store, layout, tasks)
-                await life.follow()
+                self.current = incarnation = self._begin(admission, store, layout, tasks)
+                await incarnation.follow()
                 raise Over("the run has stopped")
         except BaseExceptionGroup as group:
             if not isinstance(over := leaf(group), Over):
@@ -224,12 +224,13 @@ class Client:
         if self.stopped is not None:
             return False
         self.joined.clear()
-        self._member_log.over(life.ledger, self._sizes)
-        log.warning("incarnation %d ended (%s): joining again", life.number, over)
+        self._member_log.over(incarnation.ledger, self._sizes)
+        log.warning("incarnation %d ended (%s): joining again", incarnation.number, over)
         self.range_requests.end()
-        self._process.wants_warm_start = not life.warm_start.over
+        self._process.wants_warm_start = not incarnation.warm_start.over
         if over.unknown:
-            await life.post(messages.Farewell(incarnation=life.number, reason=str(over)[: messages.REASON_LIMIT]))
+            reason = str(over)[: messages.REASON_LIMIT]
+            await incarnation.post(messages.Farewell(incarnation=incarnation.number, reason=reason))
         return True
 
     async def _register(self, record: RunRecord, layout: Layout) -> Admission | messages.Stop:
@@ -273,20 +274,20 @@ class Client:
 
     def feed(self, feed: DataFeed) -> None:
         """Ask for data ranges from now on. Call it in the I/O thread, once the run is joined."""
-        if self.life is not None:
-            self.range_requests.use(feed, self.life.ledger)
+        if self.current is not None:
+            self.range_requests.use(feed, self.current.ledger)
 
     async def leave(self, reason: str, within_s: float = LEAVE_S) -> None:
         """Send queued contributions and the final counters. Uploads not done in about `within_s` are discarded."""
-        life = self.life
-        if life is None or not self.joined.is_set():
+        incarnation = self.current
+        if incarnation is None or not self.joined.is_set():
             return
-        await life.finish(within_s - farewell_s(within_s))
-        message = life.farewell(reason)
+        await incarnation.finish(within_s - farewell_s(within_s))
+        message = incarnation.farewell(reason)
         try:
             async with asyncio.timeout(farewell_s(within_s)):
                 await self._heartbeats.report()
-                await life.post(message)
+                await incarnation.post(message)
         except (ServerError, *STALL) as error:
             log.warning("could not send the leave message: %s", str(error) or "the server does not answer")
         self._sum_up(f"left ({reason})")
@@ -302,14 +303,14 @@ class Client:
         await self._heartbeats.beat(heartbeat_s)
 
     def _progress(self) -> bytes | None:
-        life = self.life
-        if life is None or not self.joined.is_set():
+        incarnation = self.current
+        if incarnation is None or not self.joined.is_set():
             return None
         message = self.vitals.message(
-            life.number,
-            life.learner,
+            incarnation.number,
+            incarnation.learner,
             bytes_sent=self.bytes_sent,
             memory_bytes=resident_bytes(),
-            transfer_s=life.transfers.transfer_s,
+            transfer_s=incarnation.transfers.transfer_s,
         )
-        return self.connection.encode(message, life.record.schema)
+        return self.connection.encode(message, incarnation.record.schema)

@@ -221,7 +221,7 @@ class RangeRequests:
     def __init__(self) -> None:
         self.feed: DataFeed | None = None
         self._wake = asyncio.Event()
-        self._heard = asyncio.Event()
+        self._wakeup = asyncio.Event()
 
     def use(self, feed: DataFeed, ledger: Ledger) -> None:
         self.feed = feed
@@ -231,7 +231,7 @@ class RangeRequests:
         """Start requesting for a new incarnation or feed."""
         if self.feed is not None:
             self.feed.restart(ledger)
-            self._heard.set()
+            self._wakeup.set()
             self._wake.set()
 
     def end(self) -> None:
@@ -246,7 +246,7 @@ class RangeRequests:
     def answered(self, message: messages.Leases) -> None:
         if self.feed is not None:
             self.feed.take(message.leases, exhausted=message.exhausted, refused=message.refused)
-            self._heard.set()
+            self._wakeup.set()
 
     def caught_up(self, leases: Sequence[messages.Lease], *, same_timeline: bool) -> None:
         """Take over the leases that `state` lists as ours."""
@@ -254,7 +254,7 @@ class RangeRequests:
             if not same_timeline:
                 self.feed.keep(leases)
             self.feed.take(leases)
-            self._heard.set()
+            self._wakeup.set()
             self._wake.set()
 
     async def ask(
@@ -267,7 +267,7 @@ class RangeRequests:
             feed = self.feed
             if feed is None or not (wanted := feed.wanted):
                 continue
-            self._heard.clear()
+            self._wakeup.clear()
             await post(feed.request(incarnation, wanted))
             await self._answer(feed, heartbeat_s)
 
@@ -277,11 +277,11 @@ class RangeRequests:
         while True:
             try:
                 async with asyncio.timeout(patience_s):
-                    await self._heard.wait()
+                    await self._wakeup.wait()
             except TimeoutError:
                 self._wake.set()
                 return
-            self._heard.clear()
+            self._wakeup.clear()
             if not feed.exhausted:
                 return
             patience_s = REPEAT_IDLE_HEARTBEATS * heartbeat_s

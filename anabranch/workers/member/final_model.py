@@ -84,10 +84,10 @@ def final_fragments(
         yield fragment.index, _in_thread(partial(connected, partial(fetch, fragment)))
 
 
-async def _await_merge(life: Incarnation, within_s: float, connection: RunConnection) -> bool:
+async def _await_merge(incarnation: Incarnation, within_s: float, connection: RunConnection) -> bool:
     """Whether all contributions got an outcome in time. The run removes a departed worker's record once they have."""
     redis, keys, deadline = connection.redis, connection.keys, time.monotonic() + within_s
-    while (view := await read_view(redis, keys, 0, life.number, life.nonce)) is not None and view.own is not None:
+    while (view := await read_view(redis, keys, 0, incarnation.number, incarnation.nonce)) and view.own is not None:
         if not await redis.exists(keys.lease):
             if view.head.stopped:
                 return False

@@ -65,7 +65,7 @@ class Process:
     dismissed: str | None = None  # reason, once an operator wants this process to leave
     bytes_sent: int = 0  # payloads of contributions
     description: Mapping[str, Any] = field(default_factory=dict)  # of the model, if it becomes version 0
-    on_birth: Callable[[RunRecord], None] = lambda _: None  # called when a run without a model gets its first
+    on_initialized: Callable[[RunRecord], None] = lambda _: None  # called when a run without a model gets its first
 
     def stop(self, reason: str) -> None:
         self.stopped = reason
@@ -134,10 +134,10 @@ class Incarnation:
         )
         self._timeline = ""  # of the versions we follow
         self._offering: asyncio.Task[None] | None = None  # uploads version 0
-        self._born = False  # the run has a model
+        self._initialized = False  # the run has a model
         self._leaving = False
         self._sending = tasks.create_task(self.outbox.run(), name="client: send")
-        self._aside: list[asyncio.Task[None]] = []  # background tasks that leaving does not wait for
+        self._background: list[asyncio.Task[None]] = []  # background tasks that leaving does not wait for
         process.range_requests.begin(self.ledger)
 
     async def post(self, message: messages.Message) -> None:
@@ -145,7 +145,7 @@ class Incarnation:
 
     def send_result(self, result: messages.Evaluated | messages.JobReport) -> None:
         if not self._sending.done() and not self._sending.cancelling():  # otherwise the incarnation has ended
-            self._do_aside("send an evaluation", self.post(result))
+            self._spawn("send an evaluation", self.post(result))
 
     # --- following the broadcast --------------------------------------------------------------------------
 
@@ -154,7 +154,7 @@ class Incarnation:
         if (snapshot := await self._snapshot()) is not None:
             await self._take_state(snapshot)
         self._process.joined.set()
-        self._begin_aside()
+        self._start_background()
         while self._process.stopped is None:
             entries = await self._broadcast.read(BLOCK_MS)
             if self._broadcast.cut_off:
@@ -170,18 +170,18 @@ class Incarnation:
                     await self._take(message)  # `state` already covers the other older entries
                 self.ledger.read(number)
 
-    def _begin_aside(self) -> None:
+    def _start_background(self) -> None:
         process, warm = self._process, self.warm_start
         process.range_requests.wake()
         asking = process.range_requests.ask(self.number, self.post, self.record.spec.workers.heartbeat_s)
-        self._do_aside("ask for data", asking)
+        self._spawn("ask for data", asking)
         warm.over = warm.over or not process.tokens
         if not warm.over:
-            self._do_aside("seek a warm start", warm.seek(self._layout.fragments))
-        self._do_aside("serve warm starts", warm.serve())
+            self._spawn("seek a warm start", warm.seek(self._layout.fragments))
+        self._spawn("serve warm starts", warm.serve())
 
-    def _do_aside(self, what: str, work: Coroutine[Any, Any, None]) -> None:
-        self._aside.append(self._tasks.create_task(work, name=f"client: {what}"))
+    def _spawn(self, what: str, work: Coroutine[Any, Any, None]) -> None:
+        self._background.append(self._tasks.create_task(work, name=f"client: {what}"))
 
     async def _start_over(self) -> None:
         """Resynchronize from `state`, which covers all earlier broadcast entries."""
@@ -195,7 +195,7 @@ class Incarnation:
         process = self._process
         match message:
             case messages.Call():
-                self._hear_call(message)
+                self._on_call(message)
             case messages.Merged() if message.timeline != self._timeline:
                 await self._catch_up()
             case messages.Merged():
@@ -221,7 +221,7 @@ class Incarnation:
             case messages.Setting() if message.key in JOB:
                 self.settings = self.settings.changed(message.key, message.value)
             case messages.SendState() | messages.PeerState():
-                self.warm_start.heard(message)
+                self.warm_start.receive(message)
             case messages.SendInit() if message.incarnation == self.number:
                 self._answer_init()
             case messages.Born():
@@ -235,8 +235,8 @@ class Incarnation:
             case messages.Stop():
                 process.stop(message.reason)
 
-    def _hear_call(self, call: messages.Call) -> None:
-        self.learner.heard(call)
+    def _on_call(self, call: messages.Call) -> None:
+        self.learner.receive(call)
         self._fetcher.defer(self.number in call.deferred and not self._leaving)
         self._be_distant(self.number in call.distant)
         if self.number not in call.called:
@@ -270,18 +270,18 @@ class Incarnation:
         if (snapshot := await self._snapshot()) is None:
             return
         if (reason := self.learner.lost_to(snapshot, self._timeline)) is None:
-            self.learner.go_on_under(snapshot.head.timeline)
+            self.learner.switch_timeline(snapshot.head.timeline)
             self._fetcher.defer(False)  # a recall may be among what was missed
             await self._take_state(snapshot)
             for call in snapshot.head.calls:  # their entries may be among those that were missed
                 if not self.outbox.sent(call.fragment, call.base):
-                    self._hear_call(call)
+                    self._on_call(call)
             return
-        self._hear_head(snapshot.head)
+        self._on_head(snapshot.head)
         if not self._leaving:
             raise Over(reason, unknown=snapshot.own is not None)
 
-    def _hear_head(self, head: messages.Head) -> None:
+    def _on_head(self, head: messages.Head) -> None:
         self._process.tokens, self._process.paused, self._process.job = head.tokens, head.paused, head.job
         if head.stopped:
             self._process.stop("the run has stopped")
@@ -290,9 +290,9 @@ class Incarnation:
         head, own = snapshot.head, snapshot.own
         restored = self._timeline not in ("", head.timeline)
         # Await nothing until the outcomes are settled: a heartbeat would report the new timeline with old counts.
-        self._hear_head(head)
+        self._on_head(head)
         same, self._timeline = self._timeline == head.timeline, head.timeline
-        self.learner.go_on_under(head.timeline)
+        self.learner.switch_timeline(head.timeline)
         self._settle(own.outcomes if own is not None else [])
         if own is not None and own.leave and self._process.dismissed is None:
             self._process.dismiss(own.leave)
@@ -302,9 +302,9 @@ class Incarnation:
             with suppress(MessageError):
                 await self._connection.read_run()  # a restored run may keep payloads on other nodes
         if snapshot.fragments:
-            if self.record.layout is None and not self._born:
-                self._tasks.create_task(self._tell_of_birth(), name="client: look at the model's description")
-            self._born = True
+            if self.record.layout is None and not self._initialized:
+                self._tasks.create_task(self._report_initialized(), name="client: look at the model's description")
+            self._initialized = True
             if self._offering is not None:  # Another worker's upload may have finished first.
                 self._offering.cancel()
         elif head.asked_init == self.number:
@@ -320,10 +320,10 @@ class Incarnation:
         if done := self.outbox.settle(verdicts):
             self._tasks.create_task(self.outbox.discard(done), name="client: drop payloads")
 
-    async def _tell_of_birth(self) -> None:
+    async def _report_initialized(self) -> None:
         with suppress(MessageError):  # nothing depends on it
             if (record := await self._connection.read_run()) is not None:
-                self._process.on_birth(record)
+                self._process.on_initialized(record)
 
     # --- payloads -----------------------------------------------------------------------------------------
 
@@ -375,7 +375,7 @@ class Incarnation:
             described = await upload(about, "msgpack") if known else None
             offer = messages.Init(incarnation=self.number, layout=layout, fragments=listed, description=described)
             # The run drops an offer that arrives while it verifies another, which may then fail.
-            while not self._born:
+            while not self._initialized:
                 await self.post(offer)
                 await asyncio.sleep(OFFER_AGAIN_S)
 
@@ -395,7 +395,7 @@ class Incarnation:
     async def finish(self, within_s: float) -> None:
         """Before leaving, wait until the outbox is empty or its task has ended."""
         self._leaving = True
-        for task in self._aside:
+        for task in self._background:
             task.cancel()  # its uploads would compete for bandwidth
         flushing = asyncio.create_task(self.outbox.flush(), name="client: send the rest")
         try:

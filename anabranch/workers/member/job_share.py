@@ -74,8 +74,8 @@ class JobShare:
         """Count a step. `seconds` is None for a step that says nothing about the worker's speed."""
         if seconds is not None:
             self.sizes.record(items.indices.size, seconds)
-        told = status.done if (status := self.status) is not None else 0.0
+        announced = status.done if (status := self.status) is not None else 0.0
         self._step = self._gain * items.indices.size
         self._since += self._step
         slack = max(self._step, LAG_S * self._gain * self.sizes.capacity.items_per_s)
-        self._done = max(self._done, min(self._done + self._step, told + self._since + slack))
+        self._done = max(self._done, min(self._done + self._step, announced + self._since + slack))

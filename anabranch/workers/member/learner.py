@@ -55,7 +55,7 @@ class Learner:
     fragments that are likely to be called next, and the I/O thread answers from these snapshots.
 
     A worker in push mode (`distant`) has a link slower than the rounds and is not called. Whenever its link is idle,
-    it pushes one fragment's new work (a `parcel`).
+    it pushes one fragment's new work (a `parcel` on the wire).
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class Learner:
         self._digests: dict[int, bytes] = {}
         self._copies: dict[int, _Copy] = {}
         self._sent: dict[int, dict[int, EncodedDelta]] = {}  # by fragment and tokens, on its base: for `keeps` only
-        self._parcels: dict[int, list[EncodedDelta]] = {}  # by fragment, while their work is in the parameters
+        self._pushes: dict[int, list[EncodedDelta]] = {}  # by fragment, while their work is in the parameters
         self._free = True  # the uplink is idle
         self._free_at = 0.0  # otherwise, when it is expected to be
         self.upload_s = 0.0  # upload time of a pushed update; 0 if unknown
@@ -92,7 +92,7 @@ class Learner:
         self._forecast = CallForecast(clock)
         self._loss: float | None = None
         self._timeline = ""
-        self.spoilt = False  # parameters were non-finite, so the optimizer state may be too
+        self.non_finite = False  # parameters were non-finite, so the optimizer state may be too
         self.note: Callable[..., None] = _unnoted  # writes to the training trace
 
     # --- the I/O thread -----------------------------------------------------------------------------------
@@ -103,7 +103,7 @@ class Learner:
         with self._lock:
             return self._timeline
 
-    def go_on_under(self, timeline: str) -> None:
+    def switch_timeline(self, timeline: str) -> None:
         """Switch timelines, keeping adopted versions and dropping queued work."""
         with self._lock:
             if timeline != self._timeline:
@@ -117,10 +117,10 @@ class Learner:
         with self._lock:
             return self.ledger.version(fragment) == version and self._digests.get(fragment) == digest
 
-    def heard(self, call: messages.Call) -> None:
+    def receive(self, call: messages.Call) -> None:
         """Note any call, also one for others: it shows which fragments come next, and how soon."""
         with self._lock:
-            self._forecast.hear(call)
+            self._forecast.receive(call)
 
     def call(self, call: messages.Call) -> Outgoing | None:
         """Answer a call at once from a copy, or leave it for the next step boundary (None)."""
@@ -167,7 +167,7 @@ class Learner:
     def awaited(self) -> list[int]:
         """List the fragments with a new version that is queued, or is likely to arrive before the next boundary."""
         with self._lock:
-            known = {*self._versions, *self._copies, *self._parcels}
+            known = {*self._versions, *self._copies, *self._pushes}
         return [
             fragment for fragment in range(len(self.ledger)) if fragment in known or not self.ledger.idle(fragment)
         ]
@@ -183,7 +183,7 @@ class Learner:
             self._versions.clear()
             self._loss = loss
         if self.distant:  # push before adopting, so that training continues from the global weights
-            self._send_parcels({version.fragment for version in versions}, send, step_s)
+            self._send_pushes({version.fragment for version in versions}, send, step_s)
         adopted = [fragment for version in versions for fragment in self._adopt(version)]
         with self._lock:
             self._adopting = {}
@@ -194,21 +194,21 @@ class Learner:
         self._copy_due(step_s)
         return adopted
 
-    def _send_parcels(self, arrived: Collection[int], send: Callable[[Outgoing], None], step_s: float) -> None:
+    def _send_pushes(self, arrived: Collection[int], send: Callable[[Outgoing], None], step_s: float) -> None:
         """Queue every pushed update whose upload can start before the next boundary."""
         now = self._clock()
         with self._lock:
             free_at = now if self._free else self._free_at
         if free_at < now:
             return  # earlier uploads are overdue
-        while free_at <= now + step_s and (fragment := self._next_parcel(arrived)) is not None:
+        while free_at <= now + step_s and (fragment := self._next_push(arrived)) is not None:
             with self._lock:
                 self._free = False
-            send(self._parcel(fragment))
+            send(self._push(fragment))
             free_at += self.upload_s or math.inf
         self._free_at = free_at
 
-    def _next_parcel(self, arrived: Collection[int]) -> int | None:
+    def _next_push(self, arrived: Collection[int]) -> int | None:
         """Pick a fragment with at least half the largest unsent work, preferring one with a new version coming."""
         unsent = {fragment: self.ledger.unsent(fragment) for fragment in range(len(self.ledger))}
         if not (most := max(unsent.values(), default=0)):
@@ -216,7 +216,7 @@ class Learner:
         due = [fragment for fragment, tokens in unsent.items() if 2 * tokens >= most]
         return max(due, key=lambda f: (f in arrived, f == self._coming, unsent[f], -f))
 
-    def _parcel(self, fragment: int) -> Outgoing:
+    def _push(self, fragment: int) -> Outgoing:
         """Build a pushed update from the fragment's unsent work."""
         if self.packed is not None:
             encoded = self.packed.quantize(fragment, self._pushed(fragment))
@@ -225,17 +225,17 @@ class Learner:
             if (sent := work_of(self._pushed(fragment))) is not None:
                 delta -= sent
             encoded = EncodedDelta(self._codec, delta, self._exact[fragment] if self._exact else 0)
-        work = self.ledger.take_parcel(fragment)
+        work = self.ledger.take_push(fragment)
         with self._lock:
-            self._parcels.setdefault(fragment, []).append(encoded)
+            self._pushes.setdefault(fragment, []).append(encoded)
             digest, loss = self._digests[fragment], self._loss
-        self.note("parcel", fragment, work.parcel, work.tokens)
+        self.note("parcel", fragment, work.push, work.tokens)
         return Outgoing(fragment, 0, self.timeline, digest, work, loss, encoded, needed_again=True)
 
     def _pushed(self, fragment: int) -> list[EncodedDelta]:
         """List the pushed updates whose work is still in the parameters."""
         with self._lock:
-            return list(self._parcels.get(fragment, ()))
+            return list(self._pushes.get(fragment, ()))
 
     def _adopt(self, version: NewVersion) -> list[int]:
         """Apply a version, and return the changed fragments."""
@@ -268,14 +268,14 @@ class Learner:
             self.ledger.restart(fragment)
             with self._lock:
                 self._forget(fragment)
-        self.spoilt = True
+        self.non_finite = True
         self.note("recovered", fragments)
         return fragments
 
     def _forget(self, fragment: int) -> None:
         """Drop sent updates whose work is no longer in the parameters."""
         self._sent.pop(fragment, None)
-        self._parcels.pop(fragment, None)
+        self._pushes.pop(fragment, None)
 
     def _carry(self, version: NewVersion) -> bool:
         """Adopt a version while keeping unmerged, unsent work. Returns False if it must overwrite instead."""
@@ -284,7 +284,7 @@ class Learner:
             return False
         held = self.ledger.holds(fragment)
         if applied := self._pushed(fragment):
-            unmerged = self.ledger.left_by_parcels(fragment) / max(1, held)
+            unmerged = self.ledger.left_by_pushes(fragment) / max(1, held)
         else:
             tokens, applied = self._applied(fragment)
             if tokens and not applied:
@@ -320,7 +320,7 @@ class Learner:
             return None  # that round is over
         if held < call.base:
             return DeclinedCall(call, f"holds version {held} of fragment {call.fragment}, asked for {call.base}")
-        if self.ledger.has_parcels(call.fragment):
+        if self.ledger.has_pushes(call.fragment):
             return DeclinedCall(call, "its work was already pushed")
         if self.ledger.closed(call.fragment):
             return DeclinedCall(call, "its parameters were not finite, and its last contribution has no outcome yet")
@@ -334,7 +334,7 @@ class Learner:
     def lost_to(self, state: records.RunView, timeline: str) -> str | None:
         """Return a reason if the run has lost this worker or rolled back past its state. Runs in the I/O thread.
 
-        After None, call `go_on_under` immediately, or versions of the old `timeline` would still be adopted.
+        After None, call `switch_timeline` immediately, or versions of the old `timeline` would still be adopted.
         """
         if state.own is None:
             return "unknown to the run"
@@ -352,12 +352,13 @@ class Learner:
                 held = max(held, coming.version)
             if other_bits or max([held, *self.ledger.waiting(fragment)]) > record.version:
                 return f"a new timeline ({name}) lacks the base version of fragment {fragment}"
-            for parcel in (False, True):
-                outcomes = [v for v in state.own.outcomes if v.fragment == fragment and bool(v.parcel) == parcel]
+            for pushed in (False, True):
+                outcomes = [v for v in state.own.outcomes if v.fragment == fragment and bool(v.parcel) == pushed]
                 known = {(v.parcel or v.base, v.applied, v.tokens) for v in outcomes}
                 oldest = min((number for number, *_ in known), default=0)  # numbers only rise, the newest are kept
                 # An outcome may have been decided again, with a different token count.
-                if any(told not in known and told[0] >= oldest for told in self.ledger.told(fragment, parcel=parcel)):
+                ours = self.ledger.known_outcomes(fragment, pushed=pushed)
+                if any(outcome not in known and outcome[0] >= oldest for outcome in ours):
                     return f"a new timeline ({name}) lost an outcome of fragment {fragment}"
         return None
 
@@ -370,8 +371,8 @@ class Learner:
                 yield last
 
     def _last(self, fragment: int) -> Outgoing | None:
-        if self.distant or self.ledger.has_parcels(fragment):
-            return self._parcel(fragment) if self.ledger.unsent(fragment) else None
+        if self.distant or self.ledger.has_pushes(fragment):
+            return self._push(fragment) if self.ledger.unsent(fragment) else None
         if self.ledger.version(fragment) < 0 or not self.ledger.holds(fragment) or not self.ledger.idle(fragment):
             return None
         copy = self._copy(fragment)

@@ -4,7 +4,7 @@ Every token trains all fragments, so `processed` is shared, but outcomes are per
 in the parameters or in flight, and `discarded` if overwritten before being sent. Both threads update the ledger; one
 lock keeps each report consistent with its broadcast number.
 
-On one base, work is sent either as an answer to a call (cumulative) or as pushed updates (`parcels`, incremental).
+On one base, work is sent either as an answer to a call (cumulative) or as pushed updates (`pushes`, incremental).
 The next adoption subtracts pushed work from the parameters, since it returns through the global model.
 
 A data position is *settled* once it precedes every pending token, so that losing this worker cannot lose it.
@@ -29,7 +29,7 @@ class _Sent(NamedTuple):
 
 
 @dataclass
-class _Parcel:
+class _Push:
     first: int  # tokens processed before this update
     tokens: int
     steps: int
@@ -51,7 +51,7 @@ class _Page:
     restarted: int = -1  # tokens processed when the parameters went back to this version; -1: they did not
     discarded: int = 0
     in_flight: dict[int, _Sent] = field(default_factory=dict)  # by superseded base
-    parcels: dict[int, _Parcel] = field(default_factory=dict)  # by number
+    pushes: dict[int, _Push] = field(default_factory=dict)  # by number
     newest: int = 0  # number of the last pushed update
     outcomes: defaultdict[bool, deque[Outcome]] = field(  # recent ones, keyed by whether the update was pushed
         default_factory=lambda: defaultdict(lambda: deque(maxlen=OUTCOMES_KEPT))
@@ -60,16 +60,16 @@ class _Page:
     @property
     def inside(self) -> int:
         """Tokens in the parameters that were already pushed."""
-        return sum(parcel.tokens for parcel in self.parcels.values() if parcel.inside)
+        return sum(push.tokens for push in self.pushes.values() if push.inside)
 
     @property
-    def unparcelled(self) -> int:
+    def unpushed(self) -> int:
         """Tokens in the parameters that were not pushed."""
         return self.tokens - self.inside
 
     @property
     def steps_inside(self) -> int:
-        return sum(parcel.steps for parcel in self.parcels.values() if parcel.inside)
+        return sum(push.steps for push in self.pushes.values() if push.inside)
 
     @property
     def waits(self) -> bool:
@@ -82,8 +82,8 @@ class _Page:
         return self.inside + (self.sent if self.settled is None else self.settled)
 
     @property
-    def unsettled(self) -> list[_Parcel]:
-        return [parcel for parcel in self.parcels.values() if not parcel.settled]
+    def unsettled(self) -> list[_Push]:
+        return [push for push in self.pushes.values() if not push.settled]
 
     @property
     def pending(self) -> int:
@@ -93,7 +93,7 @@ class _Page:
     def oldest_pending(self, processed: int) -> int:
         """How many tokens were processed before the oldest one that is pending here."""
         waiting = [sent.first for sent in self.in_flight.values() if sent.tokens]
-        waiting += [parcel.first for parcel in self.unsettled]
+        waiting += [push.first for push in self.unsettled]
         return min([*waiting, processed - self.tokens + self.inside + (self.settled or 0)])
 
     def rebase(self, version: int) -> None:
@@ -124,9 +124,9 @@ class _Page:
         self.version, self.sent, self.settled, self.applied = version, 0, None, False
         self.closed, self.restarted = False, -1
         self.steps_sent.clear()
-        self.parcels = {number: parcel for number, parcel in self.parcels.items() if not parcel.settled}
-        for parcel in self.parcels.values():
-            parcel.inside = False
+        self.pushes = {number: push for number, push in self.pushes.items() if not push.settled}
+        for push in self.pushes.values():
+            push.inside = False
 
 
 @dataclass
@@ -148,7 +148,7 @@ class UnmergedWork:
     tokens: int
     steps: int
     figures: Figures
-    parcel: int = 0  # sequence number of a pushed update; 0 for an answer
+    push: int = 0  # sequence number of a pushed update; 0 for an answer
 
 
 class Ledger:
@@ -224,19 +224,19 @@ class Ledger:
         """Bases of contributions without an outcome."""
         with self._lock:
             page = self._pages[fragment]
-            parcels = [parcel.base for parcel in page.unsettled]
-            return [*page.in_flight, *([page.version] if page.waits else []), *parcels]
+            pushes = [push.base for push in page.unsettled]
+            return [*page.in_flight, *([page.version] if page.waits else []), *pushes]
 
-    def told(self, fragment: int, *, parcel: bool = False) -> list[Outcome]:
+    def known_outcomes(self, fragment: int, *, pushed: bool = False) -> list[Outcome]:
         """Return the recent outcomes of answers, or of pushed updates."""
         with self._lock:
-            return list(self._pages[fragment].outcomes[parcel])
+            return list(self._pages[fragment].outcomes[pushed])
 
     def send(self, fragment: int, snapshot: UnmergedWork) -> bool:
         """From now on the snapshot's tokens wait for an outcome; False if its base was overwritten meanwhile."""
         with self._lock:
             page = self._pages[fragment]
-            if page.version != snapshot.base or page.settled is not None or page.closed or page.parcels:
+            if page.version != snapshot.base or page.settled is not None or page.closed or page.pushes:
                 return False
             if snapshot.figures.processed <= page.restarted:
                 return False  # the snapshot predates the reset
@@ -250,27 +250,27 @@ class Ledger:
             page = self._pages[fragment]
             if page.version < 0 or page.sent or page.unsettled:
                 return 0
-            return page.unparcelled
+            return page.unpushed
 
-    def take_parcel(self, fragment: int) -> UnmergedWork:
+    def take_push(self, fragment: int) -> UnmergedWork:
         """Record a pushed update as in flight, and return its metadata."""
         with self._lock:
             page = self._pages[fragment]
             figures = Figures(processed=self.processed, discarded=page.discarded, pending=page.pending)
-            tokens, steps = page.unparcelled, page.steps - page.steps_inside
+            tokens, steps = page.unpushed, page.steps - page.steps_inside
             page.newest += 1
-            page.parcels[page.newest] = _Parcel(self.processed - tokens, tokens, steps, page.version)
+            page.pushes[page.newest] = _Push(self.processed - tokens, tokens, steps, page.version)
             return UnmergedWork(page.version, tokens, steps, figures, page.newest)
 
-    def left_by_parcels(self, fragment: int) -> int:
+    def left_by_pushes(self, fragment: int) -> int:
         """Count the tokens in the parameters that were not pushed."""
         with self._lock:
-            return self._pages[fragment].unparcelled
+            return self._pages[fragment].unpushed
 
-    def has_parcels(self, fragment: int) -> bool:
+    def has_pushes(self, fragment: int) -> bool:
         """Whether a pushed update overlaps the current work or is in flight, which prevents answering calls."""
         with self._lock:
-            return bool(self._pages[fragment].parcels)
+            return bool(self._pages[fragment].pushes)
 
     def applied(self, fragment: int) -> int:
         """Tokens of ours on the current base that were merged; 0 if none were, or it is not known yet."""
@@ -311,12 +311,12 @@ class Ledger:
         with self._lock:
             page = self._pages[verdict.fragment]
             if verdict.parcel:
-                parcel = page.parcels.get(verdict.parcel)
-                if parcel is None or parcel.settled:
+                push = page.pushes.get(verdict.parcel)
+                if push is None or push.settled:
                     return
-                parcel.settled = True
-                if not parcel.inside:
-                    del page.parcels[verdict.parcel]
+                push.settled = True
+                if not push.inside:
+                    del page.pushes[verdict.parcel]
             elif page.version == base and page.waits:
                 page.settled, page.applied = tokens, verdict.applied
             elif (sent := page.in_flight.pop(base, None)) is not None:
@@ -333,12 +333,12 @@ class Ledger:
             if (sent := page.in_flight.pop(base, None)) is not None:
                 page.discarded += sent.tokens
 
-    def has_outcome(self, fragment: int, base: int, parcel: int = 0) -> bool:
+    def has_outcome(self, fragment: int, base: int, push: int = 0) -> bool:
         """Whether the answer on `base`, or the pushed update, is no longer pending."""
         with self._lock:
             page = self._pages[fragment]
-            if parcel:
-                return parcel not in page.parcels or page.parcels[parcel].settled
+            if push:
+                return push not in page.pushes or page.pushes[push].settled
             return base not in page.in_flight and not (page.version == base and page.waits)
 
     def read(self, number: int, *, anew: bool = False) -> None:

@@ -11,7 +11,7 @@ from anabranch.workers.member.ledger import Ledger
 
 log = logging.getLogger("anabranch.worker")
 
-SAID_AFTER_S = 3.0  # delay before a wait is first logged
+REPORT_AFTER_S = 3.0  # delay before a wait is first logged
 AGAIN_S = 15.0
 EVERY_S = 15.0  # interval between progress lines
 
@@ -27,7 +27,7 @@ class Waiting:
     def due(self) -> bool:
         """Whether `on` would log the current wait now."""
         now = time.monotonic()
-        return now - self._since >= SAID_AFTER_S and (
+        return now - self._since >= REPORT_AFTER_S and (
             self._logged_at < self._since or now - self._logged_at >= AGAIN_S
         )
 
@@ -63,7 +63,7 @@ class MemberLog:
         self._vitals = vitals
         self._began = time.monotonic()
         self._past = 0, 0, 0.0  # steps, tokens and merged tokens of past incarnations
-        self._told = 0, self._began  # tokens at the last line, and when
+        self._last_line = 0, self._began  # tokens at the last line, and when
         self._yielded_s = 0.0  # until then
         self._heldout = -1
         self._summed = False
@@ -90,11 +90,11 @@ class MemberLog:
             self._heldout = vitals.measured_tokens
             return f"held-out loss {vitals.heldout_loss:.3f}, measured at {vitals.measured_tokens:,} tokens{run}"
         steps, tokens, merged = self._totals(ledger, sizes)
-        before, at = self._told
+        before, at = self._last_line
         if tokens == before and not (paused or vitals.idle):
             why = ": waiting for the run to assign data" if vitals.waiting_for_data else ""
             return None if tokens == 0 else f"no step for {now - at:.0f} s{why}{run}"
-        self._told = tokens, now
+        self._last_line = tokens, now
         parts = [f"step {steps:,}"]
         if vitals.loss is not None:
             parts.append(f"loss {vitals.loss:.3f}")

@@ -109,7 +109,7 @@ class Outbox:
             claim = await self._connection.persist(put, "upload a contribution", bounded=False)
         fail_at("worker after upload")
         # An earlier answer on the same base may have been merged during the upload.
-        if self._ledger.has_outcome(item.fragment, snapshot.base, snapshot.parcel):
+        if self._ledger.has_outcome(item.fragment, snapshot.base, snapshot.push):
             await self._discard(claim)
             return
         message = item.message(self._incarnation, claim)
@@ -152,9 +152,9 @@ class Outbox:
         for key in list(self._unsettled):
             await self.send_again(*key)
 
-    async def send_again(self, fragment: int, base: int, parcel: int = 0) -> None:
+    async def send_again(self, fragment: int, base: int, push: int = 0) -> None:
         """Resend a contribution that the synchronizer could not read, this time through the main server."""
-        if (sent := self._unsettled.get((fragment, base, parcel))) is None:
+        if (sent := self._unsettled.get((fragment, base, push))) is None:
             return
         message, data = sent
         own = self._payloads.own

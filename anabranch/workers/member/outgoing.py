@@ -56,9 +56,9 @@ class EncodedDelta:
             return self._as_sent
 
 
-def work_of(parcels: Sequence[EncodedDelta]) -> Float32 | None:
+def work_of(pushes: Sequence[EncodedDelta]) -> Float32 | None:
     """Sum the decoded updates, or return None if there are none. The result may be read-only."""
-    return reduce(add, (parcel.as_sent() for parcel in parcels)) if parcels else None
+    return reduce(add, (push.as_sent() for push in pushes)) if pushes else None
 
 
 def finite(loss: float | None) -> float | None:
@@ -98,7 +98,7 @@ class Outgoing:
             loss=finite(self.loss),
             figures=done.figures,
             claim=claim,
-            parcel=done.parcel,
+            parcel=done.push,
         )
 
 

@@ -195,39 +195,39 @@ class SyntheticWorker:
         await self.client.joined.wait()
         on_joined()
         await self._loop(store, ending)
-        if (life := self.client.life) is not None and self.client.stopped is None:
-            if life.is_deferred:
-                await life.fetch_deferred(drain_s() / 2)
-                life.learner.boundary(self.client.vitals.loss, life.outbox.submit)
-            for last in life.learner.farewell():
-                life.outbox.submit(last)
+        if (incarnation := self.client.current) is not None and self.client.stopped is None:
+            if incarnation.is_deferred:
+                await incarnation.fetch_deferred(drain_s() / 2)
+                incarnation.learner.boundary(self.client.vitals.loss, incarnation.outbox.submit)
+            for last in incarnation.learner.farewell():
+                incarnation.outbox.submit(last)
         await self.client.leave(self.client.over or reason() or "done", drain_s())
 
     async def _loop(self, store: NumpyStore, ending: Callable[[], bool]) -> None:
         """Simulate a training thread's steps and boundaries on the event loop."""
         client = self.client
-        if self._data is not None and (life := client.life) is not None:
-            seed, wake = life.record.spec.seed, client.range_requests.wake
-            self._feed = DataFeed(self._data.items, self._data.fingerprint, seed, life.ledger, wake)
+        if self._data is not None and (incarnation := client.current) is not None:
+            seed, wake = incarnation.record.spec.seed, client.range_requests.wake
+            self._feed = DataFeed(self._data.items, self._data.fingerprint, seed, incarnation.ledger, wake)
             client.feed(self._feed)
         self._began = self._last = time.monotonic()
         while not ending() and client.over is None:
-            if (life := client.life) is not None and client.joined.is_set():
-                await self._turn(life, store)
+            if (incarnation := client.current) is not None and client.joined.is_set():
+                await self._turn(incarnation, store)
             else:
                 await asyncio.sleep(IDLE_S)
 
-    async def _turn(self, life: Incarnation, store: NumpyStore) -> None:
+    async def _turn(self, incarnation: Incarnation, store: NumpyStore) -> None:
         """Make a step, if there is data for one."""
-        adopted = all(life.ledger.version(f) >= 0 for f in range(len(life.ledger)))
+        adopted = all(incarnation.ledger.version(f) >= 0 for f in range(len(incarnation.ledger)))
         if adopted:
             self.ready.set()
         more = adopted and (self._pace.steps is None or self.step < self._pace.steps)
         if more and self._take_data():
-            await self._step(life, store)
+            await self._step(incarnation, store)
         else:  # nothing adopted yet, or out of steps or data: still a member, it adopts and answers
             self._changed.clear()
-            if life.learner.boundary(self.client.vitals.loss, life.outbox.submit):
+            if incarnation.learner.boundary(self.client.vitals.loss, incarnation.outbox.submit):
                 self.client.progressed()
             with suppress(TimeoutError):
                 async with asyncio.timeout(IDLE_S if adopted else UNREADY_S):
@@ -246,15 +246,15 @@ class SyntheticWorker:
             self.client.progressed()
         return items is not None
 
-    async def _step(self, life: Incarnation, store: NumpyStore) -> None:
+    async def _step(self, incarnation: Incarnation, store: NumpyStore) -> None:
         await asyncio.sleep(self._pace.step_s)
         loss = self._train(store, self.step)
         self.step += 1
-        life.ledger.step(self._pace.tokens)
+        incarnation.ledger.step(self._pace.tokens)
         now, vitals = time.monotonic(), self.client.vitals
         whole_s = now - self._last
         vitals.stepped(whole_s)
         vitals.train_s, vitals.life_s, vitals.loss = vitals.train_s + whole_s, now - self._began, loss
         self._last = now
-        life.learner.boundary(loss, life.outbox.submit, self._pace.step_s)
+        incarnation.learner.boundary(loss, incarnation.outbox.submit, self._pace.step_s)
         self.client.progressed()

@@ -76,7 +76,7 @@ class WarmStart:
         self.wanted = False  # the next boundary must snapshot the local state
         self.arrived: Part | None = None  # the next boundary must load this part
         self.over = not wished  # nothing will arrive any more
-        self.in_vain = False  # the next boundary must drop the parts received so far
+        self.discard_parts = False  # the next boundary must drop the parts received so far
         self._on_change = on_change
         self._offers: asyncio.Queue[messages.PeerState] = asyncio.Queue()
         self._tried: asyncio.Queue[str | None] = asyncio.Queue()
@@ -90,7 +90,7 @@ class WarmStart:
 
     # --- as a joiner --------------------------------------------------------------------------------------
 
-    def heard(self, message: messages.SendState | messages.PeerState) -> None:
+    def receive(self, message: messages.SendState | messages.PeerState) -> None:
         """Take a message about optimizer states from the broadcast."""
         match message:
             case messages.SendState(to=to) if to == self._incarnation:
@@ -121,7 +121,7 @@ class WarmStart:
                 break
             log.warning("no warm start from incarnation %d: %s", offer.incarnation, reason)
             self._not_from[offer.incarnation] = None
-        self.over, self.in_vain = True, not taken
+        self.over, self.discard_parts = True, not taken
         self._on_change()
 
     def _note_silence(self) -> None:

@@ -215,28 +215,28 @@ def exchange(
     return count is not None
 
 
-def forget_spoilt(
+def reset_non_finite(
     optimizers: Optimizers,
     copies: frozenset[str],
     agree: Callable[[list[bool]], list[bool]] = list,
 ) -> int:
     """Reset non-finite optimizer state, which would corrupt every later step, and return the number of parameters
     affected. `agree` combines per-parameter flags across ranks."""
-    return sum(_forget_spoilt(inner(optimizer), copies, agree) for optimizer in optimizers_of(optimizers))
+    return sum(_reset_non_finite(inner(optimizer), copies, agree) for optimizer in optimizers_of(optimizers))
 
 
-def _forget_spoilt(
+def _reset_non_finite(
     optimizer: torch.optim.Optimizer, copies: frozenset[str], agree: Callable[[list[bool]], list[bool]]
 ) -> int:
     parameters = [(group, parameter) for group in optimizer.param_groups for parameter in group["params"]]
     kept = [optimizer.state.get(parameter, {}) for _, parameter in parameters]
     finite = agree([all(_is_finite(value) for key, value in of.items() if key not in copies) for of in kept])
-    spoilt = [place for place, is_finite in enumerate(finite) if not is_finite]
-    for place in spoilt:
+    non_finite = [place for place, is_finite in enumerate(finite) if not is_finite]
+    for place in non_finite:
         fresh = _fresh(optimizer, *parameters[place], kept[place])
         for key in fresh.keys() - copies:
             kept[place][key] = _overwritten(kept[place].get(key), fresh[key])
-    return len(spoilt)
+    return len(non_finite)
 
 
 @torch.no_grad()

@@ -48,9 +48,9 @@ class Ending:
         self.reason = reason
         if self._on_notice is not None:
             # Run it detached, so that it can outlive this process and does not delay the last contributions.
-            told = {**os.environ, "ANABRANCH_NOTICE": reason}
+            environment = {**os.environ, "ANABRANCH_NOTICE": reason}
             try:
-                subprocess.Popen(self._on_notice, shell=True, start_new_session=True, env=told)
+                subprocess.Popen(self._on_notice, shell=True, start_new_session=True, env=environment)
             except OSError as error:  # no shell, no memory: raised here it would end the step
                 self._failed = error
         if not self.joined:

@@ -21,7 +21,7 @@ from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.member.adoption import adoption_of
 from anabranch.workers.member.outgoing import EncodedDelta, work_of
 from anabranch.workers.model.optimizer_copies import adopter_for
-from anabranch.workers.model.optimizer_state import forget_spoilt
+from anabranch.workers.model.optimizer_state import reset_non_finite
 from anabranch.workers.model.tensors import buffers_of, layout_of, trainable
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.process.member_options import MemberOptions
@@ -79,7 +79,7 @@ class _Replay:
     total: Retrained
     name: str = ""
     encoded: dict[int, dict[int, EncodedDelta]] = field(default_factory=dict)  # by fragment and tokens, of its base
-    parcels: dict[int, list[EncodedDelta]] = field(default_factory=dict)  # by fragment, while in the parameters
+    pushes: dict[int, list[EncodedDelta]] = field(default_factory=dict)  # by fragment, while in the parameters
     incarnation: int = 0
 
     def go(self) -> None:
@@ -110,12 +110,12 @@ class _Replay:
                 case "recovered":
                     for index in details[0]:
                         self.store.recover(index)
-                        self.parcels.pop(index, None)
-                    forget_spoilt(self.optimizer, self.copies)
+                        self.pushes.pop(index, None)
+                    reset_non_finite(self.optimizer, self.copies)
                 case "copied":
                     self._copy(*details)
                 case "parcel":
-                    self._parcel(*details)
+                    self._push(*details)
             if self.total.difference is not None:
                 return
 
@@ -140,7 +140,7 @@ class _Replay:
         fragment = self.layout.fragments[index]
         theta = decode(cast("Codec", codec), data, fragment.size, fragment.exact)
         encoded = self.encoded.pop(index, {}).get(tokens)
-        sent = work_of(self.parcels.pop(index, []))
+        sent = work_of(self.pushes.pop(index, []))
         if kept:
             self.adoption.carry(self.store, index, theta, encoded.as_sent() if encoded is not None else sent, 1.0)
         else:
@@ -151,8 +151,8 @@ class _Replay:
         self.encoded.setdefault(index, {})[tokens] = encoded
         self._compare(index, base, tokens, encoded)
 
-    def _parcel(self, index: int, number: int, tokens: int) -> None:
-        delta, sent = self.store.delta(index), self.parcels.setdefault(index, [])
+    def _push(self, index: int, number: int, tokens: int) -> None:
+        delta, sent = self.store.delta(index), self.pushes.setdefault(index, [])
         if (earlier := work_of(sent)) is not None:
             delta -= earlier
         sent.append(EncodedDelta(self.codec, delta, self.layout.fragments[index].exact))

@@ -206,8 +206,8 @@ class Stage:
             "checkpoint": "1", "rounds": {"all arrived": 5}, "refused": {"ledger mismatches": 2}, "ledger": [],
         }  # fmt: skip
         for name, stand_in in {
-            "bring_up": self.bring_up, "command": self.command, "start": self.start, "picture": self.picture,
-            "_TICK_S": 0.0,
+            "bring_up": self.bring_up, "command": self.command, "start": self.start,
+            "current_status": self.current_status, "_TICK_S": 0.0,
         }.items():  # fmt: skip
             monkeypatch.setattr(f"anabranch.commands.demo.run.{name}", stand_in)
 
@@ -234,7 +234,7 @@ class Stage:
         )
         return Child(name, process, log)
 
-    def picture(self, synchronizer: Any) -> dict[str, Any]:
+    def current_status(self, synchronizer: Any) -> dict[str, Any]:
         """Everything is measured at once, and each look finds more merged."""
         if self.told[-1][0] == "resume":
             self.shown["tokens"] += 10
@@ -341,7 +341,7 @@ async def test_a_demo_that_is_ended_early_waits_for_nobody(tmp_path: Path, monke
 async def test_a_demo_says_what_did_not_come(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stage = Stage(tmp_path, monkeypatch)
     monkeypatch.setattr("anabranch.commands.demo.run._START_S", 0.01)
-    monkeypatch.setattr("anabranch.commands.demo.run.picture", lambda synchronizer: stage.shown)
+    monkeypatch.setattr("anabranch.commands.demo.run.current_status", lambda synchronizer: stage.shown)
     demo = Demo(DemoOptions(tmp_path), stage.show, asyncio.Event())
     with pytest.raises(AnabranchError, match=f"no held-out loss of version 0 within 0 s; see the logs in {tmp_path}"):
         await demo.run()

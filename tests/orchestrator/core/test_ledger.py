@@ -245,7 +245,7 @@ def test_a_fragment_is_not_checked_before_its_member_has_read_the_last_outcome()
     a = bench.worker("a")
     bench.steps(a=2)
     order = one(do.Merge, bench.contribute("a"))
-    merged = ev.Merged(order.round, claim("_", b"1" * 32))
+    merged = ev.MergeFinished(order.round, claim("_", b"1" * 32))
     bench.engine.feed(merged, a.heartbeat())  # counts as pending what is applied: that is not even broadcast
     bench.send(a.heartbeat())  # nor read
     assert not notes("ledger mismatch", bench.log)
@@ -258,7 +258,7 @@ def test_other_fragments_are_checked_meanwhile() -> None:
     a = bench.worker("a")
     bench.steps(a=2)
     order = one(do.Merge, bench.contribute("a"))
-    bench.send(ev.Merged(order.round, claim("_", b"1" * 32)))
+    bench.send(ev.MergeFinished(order.round, claim("_", b"1" * 32)))
     a.pending[1] -= 1
     assert notes("ledger mismatch", bench.send(a.heartbeat()))[0].details["fragment"] == 1
 

@@ -20,7 +20,7 @@ from anabranch.errors import MalformedMessage
 from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.events import Event, Offer
 from anabranch.orchestrator.core.ledger import Account
-from anabranch.orchestrator.core.port import Batch, Core
+from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.rounds.grace import Averages
 from anabranch.orchestrator.core.rounds.stages import Stage
 from anabranch.orchestrator.core.state import (
@@ -30,7 +30,7 @@ from anabranch.orchestrator.core.state import (
     Departed,
     Earlier,
     EvaluationRequest,
-    Fragment,
+    FragmentState,
     Job,
     JobEnd,
     Joiner,
@@ -60,7 +60,7 @@ FRESH = Member(0, msg.Register(name="x", nonce=b"x" * 16), Account(), seen_at=0.
 BLANK: dict[type, Any] = {  # what each field has if nobody says anything
     State: State(make_spec(), "x"),
     Member: FRESH,
-    Fragment: Fragment(0, 0, b""),
+    FragmentState: FragmentState(0, 0, b""),
     Round: Round(0, 0, 0, 0.0, 0.0, set()),
     DataQueue: DataQueue(0, "", 0),
     LeasedRange: LeasedRange(0, 0, 0, 0, 0, 0, 0),
@@ -209,8 +209,8 @@ def a_member() -> Member:
     )
 
 
-def a_fragment() -> Fragment:
-    return Fragment(
+def a_fragment() -> FragmentState:
+    return FragmentState(
         index=1,
         size=10,
         digest=b"d" * 32,
@@ -350,7 +350,7 @@ def a_state() -> State:
 FILLED: dict[type, Callable[[], Any]] = {
     State: a_state,
     Member: a_member,
-    Fragment: a_fragment,
+    FragmentState: a_fragment,
     Round: a_round,
     DataQueue: a_queue,
     LeasedRange: a_lease,
@@ -473,7 +473,7 @@ def test_nothing_else_is_left_out(not_stored: dict[str, str], names: str) -> Non
 def test_every_reason_is_about_a_field() -> None:
     for kind, not_stored in (
         (State, stored_state.STATE_NOT_STORED),
-        (Fragment, stored_state.FRAGMENT_NOT_STORED),
+        (FragmentState, stored_state.FRAGMENT_NOT_STORED),
         (Round, stored_state.ROUND_NOT_STORED),
         (Member, stored_state.MEMBER_NOT_STORED),
     ):
@@ -567,7 +567,7 @@ class Twins:
 
     def __init__(self, core: Core) -> None:
         self._one, self._other = core, Core(from_image(image(core.state)))
-        self._out: Batch | None = None
+        self._out: Decisions | None = None
         self.compared = 0
 
     @property
@@ -578,7 +578,7 @@ class Twins:
         self._one.step(event, now)
         self._other.step(event, now)
 
-    def take(self) -> Batch | None:
+    def take(self) -> Decisions | None:
         batch, self._out = self._one.take(), self._other.take()
         if batch is None or self._out is None:
             assert batch is self._out
@@ -587,7 +587,7 @@ class Twins:
         self.compared += 1
         return batch
 
-    def stored(self, batch: Batch, number: int, now: float) -> None:
+    def stored(self, batch: Decisions, number: int, now: float) -> None:
         assert self._out is not None
         self._one.stored(batch, number, now)
         self._other.stored(self._out, number, now)

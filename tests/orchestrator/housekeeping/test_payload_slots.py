@@ -24,7 +24,7 @@ from anabranch.queue.client.connection import connect, settle
 from anabranch.queue.client.scripts import FencedWriter, Released, WriteRefused, chunk_keys
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs, make_claim
-from anabranch.queue.protocol.keys import Keys, home_of, payload_id
+from anabranch.queue.protocol.keys import Keys, blob_slot, payload_id
 from anabranch.queue.protocol.messages import Claim
 from tests.support.harness import make_spec
 
@@ -45,7 +45,7 @@ async def claim(context: Any) -> Claim:
     """Of a payload that is there."""
     blobs, data = RedisBlobs(context.redis, context.keys), memoryview(os.urandom(100_000))
     claims = [await blobs.put("_", data, "fp32", 60.0) for _ in range(2)]  # one here, one there
-    return next(claim for claim in claims if home_of(claim.id) == HOME)
+    return next(claim for claim in claims if blob_slot(claim.id) == HOME)
 
 
 def claim_of(home: int) -> Claim:
@@ -59,11 +59,11 @@ def model_of(claim: Claim) -> Any:
 
 async def test_nothing_is_remembered_of_what_was_released(context: Any, claim: Claim) -> None:
     """A run has new versions for months."""
-    homes, writer = PayloadSlots(context, model_of(claim), ()), context.writer
-    await homes._keep(HOME)
+    extra_slots, writer = PayloadSlots(context, model_of(claim), ()), context.writer
+    await extra_slots._keep(HOME)
     assert writer.lasting
     writer.released.append(Released(claim, 0.0, 0.0))
-    await homes._release(HOME, writer.released)
+    await extra_slots._release(HOME, writer.released)
     assert not writer.lasting
 
 
@@ -75,22 +75,26 @@ async def test_what_is_superseded_while_it_is_kept_can_still_be_fetched(context:
         model.versions.clear()
 
     context.writer.keep = superseded
-    homes = PayloadSlots(context, model, ())
-    await homes._keep(HOME)
-    await homes._release(HOME, context.writer.released)
+    extra_slots = PayloadSlots(context, model, ())
+    await extra_slots._keep(HOME)
+    await extra_slots._release(HOME, context.writer.released)
     assert await RedisBlobs(context.redis, context.keys).has(claim)
 
 
 async def test_what_was_released_runs_out_in_time(context: Any, claim: Claim) -> None:
     """While a term goes on as soon as was said; at its end late enough for whoever comes next."""
-    homes, writer, [key] = PayloadSlots(context, model_of(claim), ()), context.writer, chunk_keys(context.keys, claim)
-    for ends, left_s in ((homes._release, 60.0), (lambda *_: homes.part(), ORPHAN_S)):
+    extra_slots, writer, [key] = (
+        PayloadSlots(context, model_of(claim), ()),
+        context.writer,
+        chunk_keys(context.keys, claim),
+    )
+    for ends, left_s in ((extra_slots._release, 60.0), (lambda *_: extra_slots.part(), ORPHAN_S)):
         writer.released = [Released(claim, 60.0, 0.0)]
         await ends(HOME, writer.released)
         assert left_s / 2 < await context.redis.pttl(key) / 1000 <= left_s
         assert not writer.released
     writer.released = [Released(claim, 0.0, 0.0)]
-    await homes._release(HOME, writer.released)
+    await extra_slots._release(HOME, writer.released)
     assert not await context.redis.exists(key)
 
 
@@ -138,7 +142,7 @@ async def test_writes_are_certain_once_no_fail_over_can_lose_them(
 ) -> None:
     """The server is looked at each second from 10 on, and has written 120 bytes by then."""
     model: Any = SimpleNamespace()
-    now, looks, homes = 8.0, iter(replicas), PayloadSlots(context, model, ())
+    now, looks, extra_slots = 8.0, iter(replicas), PayloadSlots(context, model, ())
 
     async def info(redis: Any) -> dict[str, Any]:
         if (offsets := next(looks, None)) is None:
@@ -155,8 +159,8 @@ async def test_writes_are_certain_once_no_fail_over_can_lose_them(
     monkeypatch.setattr(payload_slots, "_info", info)
     monkeypatch.setattr(payload_slots, "time", SimpleNamespace(monotonic=clock))
     with pytest.raises(Over):
-        await homes._watch_run()
-    assert homes._certain == certain
+        await extra_slots._watch_run()
+    assert extra_slots._certain == certain
 
 
 async def test_a_node_with_payloads_is_watched(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,14 +170,14 @@ async def test_a_node_with_payloads_is_watched(monkeypatch: pytest.MonkeyPatch) 
         note=lambda *said, **how: told.append((*said, *how)), forget=lambda what: told.append((what,))
     )
     context: Any = SimpleNamespace(redis=None, keys=Keys("run"), writer=writer, outages=outages)
-    homes, seen = PayloadSlots(context, model_of(claim_of(HOME)), ()), list[tuple[Any, ...]]()
+    extra_slots, seen = PayloadSlots(context, model_of(claim_of(HOME)), ()), list[tuple[Any, ...]]()
     looks: list[Any] = [
         OSError(), {"run_id": "x", "connected_slaves": 0, "maxmemory": 100, "used_memory": 90}, OSError(),
         {"run_id": "y", "connected_slaves": 1, "maxmemory": 100, "used_memory": 10},
     ]  # fmt: skip
 
     async def info(redis: Any) -> Any:
-        seen.append((homes._lives.get(HOME), homes.fullest, *writer.alone))
+        seen.append((extra_slots._run_ids.get(HOME), extra_slots.fullest, *writer.alone))
         if not looks:
             raise Over
         if isinstance(said := looks.pop(0), Exception):
@@ -184,7 +188,7 @@ async def test_a_node_with_payloads_is_watched(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(payload_slots, "_info", info)
     monkeypatch.setattr(payload_slots, "node_of", lambda redis: "10.0.0.7:1")
     with pytest.raises(Over):
-        await homes._watch(HOME)
+        await extra_slots._watch(HOME)
     silent, full = "payloads in {run/0005}", "memory for 0005"
     says = "does not answer: operations on its payloads are waiting"
     assert told == [
@@ -200,13 +204,13 @@ async def test_what_has_neither_end_nor_name_gets_an_end_from_who_leads(context:
     orphan = claim.model_copy(update={"id": payload_id(HOME)})
     await blobs.put_again(orphan, await blobs.get(claim, claim.bytes), 60.0)
     [named], [nameless] = chunk_keys(context.keys, claim), chunk_keys(context.keys, orphan)
-    homes = PayloadSlots(context, model_of(claim), ())
+    extra_slots = PayloadSlots(context, model_of(claim), ())
     assert await context.writer.acquire(60.0) is None
     for leads in (False, True):
         await context.redis.persist(named)
         await context.redis.persist(nameless)
         await context.redis.set(context.keys.epoch, context.writer.token if leads else "9:another")
-        await homes._sweep(HOME)
+        await extra_slots._sweep(HOME)
         left_ms = await context.redis.pttl(nameless)
         assert (0 < left_ms <= 1000 * ORPHAN_S) if leads else left_ms == -1
         assert await context.redis.pttl(named) == -1

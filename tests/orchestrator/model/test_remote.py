@@ -163,7 +163,7 @@ async def test_nobody_is_waited_for_once_all_have_said_that_they_cannot(monkeypa
 
     monkeypatch.setattr(rosters, "SILENT_S", 0.01)
     roster = rosters.Roster(SimpleNamespace(writer=SimpleNamespace(epoch=1)))
-    monkeypatch.setattr(roster, "_heard", {"one": 0.0, "two": 0.0})
+    monkeypatch.setattr(roster, "_seen_at", {"one": 0.0, "two": 0.0})
     monkeypatch.setattr(roster, "_ask", refuse)
     async with asyncio.timeout(10):
         assert not await roster.ask_any(None)
@@ -255,7 +255,7 @@ def test_who_comes_gets_half_and_not_all():
     context = SimpleNamespace(spawn=lambda work, name: work.close())
     roster = Roster(context)
     roster.sizes = [1] * 24
-    roster._heard = {"one": 0.0, "other": 0.0}
+    roster._seen_at = {"one": 0.0, "other": 0.0}
     roster._places = dict.fromkeys(range(24), "one")
     for _ in range(24):
         roster._share_out()
@@ -273,7 +273,7 @@ async def test_a_merger_is_told_to_drop_only_contributions_that_it_still_buffers
         return 1.0, None, None
 
     told, offer = [], an_offer()
-    roster = SimpleNamespace(ask=ask, tell=lambda fragment, request: told.append(request), sizes=())
+    roster = SimpleNamespace(ask=ask, notify=lambda fragment, request: told.append(request), sizes=())
     model = GlobalModel(make_spec("shared"), None, LAYOUT, [None, None], prepared={7: None}, roster=roster)
     await model.fetch(offer)
     model.local.buffered["b", b"2-0"] = Verified(offer, np.ones(1))
@@ -510,7 +510,7 @@ def roster():
 
 def test_a_merger_of_another_release_gets_nothing_and_nor_does_who_is_none(roster, caplog):
     for said in (heard("one"), *2 * [heard("old", release="0.0.1")], {b"m": b"\xc1"}, {b"x": b""}):
-        roster._hear(said, 0.0)
+        roster._receive(said, 0.0)
     assert roster.names == ["one"]
     stranger = f"ignoring a malformed merger message on {Keys('run').mergers}"
     refused = f"ignoring merger old: it runs release 0.0.1, and this synchronizer runs {VERSION}"
@@ -519,13 +519,13 @@ def test_a_merger_of_another_release_gets_nothing_and_nor_does_who_is_none(roste
 
 async def test_an_answer_is_theirs_and_so_is_what_was_wrong(roster, monkeypatch):
     async def send(name, number, request):
-        roster._hear(
+        roster._receive(
             heard(name, number, "gone", "BlobMissing") if request.fragment else heard(name, number, "done"), 0.0
         )
 
     monkeypatch.setattr(roster, "_send", send)
     assert await roster.ask(0, protocol.ReleaseRequest(0)) is None, "nobody merges for us"
-    roster._hear(heard("one"), 0.0)
+    roster._receive(heard("one"), 0.0)
     assert await roster.ask(0, protocol.ReleaseRequest(0)) == "done"
     with pytest.raises(BlobMissing, match="gone"):
         await roster.ask(0, protocol.ReleaseRequest(1))
@@ -542,18 +542,18 @@ async def test_a_call_that_was_lost_is_made_again_and_one_that_takes_long_is_not
         later = roster._waiting[number].since + rosters.SILENT_S + 1
         match len(asked):
             case 1:
-                roster._hear(heard(name, answer=[number]), later)
+                roster._receive(heard(name, answer=[number]), later)
                 assert not roster._waiting[number].answer.done(), "it is at work on that"
-                roster._hear(heard(name, answer=[]), later - 2)
+                roster._receive(heard(name, answer=[]), later - 2)
                 assert not roster._waiting[number].answer.done(), "it may not have read it yet"
-                roster._hear(heard(name, answer=[]), later)
+                roster._receive(heard(name, answer=[]), later)
             case 2:
-                roster._hear(heard("two"), later)
-                roster._hear(heard(name, -1), later)
+                roster._receive(heard("two"), later)
+                roster._receive(heard(name, -1), later)
             case 3:
-                roster._hear(heard(name, number, "done"), later)
+                roster._receive(heard(name, number, "done"), later)
 
     monkeypatch.setattr(roster, "_send", send)
-    roster._hear(heard("one"), 0.0)
+    roster._receive(heard("one"), 0.0)
     assert await roster.ask(0, protocol.ReleaseRequest(0)) == "done"
     assert asked == ["one", "one", "two"]

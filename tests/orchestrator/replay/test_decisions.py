@@ -19,7 +19,7 @@ from anabranch._util.recordings import AGAIN_S, SEGMENTS, read_frames, segments
 from anabranch.cli import app
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core import instructions as do
-from anabranch.orchestrator.core.port import Batch
+from anabranch.orchestrator.core.port import Decisions
 from anabranch.orchestrator.core.rounds import credit, outcomes
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.stored_state import pack_record
@@ -71,7 +71,7 @@ def test_the_same_events_give_the_same_decisions(tmp_path: Path) -> None:
     again = replay_decisions(
         [path],
         lambda path, so_far: progress.append((path, so_far.decisions)),
-        lambda core, what, now: watched.update([type(what).__name__ if isinstance(what, Batch) else "event"]),
+        lambda core, what, now: watched.update([type(what).__name__ if isinstance(what, Decisions) else "event"]),
     )
     frames = Counter(frame[0] for frame in read_frames(path))
     events, batches, decisions = frames[journal.EVENT], frames[journal.TAKEN], len(bench.log)
@@ -82,7 +82,7 @@ def test_the_same_events_give_the_same_decisions(tmp_path: Path) -> None:
     assert decisions > 30
     assert again.summary == f"identical: {decisions} decisions in {batches} batches over {events} events, 1 term"
     assert progress == [(path, decisions)]
-    assert watched == {"event": events, "Batch": batches}
+    assert watched == {"event": events, "Decisions": batches}
 
 
 def test_another_leader_begins_from_the_state_recorded_there(tmp_path: Path) -> None:

@@ -146,7 +146,7 @@ def test_it_is_measured_when_versions_are_adopted() -> None:
             incarnation=1, steps=1, step_s=0.1, adopted=list(adopted), held=[0, 0], processed=1, discarded=[0, 0],
             pending=[0, 0], read=1,
         )  # fmt: skip
-        metrics.heard(said, now)
+        metrics.receive(said, now)
 
     merged = {"kind": "merged", "quorum_s": 0.2, "waited_s": 0.0, "merge_s": 3.0, "verdicts": []}
     beat(7.0, 0, 0)
@@ -184,7 +184,7 @@ def test_heartbeats_of_members_are_remembered_for_some(monkeypatch: pytest.Monke
     metrics = Metrics()
 
     def adopts(incarnation: int, version: int, now: float) -> None:
-        metrics.heard(messages.Progress.model_construct(incarnation=incarnation, adopted=[version]), now)
+        metrics.receive(messages.Progress.model_construct(incarnation=incarnation, adopted=[version]), now)
 
     merged = {"kind": "merged", "quorum_s": 0.0, "waited_s": 0.0, "merge_s": 0.0, "verdicts": [], "fragment": 0}
     adopts(1, 0, 1.0)

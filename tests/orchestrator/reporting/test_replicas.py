@@ -6,7 +6,7 @@ from typing import Any
 
 from anabranch.commands.operate import status
 from anabranch.orchestrator.reporting.replicas import LATELY_S, Replicas
-from anabranch.orchestrator.web.answers import address, health, picture
+from anabranch.orchestrator.web.answers import address, current_status, health
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import RunUrl
 from tests.conftest import ServerFactory
@@ -62,7 +62,7 @@ async def test_page_status_and_health_say_it(server_factory: ServerFactory, run_
         said = run.synchronizer.replicas.trouble
         assert said is not None
         here = said.at(address(run.synchronizer))
-        assert here.plain() in picture(run.synchronizer)["findings"]
+        assert here.plain() in current_status(run.synchronizer)["findings"]
         assert here.sentence in health(run.synchronizer)["findings"]
 
         async def stored() -> bool:

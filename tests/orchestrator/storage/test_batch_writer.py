@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from anabranch.orchestrator.core import instructions as do
-from anabranch.orchestrator.core.port import Batch, Core
+from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.stored_state import image
 from anabranch.orchestrator.model.global_model import GlobalModel
@@ -51,7 +51,7 @@ def describe(
     batch_writer = BatchWriter(
         KEYS, core, cast(GlobalModel, global_model), tape or Tape(None), RunRecord(core.state.spec, None)
     )
-    return batch_writer.describe(Batch(1, instructions, True), now=0.0)[0]
+    return batch_writer.describe(Decisions(1, instructions, True), now=0.0)[0]
 
 
 def operations(transaction: Transaction) -> list[Write]:

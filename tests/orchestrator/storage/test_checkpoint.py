@@ -29,7 +29,7 @@ from anabranch.model import unflatten
 from anabranch.orchestrator.core.events import Event, Saved
 from anabranch.orchestrator.storage.checkpoint_schedule import NO_PLACE, CheckpointSchedule
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, Snapshot, complete_checkpoints, take_snapshot
-from anabranch.orchestrator.web.answers import picture
+from anabranch.orchestrator.web.answers import current_status
 from anabranch.queue.client.streams import send_command
 from anabranch.spec import parse_spec
 from anabranch.workers.member.synthetic import Pace
@@ -375,7 +375,7 @@ async def test_a_checkpoint_on_command_is_what_the_run_holds(run_url: str, run_n
         checkpoints = run.synchronizer.checkpoints
         assert checkpoints is not None
         await wait_until(lambda: checkpoints.latest, "its place is known")
-        assert picture(run.synchronizer)["checkpoint"] == checkpoints.latest == str(folder)
+        assert current_status(run.synchronizer)["checkpoint"] == checkpoints.latest == str(folder)
 
 
 async def test_whoever_goes_on_with_a_run_keeps_as_many_as_it_says(

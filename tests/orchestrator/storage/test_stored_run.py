@@ -33,7 +33,7 @@ async def test_a_run_that_is_not_there_is_begun(run_url: str, run_name: str) -> 
     stored = await stored_run.read_stored(redis, Keys(run_name), None, "aa", 0.0)
     state, record = stored.state, stored.record
     await redis.aclose()
-    assert not state.born
+    assert not state.initialized
     assert record.spec == RunSpec(name=run_name)
     assert record.layout is None
 

@@ -79,7 +79,7 @@ def test_pages_take_no_more_than_a_little_of_the_loops_time(takes_s, again_at, m
         made.append(leader)
         return {"phase": f"number {len(made)}"}
 
-    monkeypatch.setattr(answers, "picture", picture)
+    monkeypatch.setattr(answers, "current_status", picture)
     monkeypatch.setattr(page, "time", SimpleNamespace(perf_counter=lambda: now))
     frames = page._Frames("leader", None)
     asked = [frames.newest(at) for at in (100.0, 100.0 + 0.9 * again_at, 100.0 + 1.1 * again_at)]

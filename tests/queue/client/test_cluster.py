@@ -8,27 +8,29 @@ from redis.exceptions import AuthenticationError, BusyLoadingError
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from anabranch.errors import BlobMissing, UnsuitableServer
-from anabranch.queue.client.cluster import Slot, homes_over
+from anabranch.queue.client.cluster import Slot, spread_slots
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import Address, RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs
-from anabranch.queue.protocol.keys import Keys, home_of, payload_id
+from anabranch.queue.protocol.keys import Keys, blob_slot, payload_id
 
 
 @pytest.mark.parametrize("nodes", [2, 3, 4, 16])
 @pytest.mark.parametrize("run", ["run", "another-one"])
 def test_each_node_has_a_share(run: str, nodes: int) -> None:
-    homes = [0, *homes_over(run, nodes)]
-    assert sorted(key_slot(Keys(run).at(home).encode()) * nodes // 16384 for home in homes) == list(range(nodes))
+    extra_slots = [0, *spread_slots(run, nodes)]
+    assert sorted(key_slot(Keys(run).at(home).encode()) * nodes // 16384 for home in extra_slots) == list(
+        range(nodes)
+    )
 
 
 def test_without_a_cluster_there_is_one_place() -> None:
-    assert homes_over("run", 0) == homes_over("run", 1) == ()
+    assert spread_slots("run", 0) == spread_slots("run", 1) == ()
 
 
 def test_an_id_names_its_home() -> None:
     """One of a run that began without a cluster names none, and its keys are what they were."""
-    assert [home_of(payload_id(home)) for home in (0, 1, 4711)] == [0, 1, 4711]
+    assert [blob_slot(payload_id(home)) for home in (0, 1, 4711)] == [0, 1, 4711]
     old = "0123456789abcdef01234567"
     assert Keys("r").blob("w", old, 3) == f"anabranch:{{r/0}}:blob:w:{old}:3"
     assert Keys("r").blob("w", f"{old}1f", 3) == f"anabranch:{{r/001f}}:blob:w:{old}1f:3"

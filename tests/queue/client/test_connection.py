@@ -17,7 +17,7 @@ from redis.exceptions import NoPermissionError
 
 from anabranch.errors import ServerChanged, ServerError, ServerUnreachable, UnsuitableServer
 from anabranch.queue.client import connection as module
-from anabranch.queue.client.connection import Limit, ServerLife, connect, value_limit
+from anabranch.queue.client.connection import Limit, ServerInstance, connect, value_limit
 from anabranch.queue.client.preflight import check_server, judge_server
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.member.synthetic import Pace
@@ -192,7 +192,7 @@ class Awaited:
         setattr(self.line, name, value)
 
 
-async def greeted(life: ServerLife, line: Line, *, plainly: bool) -> list[Any]:
+async def greeted(life: ServerInstance, line: Line, *, plainly: bool) -> list[Any]:
     if plainly:
         life.greet_plainly(line)
     else:
@@ -202,7 +202,7 @@ async def greeted(life: ServerLife, line: Line, *, plainly: bool) -> list[Any]:
 
 @pytest.mark.parametrize("plainly", [True, False])
 async def test_a_connection_is_bound_to_one_life_of_its_server(plainly: bool) -> None:
-    life, info = ServerLife(), b"# Server\r\nrun_id:%s\r\nprocess_id:7\r\n"
+    life, info = ServerInstance(), b"# Server\r\nrun_id:%s\r\nprocess_id:7\r\n"
     for _ in range(2):
         assert await greeted(life, Line(info % b"ab12"), plainly=plainly) == ["anabranch", "INFO server"]
     assert life.run_id == "ab12"
@@ -210,7 +210,7 @@ async def test_a_connection_is_bound_to_one_life_of_its_server(plainly: bool) ->
     with pytest.raises(RedisConnectionError if plainly else ServerChanged):
         await greeted(life, other, plainly=plainly)
     assert other.done[-1] == "closed"
-    silent = ServerLife()
+    silent = ServerInstance()
     for _ in range(2):
         await greeted(silent, Line(NoPermissionError("no")), plainly=plainly)
     assert silent.run_id is None

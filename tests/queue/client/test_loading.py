@@ -50,8 +50,8 @@ def slow_server(data: Path, monkeypatch: pytest.MonkeyPatch, *, loads_s: float) 
     plain = EmbeddedServer._config
     delay = f"key-load-delay {round(loads_s / KEYS * 1e6)}\n"
     monkeypatch.setattr(EmbeddedServer, "_config", lambda self, directory: plain(self, directory) + delay)
-    monkeypatch.setattr(embedded, "SAID_AFTER_S", 0.0)
-    monkeypatch.setattr(embedded, "SAID_AGAIN_S", 0.0)
+    monkeypatch.setattr(embedded, "REPORT_AFTER_S", 0.0)
+    monkeypatch.setattr(embedded, "REPORT_AGAIN_S", 0.0)
     return EmbeddedServer(ServerOptions(data))
 
 
@@ -107,7 +107,7 @@ async def test_whoever_joins_waits_until_it_has_loaded(
     run_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    monkeypatch.setattr(fitness, "SAID_AGAIN_S", 0.0)
+    monkeypatch.setattr(fitness, "REPORT_AGAIN_S", 0.0)
     url = RunUrl.parse(run_url)
     redis = connect(url, name="test")
     well = await redis.info()
@@ -124,9 +124,9 @@ async def test_whoever_joins_waits_until_it_has_loaded(
 
 
 async def test_one_that_never_answers_is_given_up_in_time(run_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fitness, "SAID_AFTER_S", 0.0)
+    monkeypatch.setattr(fitness, "REPORT_AFTER_S", 0.0)
     monkeypatch.setattr(fitness, "CONNECT_S", 0.01)
-    monkeypatch.setattr(fitness, "SAID_AGAIN_S", 3600.0)
+    monkeypatch.setattr(fitness, "REPORT_AGAIN_S", 3600.0)
     url = RunUrl.parse(run_url)
     redis = connect(url, name="test")
     monkeypatch.setattr(redis, "info", asyncio.Event().wait)
@@ -160,7 +160,7 @@ async def test_a_server_that_says_nothing(
 ) -> None:
     """It loads commands of many megabytes from a slow disk."""
     caplog.set_level(logging.INFO)
-    monkeypatch.setattr(fitness, "SAID_AFTER_S", 0.05)
+    monkeypatch.setattr(fitness, "REPORT_AFTER_S", 0.05)
     server = server_factory()
     url = RunUrl.parse(f"{server.url}?run=any")
     redis = connect(url, name="test")
@@ -187,7 +187,7 @@ async def test_a_synchronizer_that_waits_for_its_server_can_be_ended(
     server_factory: ServerFactory, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    monkeypatch.setattr(fitness, "SAID_AFTER_S", 0.05)
+    monkeypatch.setattr(fitness, "REPORT_AFTER_S", 0.05)
     server = server_factory()
     synchronizer = Synchronizer(RunUrl.parse(f"{server.url}?run=any"))
     os.kill(server.pid, signal.SIGSTOP)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from anabranch.queue.client.runs import _names, heard_lately, held_by_members, holdings, lasting, unlink
+from anabranch.queue.client.runs import _names, held_by_members, holdings, lasting, recently_active, unlink
 from anabranch.queue.protocol.keys import SYNCHRONIZER, Keys
 
 
@@ -57,7 +57,7 @@ async def test_who_was_heard_a_moment_ago(redis: Redis, run_name: str) -> None:
         await redis.xadd(keys.progress(name), {"m": b"x"}, id=f"{(seconds - 1000) * 1000}-0")
         await redis.xadd(keys.progress(name), {"m": b"x"}, id=f"{(seconds - ago_s) * 1000}-0")
     await redis.set(keys.progress("odd"), b"no stream")
-    assert await heard_lately(redis, keys, 130.0) == ["lately", "now"]
+    assert await recently_active(redis, keys, 130.0) == ["lately", "now"]
 
 
 async def test_what_each_run_holds(redis: Redis, run_name: str) -> None:

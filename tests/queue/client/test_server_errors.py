@@ -20,7 +20,7 @@ from anabranch.commands.operate import command
 from anabranch.commands.operate import status as read_status
 from anabranch.errors import AnabranchError, CommandRefused, ServerUnreachable
 from anabranch.orchestrator.synchronizer import Synchronizer
-from anabranch.queue.client.connection import ServerLife, at_once, connect, plainly
+from anabranch.queue.client.connection import ServerInstance, at_once, connect, plainly
 from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.server_errors import PERMISSIONS, code_of, is_passing, named, out_of_reach, refused, words
 from anabranch.queue.client.url import RunUrl
@@ -428,7 +428,7 @@ async def test_a_run_works_without_info_config_and_scan(server_factory: ServerFa
 async def test_a_user_who_may_not_name_connections_or_ask_is_served(server_factory: ServerFactory, rule: str) -> None:
     server = server_factory()
     url = await limited(server, "x", "~*", "&*", "+@all", *rule.split())
-    redis = connect(RunUrl.parse(url), name="test", life=ServerLife())
+    redis = connect(RunUrl.parse(url), name="test", instance=ServerInstance())
     try:
         await redis.set("a", b"1")
         assert await redis.get("a") == b"1"

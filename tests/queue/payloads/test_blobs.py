@@ -278,10 +278,10 @@ async def _lives_longer(redis: Redis, key: str | bytes) -> bool:
 def test_payloads_are_spread_by_their_size_and_small_ones_lie_with_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     nobody: Any = None
     blobs, size = RedisBlobs(nobody, Keys("run")), module.INLINE_BYTES + 1
-    assert blobs._next_home(size) == 0, "there is no cluster"
-    monkeypatch.setattr(module, "homes_of", lambda redis: (3, 5))
-    assert {blobs._next_home(module.INLINE_BYTES) for _ in range(5)} == {0}
-    assert sorted(blobs._next_home(size) for _ in range(3)) == [0, 3, 5]
-    large = blobs._next_home(3 * size)
-    others = Counter(blobs._next_home(size) for _ in range(6))
+    assert blobs._next_slot(size) == 0, "there is no cluster"
+    monkeypatch.setattr(module, "extra_slots_of", lambda redis: (3, 5))
+    assert {blobs._next_slot(module.INLINE_BYTES) for _ in range(5)} == {0}
+    assert sorted(blobs._next_slot(size) for _ in range(3)) == [0, 3, 5]
+    large = blobs._next_slot(3 * size)
+    others = Counter(blobs._next_slot(size) for _ in range(6))
     assert others == dict.fromkeys({0, 3, 5} - {large}, 3), "until all have as much"

@@ -24,7 +24,7 @@ from redis.asyncio import Redis
 
 from anabranch.errors import BlobCorrupt, BlobMissing, CommandRefused, ServerUnreachable
 from anabranch.queue.client import connection
-from anabranch.queue.client.connection import ServerLife, at_home, connect, wires_of
+from anabranch.queue.client.connection import ServerInstance, at_slot, connect, wires_of
 from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.scripts import chunk_keys
 from anabranch.queue.client.url import RunUrl
@@ -53,8 +53,8 @@ def payload() -> memoryview:
 
 
 @asynccontextmanager
-async def client(url: str, life: ServerLife | None = None) -> AsyncIterator[Redis]:
-    redis = connect(RunUrl.parse(url), name="test", retries=0, life=life)
+async def client(url: str, instance: ServerInstance | None = None) -> AsyncIterator[Redis]:
+    redis = connect(RunUrl.parse(url), name="test", retries=0, instance=instance)
     yield redis
     await redis.aclose()
 
@@ -137,7 +137,7 @@ async def test_a_closed_connection_is_made_anew(redis: Redis, keys: Keys, payloa
 
 async def test_another_life_of_the_server_gets_nothing(server_factory: ServerFactory) -> None:
     server, part = server_factory(), memoryview(bytes(CHUNK))
-    async with client(f"{server.url}?run=x", ServerLife()) as redis:
+    async with client(f"{server.url}?run=x", ServerInstance()) as redis:
         assert await by_wire(redis, wire.store("a", part, 60_000))
         server.kill()
         server.start()
@@ -246,7 +246,7 @@ async def test_payloads_for_other_nodes_share_the_line(
     monkeypatch.setattr(wire, "time", SimpleNamespace(monotonic=lambda: 100.0, sleep=waited.append))
     async with client(f"{run_url}&max_upload=800kbit") as redis:
         for home in (0, 3):
-            assert await by_wire(at_home(redis, home), wire.store(keys.blob("w", "ab", 0), payload, 60_000))
+            assert await by_wire(at_slot(redis, home), wire.store(keys.blob("w", "ab", 0), payload, 60_000))
     assert max(waited) == pytest.approx(2 * SIZE / 100_000, rel=0.01), "the second begins after the first"
 
 
@@ -300,7 +300,7 @@ class Told:
     def send(self, *parts: memoryview) -> None:
         self.sent += b"".join(parts)
 
-    def says_ok(self) -> bool:
+    def replied_ok(self) -> bool:
         return self.read(5) == b"+OK\r\n"
 
     def read(self, size: int) -> bytes:

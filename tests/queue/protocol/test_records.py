@@ -172,7 +172,7 @@ async def test_the_tape_is_read_from_either_end_page_by_page(redis: Redis, run_n
 @pytest.mark.parametrize("lacking", ["phase", "members", "departed"])
 def test_a_picture_that_lacks_something_is_none(lacking: str) -> None:
     whole: dict[str, Any] = {"phase": "", "members": [], "departed": []}
-    assert records.read_picture(pack(whole)) == whole
+    assert records.read_status(pack(whole)) == whole
     del whole[lacking]
     with pytest.raises(MalformedMessage, match="the leader stores another within a second"):
-        records.read_picture(pack(whole))
+        records.read_status(pack(whole))

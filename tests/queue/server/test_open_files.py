@@ -23,7 +23,7 @@ async def test_the_soft_limit_is_raised_and_a_shortage_is_named(tmp_path, monkey
     (tmp_path / "token").write_text("token")
     front = Gateway(tmp_path, (LOOPBACK, 0), 0, []) if gateway else Front(tmp_path, LOOPBACK, [(None, 0)])
     told = []
-    front.tell = told.append
+    front.on_error = told.append
     async with front.running():
         assert resource.prlimit(front.pid, resource.RLIMIT_NOFILE) == (200, 200)
         resource.prlimit(front.pid, resource.RLIMIT_NOFILE, (16, 200))

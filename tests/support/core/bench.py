@@ -175,7 +175,7 @@ class Bench:
     def begin(self, work: do.Instruction) -> None:
         pass
 
-    def hear(self, number: int, message: msg.Message, reason: str) -> None:
+    def receive(self, number: int, message: msg.Message, reason: str) -> None:
         pass
 
     def store(self, instruction: do.Instruction) -> None:
@@ -301,7 +301,7 @@ class Bench:
     def commit(self, order: do.Merge) -> list[do.Instruction]:
         """The merge is computed, its commit stored."""
         new = digest(order.fragment, order.base + 1)
-        return self.send(ev.Merged(order.round, claim("_", new)))
+        return self.send(ev.MergeFinished(order.round, claim("_", new)))
 
     def merge(self, order: do.Merge) -> list[do.Instruction]:
         """The same, and every member adopts the new version."""

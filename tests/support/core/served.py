@@ -30,9 +30,9 @@ class _Listening(World):
         self.heard: list[tuple[float, messages.Message]] = []
         super().__post_init__()
 
-    def hear(self, number: int, message: messages.Message, reason: str) -> None:
+    def receive(self, number: int, message: messages.Message, reason: str) -> None:
         self.heard.append((self.now, message))
-        super().hear(number, message, reason)
+        super().receive(number, message, reason)
 
 
 @dataclass

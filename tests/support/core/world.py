@@ -122,9 +122,11 @@ class World:
             case do.Merge(round=number, fragment=fragment, base=base):
                 failed = self.random.random() < 0.05
                 merged = None if failed else claim("_", digest(fragment, base + 1))
-                self._later(self.random.randrange(SLOWEST_MERGE), ev.Merged(number, merged, "nothing to merge"))
+                self._later(
+                    self.random.randrange(SLOWEST_MERGE), ev.MergeFinished(number, merged, "nothing to merge")
+                )
 
-    def hear(self, number: int, message: msg.Message, reason: str) -> None:
+    def receive(self, number: int, message: msg.Message, reason: str) -> None:
         self.broadcast.append((number, message))
 
     def store(self, instruction: do.Instruction) -> None:
@@ -449,7 +451,7 @@ class World:
         for call in calls:
             if life.books.version(call.fragment) > call.base:
                 continue
-            if life.books.has_parcels(call.fragment):
+            if life.books.has_pushes(call.fragment):
                 self._decline(life, call)
                 continue
             if life.books.holds(call.fragment) and life.books.version(call.fragment) == call.base:
@@ -469,10 +471,10 @@ class World:
 
     def _send_parcel(self, life: Life, fragment: int) -> None:
         if life.books.unsent(fragment):
-            work = life.books.take_parcel(fragment)
+            work = life.books.take_push(fragment)
             said = self._contribution(life, fragment, work.base, 0, work.tokens)
             self._send(
-                life, said.model_copy(update={"steps": work.steps, "figures": work.figures, "parcel": work.parcel})
+                life, said.model_copy(update={"steps": work.steps, "figures": work.figures, "parcel": work.push})
             )
 
     def _send(self, life: Life, said: msg.Contribution) -> None:

@@ -125,7 +125,7 @@ def _follow(client: Client, script: Script) -> None:
         await post(message, schema)
 
     def hears_as_scripted(life: Incarnation) -> None:
-        hear = life._hear_call
+        receive = life._on_call
 
         def hear_as_scripted(call: messages.Call) -> None:
             everybody = len(call.called) == len(script.names)
@@ -133,9 +133,9 @@ def _follow(client: Client, script: Script) -> None:
                 reason = "the script says no more" if everybody else "not everybody is called"
                 life.outbox.submit(DeclinedCall(call, reason))
             else:
-                hear(call)
+                receive(call)
 
-        life._hear_call = hear_as_scripted
+        life._on_call = hear_as_scripted
 
     change_line(client, "post", post_as_scripted)
     each_life(client, hears_as_scripted)
@@ -343,7 +343,7 @@ async def adopted_by_all(workers: dict[str, SyntheticWorker], version: int) -> N
     """Wait until every worker holds this version of every fragment, and so knows every outcome before it."""
 
     def adopted() -> bool:
-        lives = [worker.client.life for worker in workers.values()]
+        lives = [worker.client.current for worker in workers.values()]
         return all(
             life is not None and all(life.ledger.version(p) >= version for p in range(FRAGMENTS)) for life in lives
         )

@@ -89,7 +89,7 @@ def history(worker):
         worker.publish(decoded=case == "decoded")
         worker.boundary()
         worker.see([*worker.model.state_dict().values(), worker.master])
-    assert worker.learner.spoilt
+    assert worker.learner.non_finite
     assert np.isfinite(worker.store.initial(0)).all()
     return worker.seen
 

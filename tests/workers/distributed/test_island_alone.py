@@ -30,7 +30,7 @@ class Told:
         others = self.others.pop(0) if self.others else [0.0] * len(values)
         return [mine + theirs for mine, theirs in zip(values, others, strict=True)]
 
-    def tell(self, value):
+    def broadcast_object(self, value):
         return value if self.rank == 0 else self.says.pop(0)
 
     def broadcast(self, tensor, first, group):

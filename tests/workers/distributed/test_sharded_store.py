@@ -21,5 +21,5 @@ def test_who_was_interrupted_while_it_waited_does_not_wait_any_more(monkeypatch:
         with pytest.raises(KeyboardInterrupt), turn:
             pass
     assert turn._waiting == 0
-    with turn.heard(), turn:
+    with turn.listening(), turn:
         pass

@@ -12,11 +12,11 @@ class Clock:
     now = 100.0
 
 
-def hear(forecast: CallForecast, clock: Clock, *calls: tuple[float, int, int]) -> None:
+def receive(forecast: CallForecast, clock: Clock, *calls: tuple[float, int, int]) -> None:
     """When, round, fragment."""
     for at, number, fragment in calls:
         clock.now = at
-        forecast.hear(Call(round=number, fragment=fragment, timeline="", base=0, called=[]))
+        forecast.receive(Call(round=number, fragment=fragment, timeline="", base=0, called=[]))
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def clock() -> Clock:
 def forecast(clock: Clock) -> CallForecast:
     """A call every two seconds, for one fragment of four after the other."""
     made = CallForecast(lambda: clock.now)
-    hear(made, clock, (100.0, 1, 0), (102.0, 2, 1), (104.0, 3, 2))
+    receive(made, clock, (100.0, 1, 0), (102.0, 2, 1), (104.0, 3, 2))
     return made
 
 
@@ -42,12 +42,12 @@ def test_those_are_due_that_a_long_step_would_miss(forecast: CallForecast, step_
 def test_nothing_is_foreseen_before_two_calls(clock: Clock) -> None:
     forecast = CallForecast(lambda: clock.now)
     assert forecast.due(60.0, 4) == []
-    hear(forecast, clock, (100.0, 1, 0))
+    receive(forecast, clock, (100.0, 1, 0))
     assert forecast.due(60.0, 4) == []
 
 
 def test_a_call_that_comes_again_tells_nothing(forecast: CallForecast, clock: Clock) -> None:
-    hear(forecast, clock, (105.0, 3, 0), (105.0, 2, 0))
+    receive(forecast, clock, (105.0, 3, 0), (105.0, 2, 0))
     clock.now = 104.0
     assert forecast.due(1.5, 4) == [3]
 
@@ -58,6 +58,6 @@ def test_while_no_call_comes_only_so_many_are_due_as_a_step_can_miss(forecast: C
 
 
 def test_the_time_between_calls_follows_slowly(forecast: CallForecast, clock: Clock) -> None:
-    hear(forecast, clock, (112.0, 4, 3))  # 8 s: expected every 3.5 s from now on
+    receive(forecast, clock, (112.0, 4, 3))  # 8 s: expected every 3.5 s from now on
     assert forecast.due(1.7, 4) == []
     assert forecast.due(2.7, 4) == [0]

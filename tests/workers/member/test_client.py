@@ -20,8 +20,8 @@ import pytest
 from anabranch.errors import LayoutMismatch, MemberRefused, ServerUnreachable, UnsuitableServer
 from anabranch.merge.fragments import Layout
 from anabranch.model import Float32, layout_for
-from anabranch.orchestrator.web.answers import picture
-from anabranch.queue.client.connection import homes_of
+from anabranch.orchestrator.web.answers import current_status
+from anabranch.queue.client.connection import extra_slots_of
 from anabranch.queue.client.streams import Entry, StreamReader, send_command
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs
@@ -105,7 +105,7 @@ async def test_a_joiner_adopts_the_global_model_before_it_trains(run_url: str, r
 async def test_it_waits_until_a_synchronizer_has_started_the_run(
     run_url: str, run_name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("anabranch.workers.member.log_lines.SAID_AFTER_S", 0.05)
+    monkeypatch.setattr("anabranch.workers.member.log_lines.REPORT_AFTER_S", 0.05)
     caplog.set_level(logging.INFO, logger="anabranch")
     worker = SyntheticWorker(RunUrl.parse(run_url), "early", QUICK)
     task = asyncio.create_task(worker.run(), name="early")
@@ -368,7 +368,7 @@ async def test_a_joiner_waits_for_a_version_that_is_not_there(run_url: str, run_
         data = await blobs.get(theta, 10**6)
         await blobs.delete(theta)
         late = run.add("late", QUICK)
-        await wait_until(lambda: late.client.life is not None and adopted(late)[1] >= 0, "the other one is there")
+        await wait_until(lambda: late.client.current is not None and adopted(late)[1] >= 0, "the other one is there")
         assert not late.ready.is_set()
         await blobs.put_again(theta, data, 60.0)
         await wait_until(late.ready.is_set, "it has both")
@@ -430,7 +430,9 @@ async def test_closed_while_it_lives_it_joins_anew(run_url: str, run_name: str) 
         frozen.client._heartbeats.report = report
         await wait_until(lambda: frozen.client.incarnation > first, "it has a new incarnation")
         assert life.number == first
-        assert all(task.done() for task in (life._sending, *life._aside)), "nothing works for the old one any more"
+        assert all(task.done() for task in (life._sending, *life._background)), (
+            "nothing works for the old one any more"
+        )
         assert life_of(frozen.client).nonce != life.nonce
         await wait_until(
             lambda: member_of(run, "frozen") and member_of(run, "frozen").last_round, "it takes part again"
@@ -508,7 +510,7 @@ async def test_heartbeats_say_how_much_memory_the_process_has(run_url: str, run_
     async with bench(run_url, make_spec(run_name)) as run:
         run.add("only", QUICK)
         await run.reach(1)
-        [shown] = picture(run.synchronizer)["members"]
+        [shown] = current_status(run.synchronizer)["members"]
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024  # kilobytes on Linux
         assert peak / 10 < shown["memory_bytes"] <= peak * 1.01
 
@@ -537,7 +539,7 @@ async def test_a_farewell_has_its_own_time_and_keeps_nobody_from_leaving(
             raise error
 
     life: Any = SimpleNamespace(finish=note, post=post, ledger=Ledger(0), farewell=lambda reason: f"bye: {reason}")
-    client.life, client._heartbeats.report = life, partial(note, "report")
+    client.current, client._heartbeats.report = life, partial(note, "report")
     client.joined.set()
     await client.leave("enough", 10.0)
     assert did == [7.0, "report", "bye: enough"]
@@ -628,13 +630,13 @@ async def test_a_run_that_was_put_back_may_keep_its_payloads_elsewhere(run_url: 
         await run.settle()
         record, life = await read_run(run.redis, run.keys), life_of(member.client)
         assert record is not None
-        await run.redis.set(run.keys.spec, replace(record, homes=(5,)).pack())
+        await run.redis.set(run.keys.spec, replace(record, extra_slots=(5,)).pack())
         snapshot = await life._snapshot()
         assert snapshot is not None
         life._timeline = "the one before"
-        assert homes_of(life._connection.redis) == ()
+        assert extra_slots_of(life._connection.redis) == ()
         await life._take_state(snapshot)
-        assert homes_of(life._connection.redis) == (5,)
+        assert extra_slots_of(life._connection.redis) == (5,)
 
 
 async def test_who_sends_version_0_does_not_hold_up_the_end_of_its_process(run_url: str) -> None:

@@ -175,7 +175,7 @@ async def test_what_is_said_to_us_acts(bench, monkeypatch):
     process.on_change = lambda: heard.append("changed")
     monkeypatch.setattr(life, "_catch_up", catch_up)
     monkeypatch.setattr(life, "_settle", lambda verdicts: heard.append(verdicts))
-    monkeypatch.setattr(life.warm_start, "heard", heard.append)
+    monkeypatch.setattr(life.warm_start, "receive", heard.append)
     monkeypatch.setattr(process.range_requests, "answered", heard.append)
     bench.wanted.clear()
     merged = messages.Merged(

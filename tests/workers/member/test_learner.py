@@ -51,10 +51,10 @@ class Bench:
             theta -= np.float32(by)
         self.ledger.step(tokens)
 
-    def hear(self, after_s: float, call: Call) -> Outgoing | None:
+    def receive(self, after_s: float, call: Call) -> Outgoing | None:
         """A call for us arrives `after_s` later."""
         self.now += after_s
-        self.learner.heard(call)
+        self.learner.receive(call)
         return self.learner.call(call)
 
 
@@ -204,13 +204,13 @@ def test_what_was_merged_is_not_sent_again_on_the_same_base(bench, copied):
         bench.train()
     else:
         bench.train()
-    answer = bench.hear(1.0, call())
+    answer = bench.receive(1.0, call())
     bench.boundary(step_s=3.0)
     assert (answer is not None, len(bench.sent)) == (copied, not copied)
     settle(bench, 10, applied=True)
     bench.train()
     for number in (2, 3):
-        assert bench.hear(1.0, call(number=number)) is None
+        assert bench.receive(1.0, call(number=number)) is None
         bench.boundary(step_s=3.0)
     assert len(bench.sent) == (not copied)
 
@@ -222,22 +222,22 @@ def test_what_waited_under_an_earlier_timeline_is_forgotten(bench: Bench) -> Non
     bench.train()
     bench.learner.call(call())
     bench.offer(1)
-    bench.learner.go_on_under("2-x")
+    bench.learner.switch_timeline("2-x")
     assert bench.boundary() == [], "the version belongs to what was lost"
     assert bench.sent == [], "and so does the call"
 
 
 def test_under_the_same_timeline_nothing_is_forgotten(bench: Bench) -> None:
-    bench.learner.go_on_under("2-x")
+    bench.learner.switch_timeline("2-x")
     bench.train()
     bench.learner.call(call())
-    bench.learner.go_on_under("2-x")
+    bench.learner.switch_timeline("2-x")
     bench.boundary()
     assert len(bench.sent) == 1
 
 
 def test_a_version_of_an_earlier_timeline_comes_too_late(bench: Bench) -> None:
-    bench.learner.go_on_under("2-x")
+    bench.learner.switch_timeline("2-x")
     bench.offer(1)  # its download took long
     assert bench.boundary() == []
     assert bench.ledger.version(0) == 0
@@ -245,8 +245,8 @@ def test_a_version_of_an_earlier_timeline_comes_too_late(bench: Bench) -> None:
 
 def test_copies_answer_no_call_of_a_later_timeline(bench: Bench) -> None:
     slow(bench)
-    bench.learner.go_on_under("2-x")
-    assert bench.hear(1.0, call(number=9)) is None
+    bench.learner.switch_timeline("2-x")
+    assert bench.receive(1.0, call(number=9)) is None
 
 
 @pytest.mark.parametrize("adoption", ["blend", "rebase"])
@@ -272,7 +272,7 @@ def slow(bench: Bench) -> None:
     """Calls come every second, a step takes three: at the boundary all fragments fall due before the next."""
     for number in range(4):
         bench.now += 1.0
-        bench.learner.heard(call(base=9, fragment=number % 2, number=number + 1))
+        bench.learner.receive(call(base=9, fragment=number % 2, number=number + 1))
     bench.train(by=0.25)
     bench.boundary(step_s=3.0)
 
@@ -280,7 +280,7 @@ def slow(bench: Bench) -> None:
 def test_a_slow_worker_answers_at_once_from_a_copy(bench: Bench) -> None:
     slow(bench)
     bench.train(by=0.25)  # the next step is under way
-    answer = bench.hear(1.0, call())
+    answer = bench.receive(1.0, call())
     assert answer is not None
     np.testing.assert_array_equal(values(answer), np.full(3, 0.25, np.float32))
     assert answer.snapshot.tokens == 10, "what trained after the copy is not claimed"
@@ -292,22 +292,22 @@ def test_that_others_are_called_later_for_a_round_says_nothing_about_the_time_be
     slow(bench)
     for _ in range(20):
         bench.now += 0.01
-        bench.learner.heard(call(base=9, fragment=1, number=4))
+        bench.learner.receive(call(base=9, fragment=1, number=4))
     bench.boundary(step_s=0.25)
-    assert bench.hear(0.01, call(number=5)) is None, "a step that is short beside a second needs no copy"
+    assert bench.receive(0.01, call(number=5)) is None, "a step that is short beside a second needs no copy"
 
 
 def test_a_copy_answers_one_call_only(bench: Bench) -> None:
     slow(bench)
-    assert bench.hear(1.0, call()) is not None
-    assert bench.hear(1.0, call(number=2)) is None
+    assert bench.receive(1.0, call()) is not None
+    assert bench.receive(1.0, call(number=2)) is None
     bench.boundary()
     assert len(bench.sent) == 1
 
 
 def test_a_copy_of_another_base_is_not_sent(bench: Bench) -> None:
     slow(bench)
-    assert bench.hear(1.0, call(base=1)) is None
+    assert bench.receive(1.0, call(base=1)) is None
     bench.boundary()
     assert isinstance(bench.sent[0], DeclinedCall)
 
@@ -315,7 +315,7 @@ def test_a_copy_of_another_base_is_not_sent(bench: Bench) -> None:
 def test_copies_do_not_outlive_the_next_boundary(bench: Bench) -> None:
     slow(bench)
     bench.boundary(step_s=0.0)
-    assert bench.hear(1.0, call()) is None
+    assert bench.receive(1.0, call()) is None
 
 
 def test_after_a_pause_no_more_is_copied_than_is_called_for_within_a_step() -> None:
@@ -325,7 +325,7 @@ def test_after_a_pause_no_more_is_copied_than_is_called_for_within_a_step() -> N
     bench.boundary()
     for number in range(4):
         bench.now += 1.0
-        bench.learner.heard(call(base=9, fragment=number, number=number + 1))
+        bench.learner.receive(call(base=9, fragment=number, number=number + 1))
     bench.now += 100.0
     bench.train()
     bench.boundary(step_s=0.75)
@@ -336,17 +336,17 @@ def test_after_a_pause_no_more_is_copied_than_is_called_for_within_a_step() -> N
 def test_a_quick_worker_takes_no_copies(bench: Bench) -> None:
     for number in range(4):
         bench.now += 1.0
-        bench.learner.heard(call(base=9, fragment=number % 2, number=number + 1))
+        bench.learner.receive(call(base=9, fragment=number % 2, number=number + 1))
     bench.train()
     bench.boundary(step_s=0.5)
-    assert bench.hear(1.0, call()) is None
+    assert bench.receive(1.0, call()) is None
 
 
 def test_where_nothing_was_trained_there_is_nothing_to_copy(bench: Bench) -> None:
     slow(bench)
     bench.offer(1)
     bench.boundary(step_s=3.0)
-    assert bench.hear(1.0, call(base=1)) is None
+    assert bench.receive(1.0, call(base=1)) is None
     bench.boundary()
     assert isinstance(bench.sent[0], DeclinedCall)
 
@@ -360,12 +360,12 @@ def test_all_that_belongs_to_work_goes_along_and_buffers_are_not_rounded(way: st
     bench = Bench("int4", "rebase", layout)
     bench.offer(3)
     bench.boundary()
-    bench.learner.go_on_under("2-x")
+    bench.learner.switch_timeline("2-x")
     bench.learner.distant = way == "a parcel"
     if way == "an answer from a copy":
         for number in range(1, 4):
             bench.now += 1.0
-            bench.learner.heard(call(base=9, number=number))
+            bench.learner.receive(call(base=9, number=number))
     bench.train(by=0.3)
     delta = bench.store.delta(0)
     if way == "an answer":
@@ -576,7 +576,7 @@ def test_of_one_base_a_few_parcels_are_kept_however_often_its_rounds_fail() -> N
     parcels = []
     for number in range(1, 9):
         bench.train()
-        bench.hear(1.0, call(number=number))
+        bench.receive(1.0, call(number=number))
         bench.boundary()
         sent = bench.sent[-1]
         assert isinstance(sent, Outgoing)
@@ -668,7 +668,7 @@ def diverged(adoption: str = "overwrite") -> Bench:
     bench.train()
     for theta in bench.store.theta:
         theta[1] = np.nan
-    bench.hear(1.0, call())
+    bench.receive(1.0, call())
     bench.boundary()
     settle(bench, 10, applied=False)
     return bench
@@ -683,9 +683,9 @@ def test_where_one_fragment_was_refused_the_others_go_back_to_their_bases_if_the
     bench.offer(1, value=2.0)
     assert bench.boundary() == [0, 1], "both have other parameters now"
     assert [theta.tolist() for theta in bench.store.theta] == [[2.0] * 3, [1.0] * 3]
-    assert bench.learner.spoilt, "the optimizer's averages may not be finite either"
+    assert bench.learner.non_finite, "the optimizer's averages may not be finite either"
     bench.train()
-    bench.hear(1.0, call(fragment=1, number=2))
+    bench.receive(1.0, call(fragment=1, number=2))
     bench.boundary()
     np.testing.assert_array_equal(values(bench.sent[-1]), np.full(3, 0.25, np.float32))
     assert bench.ledger.report()["discarded"] == [0, 10], "of the first fragment it was rejected"
@@ -696,7 +696,7 @@ def test_training_that_diverged_after_it_was_merged_is_over_with_the_next_versio
     """Nobody has to refuse anything first."""
     bench = begun(adoption)
     bench.train()
-    bench.hear(1.0, call())
+    bench.receive(1.0, call())
     bench.boundary()
     settle(bench, 10, applied=True)
     bench.train()
@@ -705,24 +705,24 @@ def test_training_that_diverged_after_it_was_merged_is_over_with_the_next_versio
     bench.offer(1, value=2.0)
     assert bench.boundary() == [0, 1]
     assert [theta.tolist() for theta in bench.store.theta] == [[2.0] * 3, [1.0] * 3]
-    assert bench.learner.spoilt
+    assert bench.learner.non_finite
 
 
 def test_a_fragment_that_went_back_sends_nothing_while_what_it_had_sent_waits() -> None:
     """There is one outcome for all that is sent on a version."""
     bench = begun("overwrite")
     bench.train()
-    bench.hear(1.0, call(fragment=1, number=1))
+    bench.receive(1.0, call(fragment=1, number=1))
     bench.boundary()
     for theta in bench.store.theta:
         theta[1] = np.nan
-    bench.hear(1.0, call(fragment=0, number=2))
+    bench.receive(1.0, call(fragment=0, number=2))
     bench.boundary()
     settle(bench, 10, applied=False)
     bench.offer(1, value=2.0)
     bench.boundary()
     bench.train()
-    bench.hear(1.0, call(fragment=1, number=3))
+    bench.receive(1.0, call(fragment=1, number=3))
     bench.boundary()
     refused = bench.sent[-1]
     assert isinstance(refused, DeclinedCall)
@@ -730,7 +730,7 @@ def test_a_fragment_that_went_back_sends_nothing_while_what_it_had_sent_waits() 
     bench.offer(1, fragment=1, value=3.0)
     bench.boundary()
     bench.train()
-    bench.hear(1.0, call(fragment=1, base=1, number=4))
+    bench.receive(1.0, call(fragment=1, base=1, number=4))
     bench.boundary()
     np.testing.assert_array_equal(values(bench.sent[-1]), np.full(3, 0.25, np.float32))
 
@@ -738,13 +738,13 @@ def test_a_fragment_that_went_back_sends_nothing_while_what_it_had_sent_waits() 
 def test_work_that_was_refused_for_its_length_sends_nobody_back() -> None:
     bench = begun("rebase")
     bench.train()
-    bench.hear(1.0, call())
+    bench.receive(1.0, call())
     bench.boundary()
     settle(bench, 10, applied=False)
     bench.offer(1, value=2.0)
     assert bench.boundary() == [0]
     np.testing.assert_array_equal(bench.store.theta[1], np.full(3, 0.75, np.float32))
-    assert not bench.learner.spoilt, "nobody has to look through what the optimizer keeps"
+    assert not bench.learner.non_finite, "nobody has to look through what the optimizer keeps"
 
 
 # --- parcels ------------------------------------------------------------------------------------------------
@@ -761,7 +761,7 @@ def distant():
 
 
 def outcome(bench, parcel, fragment=0, *, applied=True):
-    tokens = next(item.snapshot.tokens for item in bench.sent if item.snapshot.parcel == parcel)
+    tokens = next(item.snapshot.tokens for item in bench.sent if item.snapshot.push == parcel)
     verdict = {"incarnation": 1, "fragment": fragment, "base": 0, "applied": applied, "tokens": tokens}
     bench.ledger.outcome(Verdict(**verdict, parcel=parcel))
 
@@ -793,7 +793,7 @@ def test_a_parcel_has_only_work_that_no_earlier_one_had(distant):
     distant.learner.network_free(None)
     distant.boundary()
     np.testing.assert_array_equal(values(distant.sent[2]), np.full(3, 0.5, np.float32))
-    assert [(s.snapshot.parcel, s.snapshot.tokens, s.snapshot.steps) for s in distant.sent[::2]] == [
+    assert [(s.snapshot.push, s.snapshot.tokens, s.snapshot.steps) for s in distant.sent[::2]] == [
         (1, 10, 1),
         (2, 10, 1),
     ]
@@ -845,7 +845,7 @@ def test_who_is_called_again_declines_while_a_parcel_is_on_its_way(distant):
     distant.train()
     distant.learner.call(call(base=1, number=2))
     distant.boundary()
-    assert (distant.sent[-1].snapshot.parcel, distant.sent[-1].round) == (0, 2)
+    assert (distant.sent[-1].snapshot.push, distant.sent[-1].round) == (0, 2)
 
 
 def test_leaving_it_sends_what_no_parcel_has(distant):

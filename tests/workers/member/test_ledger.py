@@ -485,13 +485,13 @@ def test_the_last_outcomes_are_kept_as_they_were_told(ledger):
             ledger.outcome(verdict(base, 10 + base, applied=late))
         if not late:
             ledger.adopt(0, base + 1)
-    assert ledger.told(0) == [(base, base % 2 == 0, 10 + base) for base in range(2, 10)]
+    assert ledger.known_outcomes(0) == [(base, base % 2 == 0, 10 + base) for base in range(2, 10)]
     ledger.step(5)
-    parcel = ledger.take_parcel(0).parcel
+    parcel = ledger.take_push(0).push
     for _ in range(2):
         ledger.outcome(Verdict(incarnation=1, fragment=0, base=10, applied=True, tokens=5, parcel=parcel))
-    assert ledger.told(0, parcel=True) == [(parcel, True, 5)]
-    assert len(ledger.told(0)) == 8
+    assert ledger.known_outcomes(0, pushed=True) == [(parcel, True, 5)]
+    assert len(ledger.known_outcomes(0)) == 8
 
 
 def test_what_is_read_of_the_broadcast_goes_back_under_a_new_timeline_only(ledger: Ledger) -> None:
@@ -506,7 +506,7 @@ def test_data_of_a_parcel_is_settled_with_its_outcome(ledger: Ledger) -> None:
     ledger.lease(lease())
     ledger.deliver(1, 4)
     ledger.step(100)
-    work = ledger.take_parcel(0)
+    work = ledger.take_push(0)
     ledger.deliver(1, 6)
     ledger.step(50)
     for version in (1, 2):
@@ -514,7 +514,7 @@ def test_data_of_a_parcel_is_settled_with_its_outcome(ledger: Ledger) -> None:
         ledger.adopt(0, version, keep=True)
     assert (ledger.snapshot(0).tokens, ledger.snapshot(0).steps) == (50, 1), "the rest is on its way"
     assert ledger.parting() == [Held(number=1, delivered=6, settled=6)], "once everything has its outcome"
-    ledger.outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=100, parcel=work.parcel))
+    ledger.outcome(Verdict(incarnation=1, fragment=0, base=0, applied=True, tokens=100, parcel=work.push))
     assert held(ledger) == [Held(number=1, delivered=6, settled=4)]
 
 

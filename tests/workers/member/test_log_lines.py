@@ -137,7 +137,7 @@ def test_who_joins_a_run_that_is_not_there_is_told_so_and_may_give_up(
     run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, logger="anabranch")
-    monkeypatch.setattr(log_lines, "SAID_AFTER_S", 0.05)
+    monkeypatch.setattr(log_lines, "REPORT_AFTER_S", 0.05)
     monkeypatch.setenv(URL_VARIABLE, run_url)
     with pytest.raises(MemberRefused, match=rf"within timeout_s = 1 s: no run .{run_name}. on this server"):
         anabranch.join(None, torch.nn.Linear(2, 2), timeout_s=1.0)
@@ -156,7 +156,7 @@ async def test_a_run_that_is_misspelt_is_named_beside_those_that_are_there(
     run_url: str, run_name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caplog.set_level(logging.INFO, logger="anabranch")
-    monkeypatch.setattr(log_lines, "SAID_AFTER_S", 0.05)
+    monkeypatch.setattr(log_lines, "REPORT_AFTER_S", 0.05)
 
     def said(words: str) -> bool:
         return any(words in record.message for record in caplog.records)
@@ -175,7 +175,7 @@ async def test_a_name_in_use_is_said_while_it_is_waited_for(
     run_url: str, run_name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caplog.set_level(logging.INFO, logger="anabranch")
-    monkeypatch.setattr(log_lines, "SAID_AFTER_S", 0.05)
+    monkeypatch.setattr(log_lines, "REPORT_AFTER_S", 0.05)
     async with bench(run_url, make_spec(run_name)) as run:
         run.add("w", Pace(step_s=0.01))
         await run.reach(1)

@@ -43,7 +43,7 @@ def test_it_says_what_it_measured_and_nothing_before_it_did(monkeypatch: pytest.
     client.vitals.step_s, client.vitals.loss, client.vitals.load = 0.5, 2.5, Load(pressure=0.25)
     client.vitals.train_s, client.vitals.rest_s = 7.0, 3.0
     life: Any = SimpleNamespace(ledger=SimpleNamespace(steps=14, processed=1400))
-    client.life, client._process.bytes_sent = life, 800
+    client.current, client._process.bytes_sent = life, 800
     client.joined.set()
     assert client.figures() == {
         "joined": 1.0, "steps_total": 14, "tokens_trained_total": 1400, "step_seconds": 0.5, "loss": 2.5,

@@ -200,7 +200,7 @@ async def test_verdicts_of_others_change_nothing() -> None:
 
 def test_what_is_handed_over_is_said_whole() -> None:
     figures = messages.Figures(processed=9, discarded=1, pending=2)
-    work = UnmergedWork(base=4, tokens=70, steps=3, figures=figures, parcel=5)
+    work = UnmergedWork(base=4, tokens=70, steps=3, figures=figures, push=5)
     claim = make_claim("us", memoryview(b"delta"), "fp32")
     encoded = EncodedDelta("fp32", np.zeros(4, np.float32))
     outgoing = Outgoing(2, 8, "0-x", b"d" * 32, work, 1.5, encoded, needed_again=True)

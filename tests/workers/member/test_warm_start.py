@@ -161,8 +161,8 @@ class Desk:
     async def asked(self, times: int = 1) -> None:
         await wait_until(lambda: len(self.posted) >= times, f"it asked {times} times")
 
-    def hear(self, message: messages.SendState | messages.PeerState) -> None:
-        self.warm.heard(message)
+    def receive(self, message: messages.SendState | messages.PeerState) -> None:
+        self.warm.receive(message)
 
     def taken(self) -> Part | None:
         """What arrived, as the training thread takes it."""
@@ -180,7 +180,7 @@ async def test_a_peer_that_never_answers_is_not_asked_again(monkeypatch: pytest.
     desk = Desk()
     seeking = desk.seek()
     await desk.asked()
-    desk.hear(messages.SendState(incarnation=PEER, to=OURS))
+    desk.receive(messages.SendState(incarnation=PEER, to=OURS))
     await seeking
     requests = [message for message in desk.posted if isinstance(message, messages.StateRequest)]
     assert [r.not_from for r in requests] == [[], [], [PEER]], "it may have been busy once"
@@ -192,7 +192,7 @@ async def test_when_nobody_can_be_asked_it_is_over() -> None:
     desk = Desk()
     seeking = desk.seek()
     await desk.asked()
-    desk.hear(messages.PeerState(to=OURS, incarnation=0, reason="nobody"))
+    desk.receive(messages.PeerState(to=OURS, incarnation=0, reason="nobody"))
     await seeking
     assert desk.warm.over
     assert len(desk.posted) == 1
@@ -203,12 +203,12 @@ async def test_a_state_that_nobody_was_asked_for_is_not_taken() -> None:
     seeking = desk.seek()
     await desk.asked()
     claim = await desk.blobs.state("evil", b"evil")
-    desk.hear(messages.PeerState(to=OURS, incarnation=OTHER, claim=claim))
-    desk.hear(messages.SendState(incarnation=PEER, to=OTHER))
-    desk.hear(messages.PeerState(to=OTHER, incarnation=PEER, claim=claim))
+    desk.receive(messages.PeerState(to=OURS, incarnation=OTHER, claim=claim))
+    desk.receive(messages.SendState(incarnation=PEER, to=OTHER))
+    desk.receive(messages.PeerState(to=OTHER, incarnation=PEER, claim=claim))
     good = await desk.blobs.state("peer", b"good", b"better")
-    desk.hear(messages.SendState(incarnation=PEER, to=OURS))
-    desk.hear(messages.PeerState(to=OURS, incarnation=PEER, claim=good))
+    desk.receive(messages.SendState(incarnation=PEER, to=OURS))
+    desk.receive(messages.PeerState(to=OURS, incarnation=PEER, claim=good))
     await wait_until(lambda: desk.warm.arrived is not None, "a state arrived")
     assert desk.taken() == Part(memoryview(b"good"), first=True, last=False)
     assert [bytes(desk.blobs.held[part.id]) for part in desk.blobs.kept] == [b"good", b"better"]
@@ -227,8 +227,8 @@ async def test_what_could_not_be_fetched_or_used_is_asked_of_another() -> None:
     useless = await desk.blobs.state("other", b"useless")
     for number, (giver, claim) in enumerate([(PEER, gone), (OTHER, useless)], start=1):
         await desk.asked(number)
-        desk.hear(messages.SendState(incarnation=giver, to=OURS))
-        desk.hear(messages.PeerState(to=OURS, incarnation=giver, claim=claim))
+        desk.receive(messages.SendState(incarnation=giver, to=OURS))
+        desk.receive(messages.PeerState(to=OURS, incarnation=giver, claim=claim))
     await wait_until(lambda: desk.warm.arrived is not None, "the second arrived")
     desk.warm.tried("it is of another optimizer")
     await desk.asked(3)
@@ -253,9 +253,9 @@ async def test_a_list_of_odd_parts_is_not_fetched(
     await desk.asked()
     claims = [await desk.blobs.put(owner, memoryview(b"part"), PART, 60.0) for owner in owners]
     listed = memoryview(messages.pack([claim.model_dump() for claim in claims]))
-    desk.hear(messages.SendState(incarnation=PEER, to=OURS))
+    desk.receive(messages.SendState(incarnation=PEER, to=OURS))
     claim = await desk.blobs.put("peer", listed, codec, 60.0)
-    desk.hear(messages.PeerState(to=OURS, incarnation=PEER, claim=claim))
+    desk.receive(messages.PeerState(to=OURS, incarnation=PEER, claim=claim))
     await desk.asked(2)
     assert why in caplog.text
     assert desk.warm.arrived is None
@@ -266,9 +266,9 @@ async def test_after_a_part_that_came_too_late_nothing_more_is_fetched() -> None
     desk = Desk()
     seeking = desk.seek()
     await desk.asked()
-    desk.hear(messages.SendState(incarnation=PEER, to=OURS))
+    desk.receive(messages.SendState(incarnation=PEER, to=OURS))
     claim = await desk.blobs.state("peer", b"one", b"other")
-    desk.hear(messages.PeerState(to=OURS, incarnation=PEER, claim=claim))
+    desk.receive(messages.PeerState(to=OURS, incarnation=PEER, claim=claim))
     await wait_until(lambda: desk.warm.arrived is not None, "a part arrived")
     assert desk.taken() is not None
     desk.warm.came_too_late()
@@ -280,11 +280,11 @@ async def test_after_a_part_that_came_too_late_nothing_more_is_fetched() -> None
 async def test_joiners_that_come_together_share_a_payload(monkeypatch: pytest.MonkeyPatch) -> None:
     desk = Desk()
     serving = desk.serve()
-    desk.hear(messages.SendState(incarnation=OURS, to=PEER))
+    desk.receive(messages.SendState(incarnation=OURS, to=PEER))
     assert desk.wants()
     desk.warm.give(iter([memoryview(b"state")]))
     await desk.asked(1)
-    desk.hear(messages.SendState(incarnation=OURS, to=OTHER))
+    desk.receive(messages.SendState(incarnation=OURS, to=OTHER))
     await desk.asked(2)
     assert not desk.wants()
     one, other = desk.posted
@@ -293,7 +293,7 @@ async def test_joiners_that_come_together_share_a_payload(monkeypatch: pytest.Mo
     assert (one.to, other.to) == (PEER, OTHER)
     assert one.claim == other.claim
     monkeypatch.setattr(warm_start, "SHARED_S", 0.0)
-    desk.hear(messages.SendState(incarnation=OURS, to=PEER))
+    desk.receive(messages.SendState(incarnation=OURS, to=PEER))
     assert desk.wants(), "it is too old by now"
     desk.warm.give(iter([memoryview(b"newer"), memoryview(b"still newer")]))
     await desk.asked(3)
@@ -308,10 +308,10 @@ async def test_joiners_that_come_together_share_a_payload(monkeypatch: pytest.Mo
 async def test_who_asks_during_an_upload_gets_the_same_payload() -> None:
     desk = Desk()
     serving = desk.serve()
-    desk.hear(messages.SendState(incarnation=OURS, to=PEER))
+    desk.receive(messages.SendState(incarnation=OURS, to=PEER))
     assert desk.wants()
     for joiner in (OTHER, 11, 12, PEER):
-        desk.hear(messages.SendState(incarnation=OURS, to=joiner))
+        desk.receive(messages.SendState(incarnation=OURS, to=joiner))
     assert not desk.wants(), "one copy is under way"
     desk.warm.give(iter([memoryview(b"state")]))
     await desk.asked(4)
@@ -325,7 +325,7 @@ async def test_who_asks_during_an_upload_gets_the_same_payload() -> None:
 async def test_a_state_that_cannot_be_packed_or_uploaded_ends_nothing() -> None:
     desk = Desk()
     serving = desk.serve()
-    desk.hear(messages.SendState(incarnation=OURS, to=PEER))
+    desk.receive(messages.SendState(incarnation=OURS, to=PEER))
 
     def fails() -> Iterator[memoryview]:
         yield memoryview(b"state")
@@ -336,7 +336,7 @@ async def test_a_state_that_cannot_be_packed_or_uploaded_ends_nothing() -> None:
     assert desk.posted[0] == messages.StateOffer(
         incarnation=OURS, to=PEER, reason="its state could not be uploaded (KeyError)"
     )
-    desk.hear(messages.SendState(incarnation=OURS, to=PEER))
+    desk.receive(messages.SendState(incarnation=OURS, to=PEER))
     assert desk.wants(), "the next one is tried again"
     serving.cancel()
 
@@ -344,7 +344,7 @@ async def test_a_state_that_cannot_be_packed_or_uploaded_ends_nothing() -> None:
 async def test_why_there_is_nothing_to_give_is_said() -> None:
     desk = Desk()
     serving = desk.serve()
-    desk.hear(messages.SendState(incarnation=OURS, to=PEER))
+    desk.receive(messages.SendState(incarnation=OURS, to=PEER))
     desk.warm.give("SGD keeps no state" + "!" * 1000)
     await desk.asked()
     reason = "SGD keeps no state".ljust(messages.REASON_LIMIT, "!")
@@ -359,13 +359,13 @@ async def test_parts_without_a_last_one_do_not_stay_in_memory() -> None:
     await desk.asked()
     claim = await desk.blobs.state("peer", b"one", b"other")
     del desk.blobs.held[next(name for name, data in desk.blobs.held.items() if data == b"other")]
-    desk.hear(messages.SendState(incarnation=PEER, to=OURS))
-    desk.hear(messages.PeerState(to=OURS, incarnation=PEER, claim=claim))
+    desk.receive(messages.SendState(incarnation=PEER, to=OURS))
+    desk.receive(messages.PeerState(to=OURS, incarnation=PEER, claim=claim))
     await wait_until(lambda: desk.warm.arrived is not None, "a part arrived")
     assert desk.taken() is not None
     desk.warm.tried(None)
     await desk.asked(2)
-    desk.hear(messages.PeerState(to=OURS, incarnation=0, reason="nobody"))
+    desk.receive(messages.PeerState(to=OURS, incarnation=0, reason="nobody"))
     await seeking
     session: Any = SimpleNamespace(_state=SimpleNamespace(drop=lambda: dropped.append("dropped")))
     for _ in range(2):

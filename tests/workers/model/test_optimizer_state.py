@@ -19,7 +19,7 @@ from anabranch.workers.model.optimizer_state import (
     Share,
     copy_state,
     exchange,
-    forget_spoilt,
+    reset_non_finite,
 )
 from anabranch.workers.model.optimizer_state import pack as pack_shares
 from anabranch.workers.muon import Muon
@@ -442,11 +442,11 @@ def test_what_is_not_finite_begins_anew_and_everything_else_stays(kind: str, mon
         if isinstance(value, torch.Tensor) and value.ndim:
             value.view(-1)[0] = torch.nan
     before = {key: copy.deepcopy(value) for key, value in optimizer.state[well].items()}
-    assert forget_spoilt(optimizer, frozenset()) == 1
+    assert reset_non_finite(optimizer, frozenset()) == 1
     assert all(torch.equal(torch.as_tensor(v), torch.as_tensor(before[k])) for k, v in optimizer.state[well].items())
     train(model, optimizer)
     assert all(parameter.isfinite().all() for parameter in model.parameters())
-    assert forget_spoilt(optimizer, frozenset()) == 0
+    assert reset_non_finite(optimizer, frozenset()) == 0
 
 
 class Told(torch.optim.AdamW):
@@ -471,10 +471,10 @@ def test_an_optimizer_that_cannot_be_made_anew_begins_with_zeros(make: Make) -> 
     before = copy.deepcopy(model.state_dict())
     optimizer.step(lambda: loss(torch.inf))
     model.load_state_dict(before)  # as a session does
-    assert forget_spoilt(optimizer, frozenset()) > 0
+    assert reset_non_finite(optimizer, frozenset()) > 0
     optimizer.step(loss)
     assert all(parameter.isfinite().all() for parameter in model.parameters())
-    assert forget_spoilt(optimizer, frozenset()) == 0
+    assert reset_non_finite(optimizer, frozenset()) == 0
 
 
 def test_copies_of_the_parameters_are_not_forgotten() -> None:
@@ -482,13 +482,13 @@ def test_copies_of_the_parameters_are_not_forgotten() -> None:
     first = next(iter(model.parameters()))
     optimizer.state[first]["exp_avg"].fill_(torch.nan)
     optimizer.state[first]["exp_avg_sq"].fill_(7.0)
-    assert forget_spoilt(optimizer, frozenset({"exp_avg_sq"})) == 1
+    assert reset_non_finite(optimizer, frozenset({"exp_avg_sq"})) == 1
     assert optimizer.state[first]["exp_avg_sq"].eq(7.0).all()
     assert optimizer.state[first]["exp_avg"].eq(0.0).all()
 
 
 def test_without_an_optimizer_there_is_nothing_to_forget() -> None:
-    assert forget_spoilt(None, frozenset()) == 0
+    assert reset_non_finite(None, frozenset()) == 0
 
 
 def test_non_finite_state_is_reset_in_place():
@@ -497,5 +497,5 @@ def test_non_finite_state_is_reset_in_place():
     optimizer = torch.optim.AdamW([parameter])
     optimizer.step()
     before = dict(optimizer.state[parameter])
-    assert forget_spoilt(optimizer, frozenset()) == 1
+    assert reset_non_finite(optimizer, frozenset()) == 1
     assert all(value is before[key] and value.isfinite().all() for key, value in optimizer.state[parameter].items())

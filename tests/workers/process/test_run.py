@@ -138,7 +138,7 @@ async def test_a_worker_of_another_task_does_not_give_version_0(run_url: str, ru
         assert not run.tape("init asked")
         ending = Ending()
         right = asyncio.create_task(asyncio.to_thread(run_worker, run.url, MemberOptions(name="right"), ending))
-        await wait_until(lambda: run.state.born, "the run's own task gives it")
+        await wait_until(lambda: run.state.initialized, "the run's own task gives it")
         assert (await run.taped("init asked"))[0]["reason"] == "the initial model is requested from right"
         with pytest.raises(LayoutMismatch, match="this model differs from the run's"):
             await follows

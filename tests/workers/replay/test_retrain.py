@@ -95,7 +95,7 @@ async def test_a_worker_alone_trained_what_it_trains_again(
     assert replay_merges(tmp_path, index=index).difference is None
 
     def again() -> Retrained:
-        return retrain(diaries, index.given, index.sent, lambda name, done: told.append(name))
+        return retrain(diaries, index.worker_weights, index.sent, lambda name, done: told.append(name))
 
     done, [path] = again(), diaries.iterdir()
     assert (done.difference, done.workers, told) == (None, 1, ["w"])
@@ -106,7 +106,7 @@ async def test_a_worker_alone_trained_what_it_trains_again(
     next(frame for frame in frames if frame[0] == "step")[1] *= factor  # another learning rate, once
     path.write_bytes(b"".join(map(msgpack.packb, frames)))
     assert "differs from the one it sent" in (again().difference or "")
-    index.given.clear()
+    index.worker_weights.clear()
     with pytest.raises(UsageError, match="that the archive does not have"):
         again()
 

@@ -63,7 +63,7 @@ def _clearness(state: State, offer: Offer) -> float:
     """Return the expected fraction of the median cosine. A straggler's update is noisier, by √tokens."""
     if not state.usual_batch or not state.usual_step_s:
         return 1.0
-    usual_tokens = state.usual_batch * state.averages.life_s(state.pacing) / state.usual_step_s
+    usual_tokens = state.usual_batch * state.averages.sync_period_s(state.pacing) / state.usual_step_s
     return min(1.0, math.sqrt(offer.tokens / usual_tokens)) if usual_tokens else 1.0
 
 

@@ -137,7 +137,7 @@ def period_s(state: State) -> float:
 def look(state: State, member: Member, earlier: Load | None, passed_s: float, now: float) -> Iterator[Instruction]:
     """Decide after a heartbeat whether the member synchronizes. `earlier` is its load `passed_s` ago."""
     load, settings = member.load, state.spec.serving
-    if load is None or not state.born:
+    if load is None or not state.initialized:
         member.serving = None
         return
     if (serving := member.serving) is None:

@@ -33,7 +33,7 @@ def progressed(state: State, sender: str, message: Progress, now: float) -> Iter
         yield Note(why, "back", leaving.who(member))
     could, earlier, fetched = _able(member, state, now), member.load, joining.is_fetching(member, now)
     _take_steps(state, member, message, before, now)
-    if not state.born:
+    if not state.initialized:
         yield from _look_for_a_lost_run(state, member, message)
     if fits:
         yield from _take_figures(state, member, message)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from anabranch.orchestrator.core.events import Heard, InitFailed, InitReady
 from anabranch.orchestrator.core.instructions import Birth, Consume, FetchInit, Instruction, Note, Tell
 from anabranch.orchestrator.core.members import joining, leaving
-from anabranch.orchestrator.core.state import Fragment, State
+from anabranch.orchestrator.core.state import FragmentState, State
 from anabranch.queue.protocol.messages import Born, Init
 
 ASK_ANOTHER_S = 15.0
@@ -28,7 +28,7 @@ def ask_another(state: State, now: float) -> Iterator[Instruction]:
 def offered(state: State, event: Heard, message: Init) -> Iterator[Instruction]:
     asked = state.speaker(message.incarnation, event.sender)
     requested = message.incarnation in (state.asked_init, *state.init_requests)
-    if state.born or asked is None or not requested:
+    if state.initialized or asked is None or not requested:
         yield Consume("not requested", event.sender, (event.entry,))
         yield Note(f"initial weights of {event.sender} refused: they were not requested", "refused")
     elif state.init_reading:
@@ -40,7 +40,7 @@ def offered(state: State, event: Heard, message: Init) -> Iterator[Instruction]:
 
 def failed(state: State, event: InitFailed) -> Iterator[Instruction]:
     yield from _read(state, event.incarnation, event.entry)
-    if state.born or state.orphaned:
+    if state.initialized or state.orphaned:
         return
     state.init_requests.pop(event.incarnation, None)
     giver = state.members.get(event.incarnation)
@@ -58,19 +58,19 @@ def failed(state: State, event: InitFailed) -> Iterator[Instruction]:
 
 def ready(state: State, event: InitReady) -> Iterator[Instruction]:
     yield from _read(state, event.incarnation, event.entry)
-    if state.born or state.orphaned:
+    if state.initialized or state.orphaned:
         return
     state.init_requests.clear()
     state.layout_hash, state.timeline = event.layout_hash, f"0-{state.nonce}"
     state.fragments = [
-        Fragment(index, size, digest)
+        FragmentState(index, size, digest)
         for index, (size, digest) in enumerate(zip(event.sizes, event.digests, strict=True))
     ]
     reason = f"version 0 of {len(state.fragments)} fragments, {sum(event.sizes):,} parameters"
     if (wished := state.spec.rounds.fragments) > len(state.fragments):
         reason += f" (rounds.fragments = {wished}, but the model has only {len(state.fragments)} tensors)"
     yield Birth(reason, state.timeline)
-    yield from joining.born(state)  # Expel mismatched members before they fetch a model that they cannot read.
+    yield from joining.model_initialized(state)  # Expel mismatched members before they fetch the model.
     yield Tell(reason, Born(timeline=state.timeline))
 
 

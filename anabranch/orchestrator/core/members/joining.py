@@ -89,7 +89,7 @@ def _refusal(state: State, message: messages.Register, namesakes: list[Member]) 
 
 def _has_room(state: State, now: float) -> bool:
     """Whether another member may start downloading the model."""
-    if not state.born:
+    if not state.initialized:
         return True
     most = max(BOOTSTRAPS, BOOTSTRAP_PARAMETERS // sum(state.sizes))
     return sum(is_fetching(member, now) for member in state.members.values()) < most
@@ -125,7 +125,7 @@ def _away_s(state: State, name: str, now: float) -> float:
     return 0.0 if last is None or last.left else max(0.0, now - last.seen_at)
 
 
-def born(state: State) -> Iterator[Instruction]:
+def model_initialized(state: State) -> Iterator[Instruction]:
     """Size all members for the initial model, and expel those with a different layout."""
     for member in list(state.members.values()):
         member.size_for(len(state.fragments))

@@ -63,7 +63,7 @@ def ask_for_init(state: State) -> Iterator[Instruction]:
 
 def init_candidates(state: State) -> list[Member]:
     """Return the workers that can be asked for the initial model now."""
-    if state.born or state.stopped or state.orphaned or state.init_given or state.init_reading:
+    if state.initialized or state.stopped or state.orphaned or state.init_given or state.init_reading:
         return []
     return [m for m in state.members.values() if m.live and m.register.can_init and m.is_worker]
 

@@ -40,7 +40,7 @@ def _can_give(member: Member, condition: str) -> bool:
     return healthy and member.is_worker and member.steps >= WARM_STEPS
 
 
-def given(state: State, event: Heard, request: StateOffer) -> Iterator[Instruction]:
+def offered(state: State, event: Heard, request: StateOffer) -> Iterator[Instruction]:
     """Pass a peer's answer on, if it was asked and the joiner is still there."""
     yield Consume("optimizer state offer read", event.sender, (event.entry,))
     peer = yield from outcomes.speaker(state, request.incarnation, event.sender)

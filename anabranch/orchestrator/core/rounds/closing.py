@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Literal
 
-from anabranch.orchestrator.core.events import Merged
+from anabranch.orchestrator.core.events import MergeFinished
 from anabranch.orchestrator.core.instructions import Commit, Drop, Instruction, Merge, SetTimer, Tell
 from anabranch.orchestrator.core.members import agreement
 from anabranch.orchestrator.core.rounds import credit, eligibility, outcomes, standstill, weighting
@@ -129,13 +129,13 @@ def abandon(state: State, round_: Round, reason: str) -> Iterator[Instruction]:
     round_.move("abandoned")
     del state.rounds[round_.number]
     state.count("abandoned")
-    told = messages.Abandoned(
+    message = messages.Abandoned(
         round=round_.number, fragment=round_.fragment, base=round_.base, reason=outcomes.shortened(reason)
     )
-    yield Tell(reason, told, "abandoned")
+    yield Tell(reason, message, "abandoned")
 
 
-def merged(state: State, event: Merged, now: float) -> Iterator[Instruction]:
+def merged(state: State, event: MergeFinished, now: float) -> Iterator[Instruction]:
     """Settle all contributions on the superseded version, and commit the uploaded one."""
     round_ = state.rounds.get(event.round)
     if round_ is None or round_.closed is None:
@@ -155,7 +155,7 @@ def merged(state: State, event: Merged, now: float) -> Iterator[Instruction]:
     state.count(round_.closed if round_.parts else "abandoned")
     state.committing.append(round_.closed_at)
     yield Commit(round_.reason, round_.number, fragment.index, fragment.version)
-    told = messages.Merged(
+    message = messages.Merged(
         round=round_.number,
         fragment=fragment.index,
         timeline=state.timeline,
@@ -175,13 +175,13 @@ def merged(state: State, event: Merged, now: float) -> Iterator[Instruction]:
         "waited_s": round(round_.closed_at - quorum_at, 4),  # the grace window
         "merge_s": round(now - round_.closed_at, 4),  # including the upload
     }
-    yield Tell(round_.reason, told, "merged" if round_.parts else "abandoned", {"weights": weights, **lasted})
+    yield Tell(round_.reason, message, "merged" if round_.parts else "abandoned", {"weights": weights, **lasted})
     credit.merged(state, fragment, round_.parts)
     yield from agreement.merged(state, round_)
     yield from weighting.choose(state)
 
 
-def _cannot_merge(state: State, round_: Round, event: Merged, now: float) -> Iterator[Instruction]:
+def _cannot_merge(state: State, round_: Round, event: MergeFinished, now: float) -> Iterator[Instruction]:
     """Refuse the contributions of a failed merge, or only the unreadable ones, so that the failure cannot repeat."""
     fragment, reason = state.fragments[round_.fragment], event.reason
     unread = {(sender, entry): gone for sender, entry, gone in event.unread}

@@ -17,7 +17,7 @@ from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Instruction, Note
 from anabranch.orchestrator.core.members import datasets
 from anabranch.orchestrator.core.rounds.grace import average
-from anabranch.orchestrator.core.state import Fragment, Member, State
+from anabranch.orchestrator.core.state import FragmentState, Member, State
 
 CROWD = 3
 SETTLED = 50  # steps before which learning-rate warm-up may still grow a worker's Δ a hundredfold
@@ -51,7 +51,7 @@ def excessive_norm(state: State, member: Member, offer: Offer, now: float) -> st
     return f"update norm is {brief(offer.length / usual)} times the median for fragment {fragment.index}"
 
 
-def _usual(state: State, fragment: Fragment) -> tuple[float, float] | None:
+def _usual(state: State, fragment: FragmentState) -> tuple[float, float] | None:
     """Return the median norm and norm per step, if known. Zero updates (frozen or unused weights) are ignored."""
     members = state.members
     moved = {i: both for i, both in fragment.lengths.items() if both[0] > 0 and i in members}
@@ -64,8 +64,8 @@ def _usual(state: State, fragment: Fragment) -> tuple[float, float] | None:
 
 def _possible(state: State, member: Member, offer: Offer, now: float) -> int:
     """Cap a contribution's steps at those that the worker made since its last merged one."""
-    unheard = 1 + int(max(0.0, now - member.seen_at) / shortest_step_s(state))  # since its last heartbeat
-    made = member.steps + unheard - member.counted.get(offer.message.fragment, 0)
+    unreported = 1 + int(max(0.0, now - member.seen_at) / shortest_step_s(state))  # since its last heartbeat
+    made = member.steps + unreported - member.counted.get(offer.message.fragment, 0)
     return min(offer.message.steps, max(1, made))
 
 
@@ -143,7 +143,7 @@ def weights(state: State, offers: Sequence[Offer]) -> list[float]:
     return [min(w, most) if offer.message.parcel else w for w, offer in zip(found, offers, strict=True)]
 
 
-def merged(state: State, fragment: Fragment, parts: Sequence[tuple[Offer, float]]) -> None:
+def merged(state: State, fragment: FragmentState, parts: Sequence[tuple[Offer, float]]) -> None:
     if all(offer.length is None for offer, _ in parts):
         return
     fragment.lengths = {i: length for i, length in fragment.lengths.items() if i in state.members}

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Literal
 
 from anabranch.orchestrator.core.events import Offer
-from anabranch.orchestrator.core.state import Fragment, Member, Round, State
+from anabranch.orchestrator.core.state import FragmentState, Member, Round, State
 
 EXPIRY_HEARTBEATS = 2.5  # a sweep every half heartbeat then finds it within 3
 STUCK_MINIMUM_HEARTBEATS = 3.0  # Progress is coalesced, so a shorter gap proves nothing.
@@ -97,7 +97,7 @@ def longest_step_s(state: State, now: float) -> float:
     return state.spec.rounds.inner_steps * pace_s
 
 
-def callable_for(fragment: Fragment, state: State, now: float) -> list[Member]:
+def callable_for(fragment: FragmentState, state: State, now: float) -> list[Member]:
     """Workers whose condition allows it, that have adopted the base and hold tokens."""
     longest_s = longest_step_s(state, now)
     return [
@@ -105,7 +105,7 @@ def callable_for(fragment: Fragment, state: State, now: float) -> list[Member]:
     ]
 
 
-def able_for(fragment: Fragment, state: State, now: float) -> set[int]:
+def able_for(fragment: FragmentState, state: State, now: float) -> set[int]:
     """Incarnations that have sent a contribution for this version, or can send one."""
     return counting(fragment, state) | counted(callable_for(fragment, state, now))
 
@@ -114,20 +114,20 @@ def counted(members: Iterable[Member]) -> set[int]:
     return {member.incarnation for member in members if not member.standing.aside}
 
 
-LIVES = 1.5  # transfer time, in sync periods, above which updates are too stale to help much (docs/defaults.md)
+STALE_PERIODS = 1.5  # transfer time above which updates are too stale to help much (docs/defaults.md)
 
 
 def is_in_time(member: Member, state: State) -> bool:
     """Whether the worker's pushed updates arrive fresh enough to be useful."""
-    life_s = state.averages.life_s(state.pacing)
-    return not life_s or member.transfer_s <= LIVES * life_s
+    period_s = state.averages.sync_period_s(state.pacing)
+    return not period_s or member.transfer_s <= STALE_PERIODS * period_s
 
 
 def helps(member: Member, state: State) -> bool:
     return not member.distant or is_in_time(member, state)
 
 
-def counting(fragment: Fragment, state: State) -> set[int]:
+def counting(fragment: FragmentState, state: State) -> set[int]:
     """Return the incarnations whose buffered updates count toward a quorum: not pushed or quarantined ones."""
 
     def counts(offer: Offer) -> bool:
@@ -137,7 +137,7 @@ def counting(fragment: Fragment, state: State) -> set[int]:
     return {incarnation for incarnation, offer in fragment.in_hand.items() if counts(offer)}
 
 
-def holds(member: Member, fragment: Fragment) -> bool:
+def holds(member: Member, fragment: FragmentState) -> bool:
     """Whether it could send something for a round on this fragment's version."""
     index = fragment.index
     if not member.is_worker or member.distant or member.synchronized(index):
@@ -167,10 +167,10 @@ def wanted(state: State, now: float) -> int:
         return 1
     longest_s = longest_step_s(state, now)
     workers = [member for member in state.members.values() if member.is_worker]
-    return sum(condition(m, state, now, longest_s) == "live" or is_unheard(m, state, now) for m in workers)
+    return sum(condition(m, state, now, longest_s) == "live" or is_unconfirmed(m, state, now) for m in workers)
 
 
-def is_unheard(member: Member, state: State, now: float) -> bool:
+def is_unconfirmed(member: Member, state: State, now: float) -> bool:
     """Whether it trained under the leader before and may be about to report to this one."""
     waits = member.live and not member.leave and not member.idle and member.stepped_at is None
     return waits and member.steps > 0 and now - member.joined_at <= stuck_after_s(member, state)
@@ -192,5 +192,5 @@ def refused_in(round_: Round, state: State) -> set[int]:
 
 def missing(round_: Round, state: State) -> list[Member]:
     """Members that were called, are still here and have not answered: the grace window waits for them."""
-    heard = state.fragments[round_.fragment].in_hand.keys() | refused_in(round_, state)
-    return [state.members[i] for i in sorted(round_.called - heard) if i in state.members and state.members[i].live]
+    missing = round_.called - state.fragments[round_.fragment].in_hand.keys() - refused_in(round_, state)
+    return [state.members[i] for i in sorted(missing) if i in state.members and state.members[i].live]

@@ -36,7 +36,7 @@ class Averages:
         """(H/P)·ξ_step: between two openings."""
         return rounds.interval_steps * (self.step_s or 0.0)
 
-    def life_s(self, rounds: RoundsSpec) -> float:
+    def sync_period_s(self, rounds: RoundsSpec) -> float:
         """H·ξ_step: from one version of a fragment to the next."""
         return rounds.inner_steps * (self.step_s or 0.0)
 

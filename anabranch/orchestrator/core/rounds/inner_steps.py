@@ -27,7 +27,7 @@ CLEAR = 2  # the smallest factor by which a new run raises H: its first measurem
 LEAST_GAIN = 0.05  # minimum gain for a change, in doublings of total work
 
 #: Transfer time in sync periods, and the relative value of a pushed update with that staleness.
-HELP = ((0.0, 1.0), (0.15, 0.84), (0.5, 0.44), (1.5, 0.14), (4.0, 0.07), (16.0, 0.02))
+STALE_VALUES = ((0.0, 1.0), (0.15, 0.84), (0.5, 0.44), (1.5, 0.14), (4.0, 0.07), (16.0, 0.02))
 COST = 0.3  # cost of doubling H, in doublings of total work
 
 
@@ -47,7 +47,7 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
     # Use the configured fragment count, because readers of the definition reject an H that is too small for it.
     least = math.ceil(state.spec.rounds.fragments / rounds.in_flight)
     worth = {
-        steps: _worth(rounds.model_copy(update={"inner_steps": steps}), workers, state, now)
+        steps: _useful_share(rounds.model_copy(update={"inner_steps": steps}), workers, state, now)
         for steps in {rounds.inner_steps, *(steps for steps in CHOICES if steps >= least)}
     }
     best = max(worth, key=lambda steps: (worth[steps], -steps))
@@ -63,14 +63,14 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
     yield Tell(reason, Setting(key="rounds.inner_steps", value=best), "set")
 
 
-def _worth(rounds: RoundsSpec, workers: list[Member], state: State, now: float) -> float:
+def _useful_share(rounds: RoundsSpec, workers: list[Member], state: State, now: float) -> float:
     """Estimate training progress under these settings, in doublings of total work."""
-    limit_s, life_s = distance.limit_s(state, now, rounds), state.averages.life_s(rounds)
+    limit_s, period_s = distance.limit_s(state, now, rounds), state.averages.sync_period_s(rounds)
     most = credit.most_speed(state)
     speeds = {m.incarnation: min(credit.speed(m), most) for m in workers}
     called = [speeds[m.incarnation] for m in workers if limit_s is None or m.transfer_s <= limit_s]
     far = [m for m in workers if limit_s and m.transfer_s > limit_s]
-    helping = [speeds[m.incarnation] * _help(m.transfer_s / life_s) for m in far]
+    helping = [speeds[m.incarnation] * _stale_value(m.transfer_s / period_s) for m in far]
     room = RESERVE if rounds.inner_steps < state.pacing.inner_steps else 1.0
     answers = len(called) if rounds.quorum == "all" or state.averages.keeps_up(rounds, room) else rounds.quorum
     work = sum(sorted(called, reverse=True)[:answers]) + sum(helping)
@@ -80,15 +80,15 @@ def _worth(rounds: RoundsSpec, workers: list[Member], state: State, now: float) 
 
 def worth(member: Member, state: State) -> float:
     """Return the value of a worker's updates relative to a fast link."""
-    life_s = state.averages.life_s(state.pacing)
-    return _help(member.transfer_s / life_s) if member.distant and life_s else 1.0
+    period_s = state.averages.sync_period_s(state.pacing)
+    return _stale_value(member.transfer_s / period_s) if member.distant and period_s else 1.0
 
 
-def _help(lives: float) -> float:
-    for (low, more), (high, less) in pairwise(HELP):
-        if lives < high:
-            return more + (less - more) * (lives - low) / (high - low)
-    return HELP[-1][1]
+def _stale_value(periods: float) -> float:
+    for (low, more), (high, less) in pairwise(STALE_VALUES):
+        if periods < high:
+            return more + (less - more) * (periods - low) / (high - low)
+    return STALE_VALUES[-1][1]
 
 
 def _reason(steps: int, state: State) -> str:
@@ -97,4 +97,4 @@ def _reason(steps: int, state: State) -> str:
         return "links are fast enough for a shorter sync interval"
     if not averages.keeps_up(rounds):
         return f"a round takes {brief(averages.takes_s)} s, and was due every {brief(averages.interval_s(rounds))} s"
-    return f"workers on slow links contribute more with a sync period above {brief(averages.life_s(rounds))} s"
+    return f"workers on slow links contribute more with a sync period above {brief(averages.sync_period_s(rounds))} s"

@@ -8,7 +8,7 @@ from dataclasses import replace
 from anabranch.orchestrator.core.events import Fetched, FetchFailed, Heard, Offer
 from anabranch.orchestrator.core.instructions import Consume, Drop, Fetch, Instruction, Note
 from anabranch.orchestrator.core.rounds import closing, credit, outcomes
-from anabranch.orchestrator.core.state import Fragment, Member, State
+from anabranch.orchestrator.core.state import FragmentState, Member, State
 from anabranch.queue.protocol.messages import Contribution, Decline
 
 
@@ -39,12 +39,12 @@ def offered(state: State, event: Heard, message: Contribution) -> Iterator[Instr
         yield from _accept(state, member, fragment, offer)
 
 
-def _accept(state: State, member: Member, fragment: Fragment, offer: Offer) -> Iterator[Instruction]:
+def _accept(state: State, member: Member, fragment: FragmentState, offer: Offer) -> Iterator[Instruction]:
     """Fetch an answer on the current version or a pushed update, unless it is a duplicate or invalid."""
     who, message = member.incarnation, offer.message
     if (known := member.outcome(message)) is not None:  # refused when the base was still unknown
         yield Consume("already settled", member.name, (offer.entry,))
-        yield outcomes.told_again(member, message, known)
+        yield outcomes.repeat_outcome(member, message, known)
         return
     if message.parcel and member.is_history(message):  # an older copy of the inbox came back
         yield Consume("settled before the oldest remembered outcome", member.name, (offer.entry,))

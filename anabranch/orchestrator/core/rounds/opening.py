@@ -9,7 +9,7 @@ from anabranch.orchestrator.core.members import distance
 from anabranch.orchestrator.core.rounds import closing, eligibility
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.rounds.stages import OVER
-from anabranch.orchestrator.core.state import ROUNDS_KEPT, Fragment, Member, Round, State, keep
+from anabranch.orchestrator.core.state import ROUNDS_KEPT, FragmentState, Member, Round, State, keep
 from anabranch.queue.protocol import messages
 
 CROWD = 256  # members
@@ -17,7 +17,7 @@ CROWD = 256  # members
 
 def open_due(state: State, now: float) -> Iterator[Instruction]:
     """Open due rounds, at most τ and on different fragments. A round stays due until enough workers can answer."""
-    if not state.born or state.paused or state.stopped or state.full or state.draining:
+    if not state.may_open_rounds:
         return
     if state.job is not None and state.job.stage in ("closing", "trained"):  # All workers must end on one model.
         return
@@ -92,7 +92,7 @@ def _restart_interval(state: State, pacer: Member, now: float) -> None:
             member.mark = member.steps - (beyond if beyond < carried else most)
 
 
-def _next_fragment(state: State, now: float) -> tuple[Fragment, list[Member]] | None:
+def _next_fragment(state: State, now: float) -> tuple[FragmentState, list[Member]] | None:
     """The next fragment of the cycle that is not in flight and that enough workers can answer for."""
     in_flight = {r.fragment for r in state.rounds.values()}
     count, wanted = len(state.fragments), eligibility.wanted(state, now)
@@ -149,15 +149,17 @@ def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
             return
         if fragment.index in verifying:
             continue  # More final contributions are about to be buffered.
-        heard = fragment.in_hand.keys() | fragment.refused.keys()
-        called = [m for m in eligibility.callable_for(fragment, state, now) if m.incarnation not in heard]
+        answered = fragment.in_hand.keys() | fragment.refused.keys()
+        called = [m for m in eligibility.callable_for(fragment, state, now) if m.incarnation not in answered]
         held = eligibility.counted(state.members[incarnation] for incarnation in fragment.in_hand)
         if len(held) + len(eligibility.counted(called)) >= needed and state.round_of(fragment.index) is None:
             what = "the remaining work" if called else "the buffered work"
             yield from _open(state, fragment, called, f"no worker is training: {what} is merged", now)
 
 
-def _open(state: State, fragment: Fragment, called: list[Member], reason: str, now: float) -> Iterator[Instruction]:
+def _open(
+    state: State, fragment: FragmentState, called: list[Member], reason: str, now: float
+) -> Iterator[Instruction]:
     round_ = Round(
         number=state.next_round,
         fragment=fragment.index,

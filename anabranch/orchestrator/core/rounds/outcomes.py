@@ -12,7 +12,7 @@ from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Book, Consume, Drop, Instruction, Note, Tell
 from anabranch.orchestrator.core.ledger import Column
 from anabranch.orchestrator.core.rounds import eligibility
-from anabranch.orchestrator.core.state import Fragment, Member, Refusal, Round, State
+from anabranch.orchestrator.core.state import FragmentState, Member, Refusal, Round, State
 from anabranch.queue.protocol.messages import (
     VERDICT_REASON_LIMIT,
     Closed,
@@ -41,7 +41,7 @@ def ask_again(member: Member, offer: Offer, reason: str) -> Iterator[Instruction
 # --- invalid contributions --------------------------------------------------------------------------------
 
 
-def refuse(state: State, member: Member, fragment: Fragment, offer: Offer, reason: str) -> Iterator[Instruction]:
+def refuse(state: State, member: Member, fragment: FragmentState, offer: Offer, reason: str) -> Iterator[Instruction]:
     """Refuse an invalid contribution. An answer is not settled yet, because a valid one may follow."""
     member.refused_for = shortened(reason)
     yield from _turn_down(state, member, offer, reason, "contributions refused", "refused")
@@ -53,7 +53,7 @@ def refuse(state: State, member: Member, fragment: Fragment, offer: Offer, reaso
     fragment.refused[member.incarnation] = Refusal(offer.message.tokens, reason, number)
 
 
-def unknown_base(state: State, member: Member, fragment: Fragment, offer: Offer) -> Iterator[Instruction]:
+def unknown_base(state: State, member: Member, fragment: FragmentState, offer: Offer) -> Iterator[Instruction]:
     message = offer.message
     reason = f"unknown base: version {message.base} of fragment {fragment.index}, the run is at {fragment.version}"
     if message.timeline != state.timeline:
@@ -79,7 +79,7 @@ def useless(state: State, member: Member, offer: Offer, reason: str) -> Iterator
 # --- after its base was superseded ------------------------------------------------------------------------
 
 
-def superseded(state: State, member: Member, fragment: Fragment, offer: Offer) -> Iterator[Instruction]:
+def superseded(state: State, member: Member, fragment: FragmentState, offer: Offer) -> Iterator[Instruction]:
     """Settle a contribution that arrives after its base was superseded. If it comes again it gets the same answer."""
     message = offer.message
     known = member.outcome(message)
@@ -87,7 +87,7 @@ def superseded(state: State, member: Member, fragment: Fragment, offer: Offer) -
         known = (message.base, False, _dropped(state, message))
     if known is not None:
         yield Consume("its base is superseded", member.name, (offer.entry,))
-        yield told_again(member, message, known)
+        yield repeat_outcome(member, message, known)
         return
     late = (message.round, message.base) in fragment.recent
     reason = ("late" if late else "stale") + f": based on version {message.base}, the run is at {fragment.version}"
@@ -96,7 +96,7 @@ def superseded(state: State, member: Member, fragment: Fragment, offer: Offer) -
     yield from _book_rejected(state, member, offer, reason)
 
 
-def told_again(member: Member, message: Contribution, outcome: Outcome) -> Tell:
+def repeat_outcome(member: Member, message: Contribution, outcome: Outcome) -> Tell:
     _, applied, tokens = outcome
     verdict = _verdict(message, tokens, "outcome repeated", applied=applied)
     return Tell("outcome repeated", Verdicts(verdicts=[verdict]), "settled")
@@ -105,7 +105,7 @@ def told_again(member: Member, message: Contribution, outcome: Outcome) -> Tell:
 # --- with a commit ----------------------------------------------------------------------------------------
 
 
-def book_all(state: State, fragment: Fragment, round_: Round, verdicts: list[Verdict]) -> Iterator[Instruction]:
+def book_all(state: State, fragment: FragmentState, round_: Round, verdicts: list[Verdict]) -> Iterator[Instruction]:
     """Settle a commit's parts and all answers on its base, appending to `verdicts`. Late pushes stay buffered."""
 
     def settle(verdict: Verdict, reason: str, counted: int | None = None) -> Iterator[Book]:

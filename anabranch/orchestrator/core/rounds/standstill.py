@@ -14,7 +14,7 @@ LONGER = 3.0  # multiple of the average time between merges, which dominates on 
 
 def watch(state: State, now: float) -> None:
     """Track how long a merge has been possible. While none is, the timer resets and other findings explain why."""
-    if not state.born or state.paused or state.stopped or state.full or state.draining or not _enough(state, now):
+    if not state.may_open_rounds or not _enough(state, now):
         state.unmerged_since, state.failure = None, ""
     elif state.unmerged_since is None:
         state.unmerged_since = now

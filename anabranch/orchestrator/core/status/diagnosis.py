@@ -16,7 +16,7 @@ from anabranch.orchestrator.core.status.findings import KINDS, Finding, several
 from anabranch.spec import SYNTHETIC, TaskSpec
 
 PATIENCE_S = 60.0  # a first step may compile the model
-SAID_AFTER_S = 3.0  # delay before a wait is reported
+REPORT_AFTER_S = 3.0  # delay before a wait is reported
 FEW = 0.9  # merged share below which a too short round interval is reported
 EVALUATED = 50  # rounds after which a held-out loss is expected
 NEWS_S = 600.0  # how long a vanished worker is reported
@@ -30,7 +30,7 @@ TRAINING = "training"
 def findings(state: State, now: float) -> list[Finding]:
     """Return all findings, most important first."""
     found = [] if (stands := standing(state, now)) is None else [stands]
-    if state.born and not state.stopped:
+    if state.initialized and not state.stopped:
         found += [finding for check in _CHECKS if (finding := check(state, now)) is not None]
     return sorted(found, key=lambda finding: list(KINDS).index(finding.kind))
 
@@ -56,18 +56,18 @@ def standing(state: State, now: float) -> Finding | None:
             "the server lost this run: continue from a checkpoint",
             "stop this synchronizer, run anabranch restore CHECKPOINT URL, then restart it",
         )
-    if not state.born:
+    if not state.initialized:
         asked = state.members.get(state.asked_init)
         if asked is not None:
-            says, remedy = (
+            message, remedy = (
                 f"waiting for the initial model from {asked.name}",
                 "its weights become the first global model",
             )
         else:
-            says, remedy = "waiting for a first worker", "start one: anabranch worker URL"
+            message, remedy = "waiting for a first worker", "start one: anabranch worker URL"
             if state.spec.task == TaskSpec():
                 remedy += ", or with your own script: anabranch launch URL -- python train.py"
-        return Finding("no model yet", says, remedy)
+        return Finding("no model yet", message, remedy)
     if state.paused and state.paused_for:
         return Finding("short pause", f"paused: {state.paused_for}", "the run resumes automatically")
     if state.paused:
@@ -85,7 +85,7 @@ def standing(state: State, now: float) -> Finding | None:
 def _lacks_workers(state: State, now: float) -> Finding | None:
     workers = _live(state)
     if not workers:
-        if now - _left_at(state) <= SAID_AFTER_S:  # the next one may be about to come, or the run about to stop
+        if now - _left_at(state) <= REPORT_AFTER_S:  # the next one may be about to come, or the run about to stop
             return None
         script = state.data is not None and state.data.in_order
         command = "launch URL -- COMMAND" if script else "worker URL"
@@ -158,14 +158,14 @@ def _waits_for_answers(state: State, now: float) -> Finding | None:
     for fragment in state.fragments:
         round_, answered = state.round_of(fragment.index), eligibility.counting(fragment, state)
         passed_s = math.inf if state.failure else now - round_.opened_at if round_ is not None else 0.0
-        if passed_s <= SAID_AFTER_S or not answered or (quorum != "all" and len(answered) >= quorum):
+        if passed_s <= REPORT_AFTER_S or not answered or (quorum != "all" and len(answered) >= quorum):
             continue
-        heard = fragment.in_hand.keys() | fragment.refused.keys()
+        replied = fragment.in_hand.keys() | fragment.refused.keys()
         late = {
             member.incarnation: member
             for member in eligibility.callable_for(fragment, state, now)
-            if member.incarnation not in heard
-            and passed_s > SAID_AFTER_S + member.step_s + eligibility.PATIENCE * member.transfer_s
+            if member.incarnation not in replied
+            and passed_s > REPORT_AFTER_S + member.step_s + eligibility.PATIENCE * member.transfer_s
         }
         silent, most = silent | late, max(most, len(answered)) if late else most
     if not silent:
@@ -181,7 +181,7 @@ def _waits_for_answers(state: State, now: float) -> Finding | None:
 
 
 def _waits_to_open(state: State, now: float) -> Finding | None:
-    if state.due_at is None or now - state.due_at <= SAID_AFTER_S:
+    if state.due_at is None or now - state.due_at <= REPORT_AFTER_S:
         return None
     longest_s, wanted = eligibility.longest_step_s(state, now), eligibility.wanted(state, now)
     able = max(len(eligibility.able_for(fragment, state, now)) for fragment in state.fragments)
@@ -273,14 +273,14 @@ def _doubtful_work(state: State, now: float) -> Finding | None:
     found = [(member, problem) for member in _live(state) if (problem := doubted(member)) is not None]
     if not found:
         return None
-    member, says = found[0]
+    member, message = found[0]
     others = len(found) - 1
     more = f" (and {others} other{'s' * (others > 1)})" if others else ""
     if member.standing.aside:
         remedy = f"check its data; anabranch admit URL {member.name} releases it immediately"
     else:
         remedy = "if that throughput is real: anabranch set URL limits.speed_factor=…"
-    return Finding("doubtful work", says + more, remedy)
+    return Finding("doubtful work", message + more, remedy)
 
 
 def doubted(member: Member) -> str | None:
@@ -293,10 +293,10 @@ def _wasted_work(state: State, now: float) -> Finding | None:
     found = [(member, problem) for member in _live(state) if (problem := wasted(member, state)) is not None]
     if not found or _rounds_too_fast(state, now) is not None:
         return None
-    says, remedy = found[0][1]
+    message, remedy = found[0][1]
     others = len(found) - 1
     more = f" (and {others} other{'s' * (others > 1)})" if others else ""
-    return Finding("wasted work", says + more, remedy)
+    return Finding("wasted work", message + more, remedy)
 
 
 def complaint(member: Member, state: State) -> str | None:
@@ -319,32 +319,32 @@ def wasted(member: Member, state: State) -> tuple[str, str] | None:
         return None
     of = f"{parts['merged']:.0%} of {member.name}'s recent tokens were merged"
     if parts["rejected"] > parts["discarded"]:
-        says = (
+        message = (
             f"{of}: {parts['rejected']:.0%} arrived after their round had closed or were refused (see the event log)"
         )
         if (steps := state.averages.steps_needed(state.pacing)) is not None:
-            return says, f"rounds can wait for this straggler with rounds.inner_steps={steps}"
-        return says, "a larger rounds.grace_factor waits longer"
-    says = f"{of}: {parts['discarded']:.0%} were discarded when a newer version overwrote that work"
+            return message, f"rounds can wait for this straggler with rounds.inner_steps={steps}"
+        return message, "a larger rounds.grace_factor waits longer"
+    message = f"{of}: {parts['discarded']:.0%} were discarded when a newer version overwrote that work"
     if state.spec.workers.adoption == "overwrite":
-        return says, 'workers.adoption = "rebase" with workers.rebase_above = 0.1 keeps it'
-    return says, "a smaller workers.rebase_above keeps it"
+        return message, 'workers.adoption = "rebase" with workers.rebase_above = 0.1 keeps it'
+    return message, "a smaller workers.rebase_above keeps it"
 
 
 def _unsettled_work(state: State, now: float) -> Finding | None:
     found = [problem for member in _live(state) if (problem := unsettled(member, state)) is not None]
     if not found or standing(state, now) is not None:
         return None
-    says, remedy = found[0]
+    message, remedy = found[0]
     others = len(found) - 1
-    return Finding("unsettled work", says + f" (and {others} other{'s' * (others > 1)})" * (others > 0), remedy)
+    return Finding("unsettled work", message + f" (and {others} other{'s' * (others > 1)})" * (others > 0), remedy)
 
 
 def unsettled(member: Member, state: State) -> tuple[str, str] | None:
     """Return a message and remedy if a worker trains but none of its updates arrive."""
-    life_s = state.averages.life_s(state.pacing) or 0.0
-    usual_s = IDLE_SPANS * life_s + eligibility.PATIENCE * member.transfer_s
-    if not member.live or not member.is_worker or not 0 < usual_s < member.lately.idle * life_s:
+    period_s = state.averages.sync_period_s(state.pacing) or 0.0
+    usual_s = IDLE_SPANS * period_s + eligibility.PATIENCE * member.transfer_s
+    if not member.live or not member.is_worker or not 0 < usual_s < member.lately.idle * period_s:
         return None
     steps = round(goodput.waiting(member, state) * max(1, member.steps) / max(1, member.processed))
     if steps <= IDLE_SPANS * state.pacing.inner_steps:
@@ -359,24 +359,25 @@ def _slow_network(state: State, now: float) -> Finding | None:
     found = [member for member in _live(state) if not eligibility.helps(member, state)]
     if not found:
         return None
-    says, remedy = _too_late(found[0], state)
+    message, remedy = _too_late(found[0], state)
     others = len(found) - 1
     more = f" (and {others} other{'s' * (others > 1)})" if others else ""
-    return Finding("slow network", says + more, remedy)
+    return Finding("slow network", message + more, remedy)
 
 
 def _too_late(member: Member, state: State) -> tuple[str, str]:
     """Return a message and remedy for a worker whose pushed updates are too stale."""
     averages, pacing, codec = state.averages, state.pacing, state.spec.workers.codec
-    says = (
+    message = (
         f"{member.name}'s link takes {brief(member.transfer_s)} s per fragment, and the model changes every "
-        f"{brief(averages.life_s(pacing))} s: its updates are too stale to help much"
+        f"{brief(averages.sync_period_s(pacing))} s: its updates are too stale to help much"
     )
     smaller = "" if codec in COARSE else ', or start a new run with workers.codec = "int4"'
     if pacing.adaptive:
-        return says, f"H = {pacing.inner_steps} is best for the fleet as a whole; a faster link would help{smaller}"
+        best = f"H = {pacing.inner_steps} is best for the fleet as a whole"
+        return message, f"{best}; a faster link would help{smaller}"
     steps = pacing.fragments * math.ceil(member.transfer_s / (averages.step_s or 1.0) / pacing.fragments)
-    return says, f"anabranch set URL rounds.inner_steps={steps}{smaller}"
+    return message, f"anabranch set URL rounds.inner_steps={steps}{smaller}"
 
 
 def _unbalanced_ledger(state: State, now: float) -> Finding | None:

@@ -106,7 +106,7 @@ def no_synchronizer() -> Finding:
     )
 
 
-def no_picture() -> Finding:
+def no_status() -> Finding:
     return Finding(
         "starting", "starting", "the synchronizer has not published a status yet; this takes a second or two"
     )
@@ -115,7 +115,7 @@ def no_picture() -> Finding:
 def standby(holder: str | None) -> Finding:
     """Report that this synchronizer does not lead. `holder` is the leader, if known."""
     if holder is None:
-        return no_picture()
+        return no_status()
     return Finding("standby", f"standby: {holder} leads", "this synchronizer takes over if the leader stops")
 
 

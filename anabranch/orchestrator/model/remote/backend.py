@@ -33,7 +33,7 @@ class RemoteBackend(MergeBackend):
 
     def drop(self, sender: str, entry: bytes) -> None:
         if (offer := self._delegated.pop((sender, entry), None)) is not None:
-            self._roster.tell(offer.message.fragment, protocol.DropRequest(sender, entry))
+            self._roster.notify(offer.message.fragment, protocol.DropRequest(sender, entry))
         self._local.drop(sender, entry)
 
     async def merge(self, model: ModelVersions, order: Merge) -> Version | str:
@@ -55,7 +55,7 @@ class RemoteBackend(MergeBackend):
             if offer.message.fragment == fragment and offer.is_stale(base + 1):
                 del self._delegated[key]
         self._local.committed(fragment, round_number, base)
-        self._roster.tell(fragment, protocol.InstallRequest(fragment, round_number, base))
+        self._roster.notify(fragment, protocol.InstallRequest(fragment, round_number, base))
 
     async def load(self, fragment: Fragment, claims: dict[Part, Claim]) -> Version:
         if not self._roster.names:

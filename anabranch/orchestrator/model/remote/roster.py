@@ -50,7 +50,7 @@ class Roster:
     def __init__(self, context: Context) -> None:
         self._context = context
         self.sizes: Sequence[int] = ()  # parameters per fragment
-        self._heard: dict[str, float] = {}  # last report time by name
+        self._seen_at: dict[str, float] = {}  # last report time by name
         self._places: dict[int, str] = {}  # merger by fragment
         self._waiting: dict[int, _Waiting] = {}  # by number of the call
         # A random start keeps other terms' replies from matching. Epochs can repeat after total data loss.
@@ -61,14 +61,14 @@ class Roster:
 
     @property
     def names(self) -> list[str]:
-        return sorted(self._heard)
+        return sorted(self._seen_at)
 
     @property
     def trouble(self) -> Finding | None:
         """The finding about recently lost mergers, if any."""
         now = time.monotonic()
         self._missed = {name: until for name, until in self._missed.items() if now < until}
-        return findings.lost_merger(sorted(self._missed), len(self._heard)) if self._missed else None
+        return findings.lost_merger(sorted(self._missed), len(self._seen_at)) if self._missed else None
 
     async def begin(self) -> None:
         """Discover the live mergers and start listening."""
@@ -77,7 +77,7 @@ class Roster:
         reader = StreamReader()
         reader.follow(context.keys.mergers, cursor)
         for _, fields in reports:
-            self._hear(fields, time.monotonic())
+            self._receive(fields, time.monotonic())
         context.spawn(self._listen(reader), "listen to mergers")
 
     async def _recent_reports(self) -> tuple[bytes, list[Any]]:
@@ -100,7 +100,7 @@ class Roster:
                 return await self._ask(name, fragment, request)
         return None
 
-    def tell(self, fragment: int, request: Request) -> None:
+    def notify(self, fragment: int, request: Request) -> None:
         """Send a request that needs no reply."""
         if (name := self._places.get(fragment)) is not None:
             self._context.spawn(self._send(name, 0, request), "tell a merger")
@@ -112,7 +112,7 @@ class Roster:
             async with asyncio.timeout(SILENT_S) as patience:
                 while True:
                     self._joined.clear()
-                    for name in [name for name in self._heard if name not in asked]:
+                    for name in [name for name in self._seen_at if name not in asked]:
                         patience.reschedule(None)
                         with suppress(_Unanswered, errors.PayloadError):
                             if await self._ask(name, -1, request):
@@ -145,22 +145,22 @@ class Roster:
 
     async def _listen(self, reader: StreamReader) -> None:
         context, redis = self._context, self._context.open("mergers")
-        heard_at = time.monotonic()
+        read_at = time.monotonic()
         while True:
             entries = await context.persist(lambda: reader.read(redis, BLOCK_MS), "listen to mergers")
             now = time.monotonic()
-            if now - heard_at > 2 * BEAT_S:  # The gap was ours or the server's, so restart all timeouts.
-                self._heard = dict.fromkeys(self._heard, now)
-            heard_at = now
+            if now - read_at > 2 * BEAT_S:  # The gap was ours or the server's, so restart all timeouts.
+                self._seen_at = dict.fromkeys(self._seen_at, now)
+            read_at = now
             for entry in entries:
-                self._hear(entry.fields, now)
-            for name in [name for name, at in self._heard.items() if now - at > SILENT_S]:
+                self._receive(entry.fields, now)
+            for name in [name for name, at in self._seen_at.items() if now - at > SILENT_S]:
                 log.warning("merger %s is gone", name)
                 self._lose(name)
                 self._missed[name] = now + NEWS_S
             self._share_out()
 
-    def _hear(self, fields: Mapping[bytes, bytes], now: float) -> None:
+    def _receive(self, fields: Mapping[bytes, bytes], now: float) -> None:
         try:
             name, release, report = protocol.decode_report(fields)
         except (errors.MalformedMessage, LookupError, TypeError, ValueError):
@@ -176,10 +176,10 @@ class Roster:
         if isinstance(report, protocol.Leaving):
             self._lose(name)
             return
-        if name not in self._heard:
+        if name not in self._seen_at:
             log.info("merger %s joined", name)
             self._joined.set()
-        self._heard[name] = now
+        self._seen_at[name] = now
         if isinstance(report, protocol.Reply):
             self._take_answer(report)
             return
@@ -197,21 +197,21 @@ class Roster:
             waiting.answer.set_result(reply.result)
 
     def _lose(self, name: str) -> None:
-        self._heard.pop(name, None)
+        self._seen_at.pop(name, None)
         self._places = {fragment: there for fragment, there in self._places.items() if there != name}
         for waiting in self._waiting.values():
             if waiting.name == name:
                 waiting.give_up()
 
     def _loads(self) -> dict[str, int]:
-        loads = dict.fromkeys(self._heard, 0)
+        loads = dict.fromkeys(self._seen_at, 0)
         for fragment, name in self._places.items():
             loads[name] += self.sizes[fragment]
         return loads
 
     def _place(self, fragment: int) -> str | None:
         """Return a fragment's merger, assigning the least loaded one if it has none."""
-        if fragment not in self._places and self._heard:
+        if fragment not in self._places and self._seen_at:
             loads = self._loads()
             self._places[fragment] = min(loads, key=lambda name: (loads[name], name))
         return self._places.get(fragment)

@@ -217,7 +217,7 @@ def test_they_are_called_again_once_the_only_near_one_is_set_aside():
 def test_what_hardly_helps_is_said_with_its_remedy_and_no_goodput():
     bench = fleet()
     settled(bench)
-    life_s = bench.state.averages.life_s(bench.state.pacing)
+    life_s = bench.state.averages.sync_period_s(bench.state.pacing)
     member = next(m for m in bench.state.members.values() if m.name == "far0")
     for lives, helps in ((1.4, True), (2.0, False)):
         bench.puppets["far0"].extra["transfer_s"] = lives * life_s

@@ -60,7 +60,7 @@ def test_the_deadline_is_some_intervals_and_at_least_a_minimum() -> None:
 def test_how_many_steps_rounds_need() -> None:
     averages = Averages(step_s=0.5, quorum_s=1.0, sync_s=2.0)
     short, long = (RoundsSpec(inner_steps=steps, fragments=8, in_flight=2) for steps in (16, 32))
-    assert (averages.interval_s(short), averages.life_s(short), averages.takes_s) == (1.0, 8.0, 3.0)
+    assert (averages.interval_s(short), averages.sync_period_s(short), averages.takes_s) == (1.0, 8.0, 3.0)
     assert averages.least_steps(short) == 24.0, "eight rounds of three seconds, two at a time"
     assert averages.steps_needed(short) == 32, "a quarter more, in whole rounds of fragments"
     assert averages.steps_needed(long) is None

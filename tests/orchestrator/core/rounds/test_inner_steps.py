@@ -121,4 +121,4 @@ def test_it_is_said_in_run_toml():
 
 def test_late_work_helps_less_the_more_versions_came_meanwhile():
     lives = (0.0, 0.075, 0.5, 1.0, 16.0, 99.0)
-    assert [inner_steps._help(each) for each in lives] == pytest.approx([1.0, 0.92, 0.44, 0.29, 0.02, 0.02])
+    assert [inner_steps._stale_value(each) for each in lives] == pytest.approx([1.0, 0.92, 0.44, 0.29, 0.02, 0.02])

@@ -230,7 +230,7 @@ def test_a_merge_that_gives_nothing_renews_the_version() -> None:
     bench = Bench()
     opened(bench, "a")
     order = one(do.Merge, bench.contribute("a"))
-    result = bench.send(ev.Merged(order.round, None, "nothing to merge: all weights are zero"))
+    result = bench.send(ev.MergeFinished(order.round, None, "nothing to merge: all weights are zero"))
     assert not only(do.Commit, result)
     assert not only(do.Book, result)
     again = one(do.Merge, result)
@@ -246,7 +246,7 @@ def test_one_contribution_that_cannot_be_read_any_more_costs_nobody_else_its_wor
     opened(bench, "a", "b", "c")
     order = one(do.Merge, [i for name in ("a", "b", "c") for i in bench.contribute(name)])
     lost = next(offer for offer, _ in order.parts if offer.sender == "b")
-    result = bench.send(ev.Merged(order.round, None, "it ran out", (ev.Unread("b", lost.entry, gone),)))
+    result = bench.send(ev.MergeFinished(order.round, None, "it ran out", (ev.Unread("b", lost.entry, gone),)))
     assert dropped(result) == ("b", lost.entry)
     assert [resend.incarnation for resend in told(msg.Resend, result)] == [lost.message.incarnation] * gone
     again = one(do.Merge, bench.steps(a=4, b=4, c=4) + bench.elapse(60.0))
@@ -709,8 +709,8 @@ def test_a_commit_consumes_what_it_applied() -> None:
 def test_a_merge_nobody_ordered_is_ignored() -> None:
     bench = Bench()
     opened(bench, "a")
-    assert bench.send(ev.Merged(1, claim("_"))) == []
-    assert bench.send(ev.Merged(99, claim("_"))) == []
+    assert bench.send(ev.MergeFinished(1, claim("_"))) == []
+    assert bench.send(ev.MergeFinished(99, claim("_"))) == []
 
 
 def test_what_is_left_waits_for_the_last_contribution_that_is_being_verified():

@@ -107,7 +107,7 @@ def left_alone() -> Bench:
     bench = pair()
     for name in ("a", "b"):
         bench.leave(name)
-    bench.elapse(diagnosis.SAID_AFTER_S + 0.1)
+    bench.elapse(diagnosis.REPORT_AFTER_S + 0.1)
     return bench
 
 
@@ -208,7 +208,7 @@ def test_that_nobody_is_left_is_no_trouble_at_once() -> None:
     for name in ("a", "b"):
         bench.leave(name, "done")
     assert said(bench) == {}
-    bench.elapse(diagnosis.SAID_AFTER_S + 0.1)
+    bench.elapse(diagnosis.REPORT_AFTER_S + 0.1)
     assert "no worker" in said(bench)
 
 
@@ -242,7 +242,7 @@ def test_whose_answers_a_merge_waits_for_is_said_before_the_round_fails(quorum: 
     while "below quorum" not in said(bench):
         bench.steps(a=2, b=2)
         answer()
-        assert bench.now - opened_at < diagnosis.SAID_AFTER_S + 1.0
+        assert bench.now - opened_at < diagnosis.REPORT_AFTER_S + 1.0
     while "standstill" not in said(bench):
         assert said(bench)["below quorum"].startswith(f"quorum 1/2: {wanted}")
         bench.steps(a=2, b=2)
@@ -609,7 +609,7 @@ def test_whoever_merged_and_is_gone_is_named_with_who_does_it_now() -> None:
         "a is gone: the synchronizer takes over its fragments",
         "a and b are gone: other mergers take over their fragments",
     ]  # fmt: skip
-    assert findings.standby(None) == findings.no_picture()
+    assert findings.standby(None) == findings.no_status()
 
 
 def test_one_who_is_too_slow_is_named() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from anabranch.orchestrator.core.ledger import Account
-from anabranch.orchestrator.core.state import DEPARTED_KEPT, Departed, Fragment, Member, State
+from anabranch.orchestrator.core.state import DEPARTED_KEPT, Departed, FragmentState, Member, State
 from anabranch.orchestrator.core.status.goodput import goodput, look, shares
 from anabranch.queue.protocol import messages as msg
 from tests.support.core.bench import Bench, make_spec
@@ -33,7 +33,7 @@ def member(number: int = 1, applied: int = 100, discarded: int = 0, **figures: A
 
 
 def of(*members: Member, departed: list[Departed] | None = None) -> float | None:
-    state = State(make_spec(), "x", fragments=[Fragment(0, 10, b"")], departed=departed or [])
+    state = State(make_spec(), "x", fragments=[FragmentState(0, 10, b"")], departed=departed or [])
     state.members = {m.incarnation: m for m in members}
     return goodput(state)
 
@@ -51,7 +51,7 @@ def test_the_newest_tokens_are_not_judged_and_older_ones_are() -> None:
 
 
 def test_what_became_of_the_newest_tokens() -> None:
-    state, worker = State(make_spec(), "x", fragments=[Fragment(0, 10, b"")]), member(applied=20, discarded=5)
+    state, worker = State(make_spec(), "x", fragments=[FragmentState(0, 10, b"")]), member(applied=20, discarded=5)
     look(worker, state)
     assert shares(worker) is None, "there is nothing before it yet"
     worker.account.applied[0], worker.account.rejected[0] = 50, 10
@@ -75,7 +75,7 @@ def test_those_who_are_gone_count_on() -> None:
 
 
 def test_those_who_are_forgotten_count_on() -> None:
-    state = State(make_spec(), "x", fragments=[Fragment(0, 10, b"")])
+    state = State(make_spec(), "x", fragments=[FragmentState(0, 10, b"")])
     for number in range(DEPARTED_KEPT):
         state.bury(Departed(number, f"w{number}", "worker", 10.0, 5.0, 0.0, 5.0, 0.0, **LIFE))
     before = goodput(state)
