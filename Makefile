@@ -95,7 +95,7 @@ bench-quality: $(STAMP)  ## model quality compared with one machine, DDP and Fed
 chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, compared with barriers (15 minutes); writes docs/goodput.md
 	$(BIN)/python -m benchmarks.resilience.chaos
 
-simulate: $(STAMP)  ## goodput, bandwidth and uneven fleets compared with the paper; writes docs/goodput.md
+simulate: $(STAMP)  ## goodput, bandwidth and uneven fleets compared with the paper; writes benchmarks/resilience/README.md
 	$(BIN)/python -m benchmarks.resilience.goodput
 
 serving-bench: $(STAMP)  ## compare serving policies (hours, resumable; SHORT=1: 20 minutes)

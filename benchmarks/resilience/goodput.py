@@ -55,7 +55,7 @@ def main() -> None:
         parts.append(markdown(shown))
     (DOCS / "results" / "simulated.json").write_text(json.dumps(results, indent=1) + "\n")
     (DOCS / "goodput.svg").write_text(draw(results["published"]["cells"]))
-    rewrite(DOCS / "goodput.md", "\n\n".join(parts), "simulated")
+    rewrite(Path(__file__).with_name("README.md"), "\n\n".join(parts), "simulated")
 
 
 if __name__ == "__main__":

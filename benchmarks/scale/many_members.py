@@ -1,4 +1,4 @@
-"""Measures the CPU time per contribution with two thousand workers, for docs/scale.md (half an hour).
+"""Measures the CPU time per contribution with two thousand workers, for README.md (half an hour).
 
 Synthetic workers send 80 KB fragments as fast as one machine allows.
 """
@@ -26,7 +26,7 @@ from benchmarks.common.tables import rewrite
 from benchmarks.speed.fleet_speed import spec_for
 
 ROOT = Path(__file__).parents[2]
-RESULTS, PAGE = ROOT / "docs" / "results" / "many_members.json", ROOT / "docs" / "scale.md"
+RESULTS, PAGE = ROOT / "docs" / "results" / "many_members.json", Path(__file__).with_name("README.md")
 LAYOUTS = ("1+0", "2+2", "4+4")  # primaries and mergers
 MEMBERS = 2048
 SIZE = 20_000  # parameters of each fragment: large enough for the nodes of payloads
@@ -121,7 +121,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--layouts", nargs="+", default=LAYOUTS, help="primaries+mergers")
     parser.add_argument("--members", type=int, default=MEMBERS)
-    parser.add_argument("--out", type=Path, help="another JSON file; docs/scale.md stays as it is")
+    parser.add_argument("--out", type=Path, help="another JSON file; README.md stays as it is")
     parser.add_argument("--lead", nargs=3, help=argparse.SUPPRESS)
     parser.add_argument("--fleet", nargs=4, help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)

@@ -1,4 +1,4 @@
-"""Measures memory per cluster node and per merger, for docs/scale.md (five minutes).
+"""Measures memory per cluster node and per merger, for README.md (five minutes).
 
 All processes share one machine, so the results show how load is divided and not how throughput scales.
 """
@@ -31,7 +31,7 @@ from benchmarks.common.machine import resident_bytes
 from benchmarks.common.tables import rewrite
 
 ROOT = Path(__file__).parents[2]
-RESULTS, PAGE = ROOT / "docs" / "results" / "payload_nodes.json", ROOT / "docs" / "scale.md"
+RESULTS, PAGE = ROOT / "docs" / "results" / "payload_nodes.json", Path(__file__).with_name("README.md")
 LAYOUTS = ("1+0", "2+0", "4+0", "1+1", "2+2", "4+4")  # primaries and mergers
 FRAGMENTS, WORKERS = 8, 4
 LOOK_S = 0.25
@@ -137,7 +137,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--parameters", type=int, default=32_000_000)
     parser.add_argument("--seconds", type=float, default=15.0)
     parser.add_argument("--turns", type=int, default=2, help="there, back, and so on")
-    parser.add_argument("--out", type=Path, help="another JSON file; docs/scale.md stays as it is")
+    parser.add_argument("--out", type=Path, help="another JSON file; README.md stays as it is")
     parser.add_argument("--lead", nargs=3, help=argparse.SUPPRESS)
     parser.add_argument("--fleet", help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)

@@ -36,6 +36,7 @@ from benchmarks.serving.colocated import EVERY_S, MEETS_S, NEVER_S, SETTLE_S, WI
 TRACES = Path(__file__).parent / "traces"
 DOCS = Path(__file__).parents[2] / "docs"
 RESULTS = DOCS / "results" / "serving.json"
+NOTES = Path(__file__).with_name("README.md")
 SAID = ("tier", "trace", "policy", "seed", "block", "violations_pct", "sync_violations_pct", "syncs_per_min")
 POLICIES = ("no training", "no sync", "always", "fixed", "gate", "random", "workload-aware", "schedule")
 QUICK = ("no training", "no sync", "workload-aware")
@@ -331,12 +332,31 @@ def groups(rows: Sequence[Row]) -> dict[tuple[int, str], list[Row]]:
     return dict(sorted(found.items()))
 
 
+def summary(rows: Sequence[Row]) -> str:
+    """The manual's table: the late requests of the main policies, on the blocks that all of them played."""
+    lines = [
+        "| setup | trace | blocks | late without synchronizing, % | late with `random`, % "
+        "| late with `workload-aware`, % | synchronizations a minute, `random` / `workload-aware` | p |",
+        "| --- | --- |" + " --: |" * 6,
+    ]
+    for (tier, trace), group in groups(rows).items():
+        if (found := compare(group, "workload-aware", "random")) is None:
+            continue
+        blocks = set.intersection(*(set(by_block(group, policy)) for policy in MAIN))
+        paired = [each for each in group if each["block"] in blocks]
+        late = " | ".join(f"{fmean(by_block(paired, policy, 'violations_pct').values()):.1f}" for policy in MAIN)
+        rates = " / ".join(f"{fmean(by_block(paired, policy, 'syncs_per_min').values()):.2f}" for policy in MAIN[1:])
+        lines.append(f"| {KIND[tier]} | `{trace}` | {len(blocks)} | {late} | {rates} | {found.p:.3f} |")
+    note = "p is from a paired sign-flip test of the late requests per synchronization under the two policies."
+    return "\n".join([*lines, "", note])
+
+
 def table(rows: Sequence[Row]) -> str:
     parts = []
     for (tier, trace), group in groups(rows).items():
         objective = sorted({r["objective_ms"] for r in group})
         lines = [
-            f"**Tier {tier}, {KIND[tier]}, trace `{trace}`.** Late: a first token after "
+            f"**{KIND[tier].capitalize()}, trace `{trace}`.** Late: a first token after "
             + (
                 f"{objective[0]:.0f} ms." if len(objective) == 1 else f"{objective[0]:.0f} to {objective[-1]:.0f} ms."
             ),
@@ -406,7 +426,8 @@ def write(rows: Sequence[Row], results: Path) -> None:
     results.write_text("[\n" + ",\n".join(json.dumps(each) for each in rows) + "\n]\n")
     if results == RESULTS:
         (DOCS / "serving.svg").write_text(draw(rows))
-        rewrite(DOCS / "serving.md", table(rows), "serving")
+        rewrite(DOCS / "serving.md", summary(rows), "serving")
+        rewrite(NOTES, table(rows), "serving")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -445,7 +466,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         take(tier_2(trace, missing(trace, blocks, POLICIES, MAIN), BLOCK_2_S))
     foreseen = [forecast(trace) for trace in SPEEDS]
     (DOCS / "results" / "forecasts.json").write_text(json.dumps(foreseen, indent=1) + "\n")
-    rewrite(DOCS / "serving.md", forecasts(foreseen), "forecasts")
+    rewrite(NOTES, forecasts(foreseen), "forecasts")
     sys.stdout.write(table(rows) + "\n")
 
 
