@@ -49,7 +49,7 @@ from anabranch.orchestrator.storage.checkpoint_service import CheckpointService
 from anabranch.orchestrator.storage.checkpoints import Restored, Snapshot, take_snapshot
 from anabranch.orchestrator.storage.loading import MEMORY, Loaded, pack_stored
 from anabranch.queue.client.retries import STALL
-from anabranch.queue.client.scripts import Transaction, WriteRefused, Written
+from anabranch.queue.client.scripts import PayloadMissing, Transaction, WriteRefused, Written
 from anabranch.queue.protocol import messages
 
 log = logging.getLogger("anabranch.synchronizer")
@@ -318,7 +318,7 @@ class Term:
                 with context.metrics.writing.time():
                     return await context.persist(lambda: context.writer.write(transaction), "write")
             except WriteRefused as error:
-                if not str(error).startswith("missing"):
+                if not isinstance(error, PayloadMissing):
                     raise ServerChanged(f"another process wrote to the run ({error})") from None
                 log.warning("%s: uploading again", error)
                 # Upload only versions that a commit will persist: a TTL on a current one would delete the model.
@@ -346,7 +346,7 @@ def _log_event(event: TapeEvent, epoch: int) -> None:
         if key in event
     )
     kind = event["kind"]
-    quiet = kind in ROUTINE or event["reason"].startswith(("late: ", "stale: "))  # normal for stragglers
+    quiet = kind in ROUTINE or messages.Rejection.of(event["reason"]).is_routine
     level = logging.DEBUG if quiet else logging.WARNING if kind in _LOUD else logging.INFO
     named = {"event": "kind", "member": "name"} | {key: key for key in ("round", "fragment", "version")}
     about = {field: event[key] for field, key in named.items() if key in event}

@@ -24,7 +24,7 @@ from anabranch.orchestrator.storage.loading import pack_stored, put_back
 from anabranch.orchestrator.storage.stored_run import Stored
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.term import Term
-from anabranch.queue.client.scripts import Holder, WriteRefused, Written
+from anabranch.queue.client.scripts import Holder, PayloadMissing, WriteRefused, Written
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunRecord
@@ -172,7 +172,7 @@ def version(name):
 @pytest.mark.parametrize(("names_versions", "again"), [(False, "p"), (True, "pvn")])
 async def test_what_ran_out_before_it_was_kept_is_uploaded_again(names_versions, again):
     """Of versions that stand only if they are named for the first time: an end would delete the model."""
-    answers, uploaded, kept = [WriteRefused("missing a chunk"), Written(7, repeat=False)], [], []
+    answers, uploaded, kept = [PayloadMissing("a chunk"), Written(7, repeat=False)], [], []
     writer = SimpleNamespace(lasting={"a"})
 
     async def write(transaction):

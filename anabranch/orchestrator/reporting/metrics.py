@@ -16,7 +16,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from anabranch.orchestrator.core.status.view import needs_attention
-from anabranch.queue.protocol.messages import Progress
+from anabranch.queue.protocol.messages import Progress, Rejection
 
 PREFIX = "anabranch_"
 MOST_MEMBERS = 256  # members with their own series; those that need attention come first
@@ -148,8 +148,7 @@ class Metrics(Collector):
                 self._merge.observe(event["merge_s"])
                 self._outcomes.labels("merged").inc(sum(verdict["applied"] for verdict in event["verdicts"]))
             case "rejected":
-                why = event["reason"].partition(":")[0]
-                self._outcomes.labels(why if why in ("late", "stale", "unknown base") else "refused").inc()
+                self._outcomes.labels(Rejection.of(event["reason"])).inc()
             case "checkpoint":
                 self._saved = event["time"]
 

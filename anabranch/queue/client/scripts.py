@@ -34,6 +34,10 @@ class WriteRefused(AnabranchError):
     """A check of a fenced write did not hold; nothing was written."""
 
 
+class PayloadMissing(WriteRefused):
+    """The write names a payload that is not on the server."""
+
+
 def load_script(name: str) -> str:
     """The source of `lua/<name>.lua`."""
     return (resources.files("anabranch.queue.client") / "lua" / f"{name}.lua").read_text(encoding="utf-8")
@@ -224,7 +228,7 @@ class FencedWriter:
 
     async def keep(self, claim: Claim) -> None:
         """Remove the TTL of a payload in another slot and replicate that, so that it survives a failover. Raises
-        `WriteRefused` if a chunk is missing."""
+        `PayloadMissing` if a chunk is missing."""
         names, slot = chunk_keys(self._keys, claim), blob_slot(claim.id)
         commands: list[tuple[Value, ...]] = [(word, name) for name in names for word in ("EXISTS", "PERSIST")]
         if slot not in self.alone:
@@ -232,7 +236,7 @@ class FencedWriter:
         replies = await at_once(at_slot(self._redis, slot), commands)
         for name, there in zip(names, replies[::2], strict=False):
             if not there:
-                raise WriteRefused(f"missing {name}")
+                raise PayloadMissing(f"missing {name}")
         self.lasting.add(claim.id)
 
     async def _send(self, transaction: Transaction) -> Written:
@@ -245,8 +249,8 @@ class FencedWriter:
         self._check_fence(answer)
         if answer[0] == b"lost":
             raise ServerChanged(f"the server lost acknowledged writes: {answer[1].decode(errors='replace')}")
-        if answer[0] == b"failed":
-            raise WriteRefused(answer[1].decode(errors="replace"))
+        if answer[0] in (b"failed", b"missing"):
+            raise (PayloadMissing if answer[0] == b"missing" else WriteRefused)(answer[1].decode(errors="replace"))
         self._number += 1
         self.released += [Released(claim, ttl_s, time.monotonic()) for claim, ttl_s in transaction.released]
         self.lasting -= {claim.id for claim in transaction.kept}

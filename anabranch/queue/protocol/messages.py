@@ -13,6 +13,7 @@ The stored state that members read consists of messages too. Tensors are sent as
 from __future__ import annotations
 
 import re
+from enum import StrEnum
 from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
 
 import msgpack
@@ -404,6 +405,24 @@ class Call(Message):
     called: list[int]  # incarnations
     deferred: list[int] = []  # adopt nothing before they are recalled, or a later call does not list them
     distant: Later[list[int]] = []  # incarnations in push mode, until a later call omits them
+
+
+class Rejection(StrEnum):
+    """Why a contribution was not merged. On the wire, this code precedes a colon and the free text of a `reason`."""
+
+    LATE = "late"
+    STALE = "stale"
+    UNKNOWN_BASE = "unknown base"
+    REFUSED = "refused"  # any reason without a code
+
+    @classmethod
+    def of(cls, reason: str) -> Rejection:
+        return next((code for code in cls if code == reason.partition(":")[0]), cls.REFUSED)
+
+    @property
+    def is_routine(self) -> bool:
+        """Whether this is normal for a straggler, and so not worth a warning."""
+        return self in (Rejection.LATE, Rejection.STALE)
 
 
 class Verdict(_Body):

@@ -134,8 +134,7 @@ class Outbox:
                 continue
             key = verdict.fragment, verdict.base, verdict.parcel
             if not verdict.applied and not self._ledger.has_outcome(*key):
-                late = verdict.reason.startswith(("late", "stale"))  # routine, and visible in the merged share
-                level = logging.DEBUG if late else logging.WARNING
+                level = logging.DEBUG if messages.Rejection.of(verdict.reason).is_routine else logging.WARNING
                 log.log(level, "fragment %d rejected: %s", verdict.fragment, verdict.reason)
             self._ledger.outcome(verdict)
             if (sent := self._unsettled.pop(key, None)) is not None:

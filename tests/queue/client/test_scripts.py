@@ -13,7 +13,14 @@ from redis.exceptions import OutOfMemoryError
 
 from anabranch.errors import Fenced, ServerChanged
 from anabranch.queue.client.connection import connect
-from anabranch.queue.client.scripts import FencedWriter, Transaction, WriteRefused, chunk_keys, load_script
+from anabranch.queue.client.scripts import (
+    FencedWriter,
+    PayloadMissing,
+    Transaction,
+    WriteRefused,
+    chunk_keys,
+    load_script,
+)
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs, make_claim
 from anabranch.queue.protocol.keys import Keys, payload_id
@@ -283,7 +290,7 @@ async def test_a_blob_needs_every_one_of_its_chunks(redis: Redis, keys: Keys, wr
     parted = whole.model_copy(update={"chunk_bytes": 2, "hashes": whole.hashes * 3})
     for key in chunk_keys(keys, parted)[:2]:
         await redis.set(key, b"xx")
-    with pytest.raises(WriteRefused, match=r"missing .*:dd:2"):
+    with pytest.raises(PayloadMissing, match=r"missing .*:dd:2"):
         await writer.write(transaction(keys, lambda t: t.require_blob(parted)))
 
 

@@ -18,6 +18,7 @@ from anabranch.queue.protocol.messages import (
     Closed,
     Contribution,
     Outcome,
+    Rejection,
     Resend,
     Verdict,
     Verdicts,
@@ -89,10 +90,9 @@ def superseded(state: State, member: Member, fragment: FragmentState, offer: Off
         yield Consume("its base is superseded", member.name, (offer.entry,))
         yield repeat_outcome(member, message, known)
         return
-    late = (message.round, message.base) in fragment.recent
-    reason = ("late" if late else "stale") + f": based on version {message.base}, the run is at {fragment.version}"
-    counted = "contributions late" if late else "contributions stale"
-    yield from _turn_down(state, member, offer, reason, counted, "its base is superseded")
+    why = Rejection.LATE if (message.round, message.base) in fragment.recent else Rejection.STALE
+    reason = f"{why}: based on version {message.base}, the run is at {fragment.version}"
+    yield from _turn_down(state, member, offer, reason, f"contributions {why}", "its base is superseded")
     yield from _book_rejected(state, member, offer, reason)
 
 
@@ -130,7 +130,7 @@ def book_all(state: State, fragment: FragmentState, round_: Round, verdicts: lis
         fragment.in_hand.pop(message.incarnation, None)
     for _, offer in sorted(fragment.in_hand.items()):
         if not offer.message.parcel:
-            reason = "late: the round had closed"
+            reason = f"{Rejection.LATE}: the round had closed"
             yield from settle(_verdict(offer.message, _dropped(state, offer.message), reason, applied=False), reason)
             yield Consume("late", offer.sender, (offer.entry,))
             yield Drop("late", offer.sender, offer.entry)

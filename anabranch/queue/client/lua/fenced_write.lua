@@ -68,7 +68,7 @@ while at <= #ARGV do
     end
   end
   if name == 'exists' and kind == 'none' then
-    return {'failed', 'missing ' .. key}
+    return {'missing', 'missing ' .. key}
   elseif name == 'absent' and redis.call('HEXISTS', key, arguments[1]) == 1 then
     return {'failed', key .. ' already has ' .. arguments[1]}
   elseif name == 'hincrby' then
