@@ -1,4 +1,4 @@
-"""Stopping a run and writing its final checkpoint."""
+"""Stopping a run, after its last epoch or on request, and writing its final checkpoint."""
 
 from __future__ import annotations
 
@@ -8,6 +8,25 @@ from anabranch.orchestrator.core.events import Saved
 from anabranch.orchestrator.core.instructions import Checkpoint, Ended, Instruction, Note, Tell
 from anabranch.orchestrator.core.state import State
 from anabranch.queue.protocol.messages import Stop
+
+
+def epoch_done(state: State, *, can_evaluate: bool) -> Iterator[Instruction]:
+    """Stop after the last epoch. If the final model can be evaluated, `review` stops once that is done."""
+    state.finishing = can_evaluate
+    if not can_evaluate:
+        yield from _stop_if_done(state)
+
+
+def review(state: State) -> Iterator[Instruction]:
+    """End a finished run. This follows `evaluations.review`, which may begin the last evaluation."""
+    if state.finishing and state.evaluating is None and state.data and not state.stopped and not state.draining:
+        yield from _stop_if_done(state)
+
+
+def _stop_if_done(state: State) -> Iterator[Instruction]:
+    data, epochs, state.finishing = state.data, state.spec.data.epochs, False
+    if data is not None and epochs is not None and data.epoch >= epochs and not data.left and not state.stopped:
+        yield from stop(state, f"stopped: {epochs} of {epochs} epochs are done")
 
 
 def stop(state: State, reason: str, command: str = "") -> Iterator[Instruction]:

@@ -1,4 +1,4 @@
-"""Evaluation of checkpoints, early stopping, and the end of a run's last epoch.
+"""Evaluation of checkpoints, and early stopping.
 
 When a checkpoint begins, one member is asked to evaluate the global model. At most one request is open, and training
 never waits for it. The end of the run does wait, but only while that member is live and within its time limit.
@@ -108,7 +108,7 @@ def _give_up(state: State, member: Member, reason: str) -> Note:
 
 
 def review(state: State, now: float) -> Iterator[Instruction]:
-    """Drop a request that will not be answered, begin a checkpoint at a milestone, or end a finished run."""
+    """Drop a request that will not be answered, or begin a checkpoint at a milestone."""
     if (asked := state.evaluating) is not None and asked.incarnation:
         member = state.members.get(asked.incarnation)
         if member is None or not member.live:
@@ -120,8 +120,6 @@ def review(state: State, now: float) -> Iterator[Instruction]:
     if _is_milestone(state) and choose(state) is not None:
         state.evaluating, state.scores.ranges = EvaluationRequest(now), state.data.done
         yield Checkpoint("a milestone of data.epochs")
-    elif state.finishing:
-        yield from _stop_if_done(state)
 
 
 def _is_milestone(state: State) -> bool:
@@ -130,20 +128,6 @@ def _is_milestone(state: State) -> bool:
         return False
     planned = data.ranges * epochs
     return before is None or data.done * MILESTONES // planned > before * MILESTONES // planned
-
-
-def epoch_done(state: State) -> Iterator[Instruction]:
-    """Stop after the last epoch. If the final model can be evaluated, `review` does that first."""
-    if choose(state) is None:
-        yield from _stop_if_done(state)
-    else:
-        state.finishing = True
-
-
-def _stop_if_done(state: State) -> Iterator[Instruction]:
-    data, epochs, state.finishing = state.data, state.spec.data.epochs, False
-    if data is not None and epochs is not None and data.epoch >= epochs and not data.left and not state.stopped:
-        yield from ending.stop(state, f"stopped: {epochs} of {epochs} epochs are done")
 
 
 def add_to_curve(state: State, loss: float, tokens: int) -> None:

@@ -234,6 +234,7 @@ class Core:
             yield from lifecycle.review(state, now)
             yield from ranges.serve_waiting(state)
             yield from evaluations.review(state, now)
+            yield from ending.review(state)
             standstill.watch(state, now)
             yield SetTimer("sweep", "sweep", self._sweep_s)
 

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 
 from anabranch._util.shuffle import Indices, range_order
-from anabranch.orchestrator.core import evaluations
+from anabranch.orchestrator.core import ending, evaluations
 from anabranch.orchestrator.core.events import Heard
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note, Tell
 from anabranch.orchestrator.core.job import progress
@@ -255,7 +255,7 @@ def _done(state: State, data: DataQueue, epoch: int) -> Iterator[Instruction]:
         return
     del data.left[epoch]
     yield Note(f"epoch {epoch + 1} is done: {data.items:,} items", "epoch", {"epoch": epoch})
-    yield from evaluations.epoch_done(state)
+    yield from ending.epoch_done(state, can_evaluate=evaluations.choose(state) is not None)
 
 
 def _name(lease: LeasedRange) -> str:
