@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from anabranch._util.children import Child, end, start
 from anabranch.chaos.faults import OF_LINKS, Fault, Kind
 from anabranch.chaos.relay import Relay
+from anabranch.commands.children import Child, end, start
 from anabranch.commands.operate import status
 from anabranch.errors import AnabranchError
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl

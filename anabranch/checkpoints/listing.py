@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from anabranch.checkpoints import reading
+from anabranch.checkpoints.location import Place, log, open_place
 from anabranch.checkpoints.lookup import location_of
-from anabranch.checkpoints.place import Place, log, open_place
 from anabranch.errors import CheckpointError
 
 EVALUATION = "evaluation.json"

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from anabranch._util import values
-from anabranch.checkpoints.place import FOLDER, Place, above, below, log, open_place
+from anabranch.checkpoints.location import FOLDER, Place, above, below, log, open_place
 from anabranch.errors import UsageError
 
 LOCATION = "options/checkpoints"  # the value of --checkpoints; empty for the run directory's own folder

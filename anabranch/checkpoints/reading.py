@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from anabranch._version import VERSION
+from anabranch.checkpoints.location import MANIFEST, Place, above, log, number_of, open_place
 from anabranch.checkpoints.lookup import left_behind, location_of
-from anabranch.checkpoints.place import MANIFEST, Place, above, log, number_of, open_place
 from anabranch.checkpoints.tensors import HashedSource, Source, drain, read_all, read_tensors
 from anabranch.errors import CheckpointError, MalformedMessage
 from anabranch.merge.fragments import Layout

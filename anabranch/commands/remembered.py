@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from anabranch._util.values import folder
 from anabranch.checkpoints import lookup
-from anabranch.checkpoints.place import below, open_place
+from anabranch.checkpoints.location import below, open_place
 from anabranch.commands.run_directory import LOOPBACK, RunDirectory, has_begun
 from anabranch.errors import ServerError, UsageError
 from anabranch.orchestrator.options import WRITE_BUDGET_GB, LeadOptions

@@ -15,7 +15,7 @@ from redis.exceptions import NoPermissionError
 
 from anabranch._util.values import size_text
 from anabranch.checkpoints.listing import Listed
-from anabranch.checkpoints.place import MANIFEST
+from anabranch.checkpoints.location import MANIFEST
 from anabranch.checkpoints.reading import MOMENTUM, STATE, THETA, is_readable, too_new
 from anabranch.commands.operate import operator
 from anabranch.errors import CheckpointError, UsageError

@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from anabranch.checkpoints.place import open_place
+from anabranch.checkpoints.location import open_place
 from anabranch.commands.operate import operator
 from anabranch.commands.remembered import Remembered
 from anabranch.commands.up import Up

@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
-from anabranch._util.children import Child, start
 from anabranch._util.loops import run_async
+from anabranch.commands.children import Child, start
 from anabranch.commands.demo.run import whole_tokens
 from anabranch.commands.operate import command
 from anabranch.commands.up import Up, bring_up, members_left

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from anabranch.checkpoints.place import MANIFEST, Folder, ObjectStore, Place, open_place
+from anabranch.checkpoints.location import MANIFEST, Folder, ObjectStore, Place, open_place
 from anabranch.checkpoints.reading import (
     FORMAT,
     MOMENTUM,

@@ -11,7 +11,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "anabranch"
 COMMON = {"errors", "_version", "_util", "locks", "values", "toml_files"}
-ENTRY_POINTS = {"cli", "commands", "settings", "chaos", "children", "report", "__main__", "__init__"}
+ENTRY_POINTS = {"cli", "commands", "settings", "chaos", "report", "__main__", "__init__"}
 
 
 def table() -> dict[str, tuple[set[str], set[str]]]:

@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 
 from anabranch._util.faults import armed
-from anabranch.checkpoints.place import FOLDER, MANIFEST
+from anabranch.checkpoints.location import FOLDER, MANIFEST
 from anabranch.checkpoints.reading import MOMENTUM, THETA, Restored, read_checkpoint
 from anabranch.orchestrator.storage.checkpoints import Checkpoints
 from anabranch.queue.client.url import RunUrl

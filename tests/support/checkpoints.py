@@ -12,7 +12,7 @@ import fsspec
 import numpy as np
 from numpy.typing import NDArray
 
-from anabranch.checkpoints.place import MANIFEST, open_place
+from anabranch.checkpoints.location import MANIFEST, open_place
 from anabranch.merge.fragments import Layout
 from anabranch.merge.names import Kind
 from anabranch.model import Float32, flatten, layout_for

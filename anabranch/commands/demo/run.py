@@ -17,8 +17,8 @@ from typing import Any
 
 from aiohttp import ClientError, ClientSession, ClientTimeout
 
-from anabranch._util.children import Child, end, start
 from anabranch._util.loops import end_tasks
+from anabranch.commands.children import Child, end, start
 from anabranch.commands.demo.adapter import ASKED, adapter_task, question, write_questions
 from anabranch.commands.demo.display import DemoState
 from anabranch.commands.operate import command

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, BinaryIO
 from pydantic import ValidationError
 
 from anabranch._util.loops import in_daemon_thread
-from anabranch.checkpoints.place import MANIFEST
+from anabranch.checkpoints.location import MANIFEST
 from anabranch.checkpoints.reading import THETA
 from anabranch.errors import AnabranchError, CheckpointError
 from anabranch.orchestrator.context import Context

@@ -21,7 +21,7 @@ from anabranch._util.faults import fail_at
 from anabranch._util.loops import in_daemon_thread
 from anabranch._version import VERSION
 from anabranch.checkpoints import listing, reading
-from anabranch.checkpoints.place import FOLDER, MANIFEST, Create, Folder, Place, log, number_of, open_place
+from anabranch.checkpoints.location import FOLDER, MANIFEST, Create, Folder, Place, log, number_of, open_place
 from anabranch.checkpoints.reading import FORMAT, MOMENTUM, STATE, THETA, Restored
 from anabranch.checkpoints.tensors import HashedSink, begin_fragments, write_array
 from anabranch.errors import CheckpointError, PayloadError, ServerError

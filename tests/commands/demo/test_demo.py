@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from anabranch._util.children import Child
+from anabranch.commands.children import Child
 from anabranch.commands.demo.run import Demo, DemoOptions, DemoState
 from anabranch.errors import AnabranchError
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from anabranch._version import VERSION
-from anabranch.checkpoints.place import open_place
+from anabranch.checkpoints.location import open_place
 from anabranch.checkpoints.reading import newest
 from anabranch.errors import BlobMissing, ServerChanged
 from anabranch.model import layout_for

@@ -21,7 +21,7 @@ from safetensors.numpy import load_file
 
 from anabranch._util.faults import InjectedFault, armed
 from anabranch._util.loops import end_tasks
-from anabranch.checkpoints.place import FOLDER, MANIFEST, open_place
+from anabranch.checkpoints.location import FOLDER, MANIFEST, open_place
 from anabranch.checkpoints.reading import FORMAT, MOMENTUM, STATE, THETA, read_checkpoint
 from anabranch.errors import CheckpointError, CommandRefused, UsageError
 from anabranch.merge.fragments import Layout

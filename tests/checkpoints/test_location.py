@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from anabranch.checkpoints.place import MANIFEST, Folder, ObjectStore, Place, above, below, open_place
+from anabranch.checkpoints.location import MANIFEST, Folder, ObjectStore, Place, above, below, open_place
 from anabranch.errors import CheckpointError, UsageError
 from tests.support.checkpoints import memory_url
 
@@ -291,7 +291,7 @@ def test_a_mistyped_bucket_is_not_made(monkeypatch):
     """Clients make one that is missing, and a run would begin anew in it."""
 
     def store(bucket):
-        monkeypatch.setattr("anabranch.checkpoints.place._file_system", lambda where: (Buckets(), f"{bucket}/run"))
+        monkeypatch.setattr("anabranch.checkpoints.location._file_system", lambda where: (Buckets(), f"{bucket}/run"))
         return open_place(f"s3://{bucket}/run")
 
     assert store("mine").names() == store("closed").names() == []

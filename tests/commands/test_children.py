@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from anabranch._util.children import Child, end, start
+from anabranch.commands.children import Child, end, start
 from tests.support.wait import wait_until_sync
 
 SAYS = "import os; print(os.environ['MARK'], os.environ['OMP_NUM_THREADS'], flush=True)"
