@@ -71,7 +71,7 @@ def test_what_was_merged_before_the_recording_is_not_counted() -> None:
 
 def test_who_takes_part_again_is_who_trained() -> None:
     recording = Recording(State(SPEC, "x"), 100.0)
-    recording.lives = {
+    recording.incarnations = {
         1: Seen("box", 100.0, 160.0, step_s=0.25, tokens=64, answers_s=[1.0, 0.5]),
         2: Seen("home", 110.0, 150.0, step_s=1.0, tokens=16, answers_s=[9.0, 2.0]),
         3: Seen("parcels", 110.0, 150.0, step_s=1.0, tokens=16, transfer_s=7.0),
