@@ -32,8 +32,8 @@ class Failures:
     mtbf_s: float = YEAR_S  # mean time between failures of one chip
     slices: int = 256  # per worker
     step_s: float = 7.3
-    down_s: float = 14.1  # blocked to drop a slice
-    up_s: float = 14.7  # blocked to take slices back
+    down_s: float = 14.1  # how long a worker stands still to remove a failed slice
+    up_s: float = 14.7  # how long it stands still to add repaired slices
     return_s: float = 430.0  # mean time until a slice returns
     return_shape: float = 1.0  # its Weibull shape …
     return_power: float = 1.0  # … and exponent: 1 and 1 are an exponential distribution

@@ -36,7 +36,7 @@ from anabranch.workers.model.tensors import gathered, local, share_in
 _ITERATIONS = 5
 _RMS = 0.2  # of an AdamW step, relative to the learning rate
 _SMALLEST = 1e-7  # gradients with a smaller norm are effectively zero
-_WIDE = 1.5  # aspect ratio w above which Gram space needs fewer multiplications: 2·w + 17 against 10·w + 5
+_WIDE = 1.5  # From this ratio w of columns to rows, `_in_gram_space` is cheaper: 2·w + 17 products, not 10·w + 5.
 _SETTINGS = {"lr", "momentum", "betas", "eps", "weight_decay", "matrices"}
 _AT_ONCE = 1 << 22  # maximum elements per batch, unless a single matrix is larger
 

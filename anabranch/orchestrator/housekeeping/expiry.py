@@ -35,7 +35,7 @@ async def end_expired_invitations(context: Context) -> None:
         for invitation in over:
             log.info("the invitation of %s has expired", invitation.name)
         for other in others:
-            with suppress(ServerError, *STALL):  # it may be down, and has nothing but payloads
+            with suppress(ServerError, *STALL):  # This node holds only payloads, so its outage is tolerated.
                 async with asyncio.timeout(REPLY_S):
                     await end_expired(other, run)
         await asyncio.sleep(LOOK_EVERY_S)

@@ -121,7 +121,7 @@ def words(error: BaseException) -> str:
 
 
 def out_of_reach(error: BaseException, silent: str = "no answer") -> str:
-    """Like `words`, with details and advice for callers that do not retry. `silent` replaces an empty message."""
+    """Describe a connection error and what to check. `silent` is used if the error has no message."""
     if (what := words(error)) != NO_ANSWER:
         return what
     message = " ".join(str(error).split()) or silent

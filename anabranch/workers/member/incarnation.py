@@ -64,7 +64,7 @@ class Process:
     stopped: str | None = None  # reason, once the run is over
     dismissed: str | None = None  # reason, once an operator wants this process to leave
     bytes_sent: int = 0  # payloads of contributions
-    description: Mapping[str, Any] = field(default_factory=dict)  # of the model, if it becomes version 0
+    description: Mapping[str, Any] = field(default_factory=dict)  # sent with the initial model, if this supplies it
     on_initialized: Callable[[RunRecord], None] = lambda _: None  # called when a run without a model gets its first
 
     def stop(self, reason: str) -> None:

@@ -8,7 +8,7 @@
 -- ARGV[1] `epoch:owner` of the writer, ARGV[2] epoch, ARGV[3] number of this write within the epoch
 -- ARGV[4..] operations, each: name, index into KEYS, count of arguments, arguments
 -- Answers {'ok' | 'already', last broadcast number}, {'fenced', current holder}, {'lost', what} (this server lacks
--- writes that it acknowledged) or {'failed', what}.
+-- writes that it acknowledged), {'missing', what} (a payload is gone) or {'failed', what}.
 
 local holder = redis.call('GET', KEYS[1])
 if holder ~= ARGV[1] then
