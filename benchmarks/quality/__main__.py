@@ -4,7 +4,7 @@
     python -m benchmarks.quality --only skew poisoning
     python -m benchmarks.quality --try '{"workload": "cnn", "speeds": [1, 1], "settings": {"merge.matrix": "radial"}}'
 
-Records do not depend on the code's version. After a change, delete the file to measure everything again.
+A record from other merge or scheduling code counts as missing.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def main() -> None:
     results.complete(trials, RESULTS, folders, options.processes)
     records = results.read(RESULTS)
     for name in options.only:
-        table = STUDIES[name].table(records)
+        table = f"{STUDIES[name].table(records)}\n\n{results.caption(STUDIES[name].trials(), records)}"
         rewrite(PAGE, table, name)
         sys.stdout.write(f"\n{name}\n{table}\n")
 

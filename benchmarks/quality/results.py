@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 
+from benchmarks.common.provenance import code_digest
 from benchmarks.quality.trials import Record, Trial, measure, workload_of
 from benchmarks.quality.workloads import Folders
 
+UNRECORDED = "072ac82 or earlier"  # The records up to that commit name none.
+
 
 def read(path: Path) -> dict[str, Record]:
-    """Return the records by the key of their trial."""
+    """Return the records by the key of their trial. The last record of a trial counts."""
     records = {}
     for number, line in enumerate(path.read_text("utf-8-sig").splitlines() if path.exists() else [], start=1):
         try:
@@ -27,8 +30,8 @@ def read(path: Path) -> dict[str, Record]:
 
 
 def complete(trials: Iterable[Trial], path: Path, folders: Folders, processes: int) -> None:
-    """Run the missing trials, and append each record as soon as it is known."""
-    known = read(path)
+    """Run the trials that have no record from today's merge and scheduling code. Each record is stored at once."""
+    known = {key for key, record in read(path).items() if record.get("code") == code_digest()}
     missing = list({trial.key: trial for trial in trials if trial.key not in known}.values())
     needed = {file for trial in missing for file in workload_of(trial.workload, folders).files}
     if absent := sorted(str(file) for file in needed if not file.is_file()):
@@ -36,9 +39,23 @@ def complete(trials: Iterable[Trial], path: Path, folders: Folders, processes: i
     work = partial(measure, folders=folders)
     if min(processes, len(missing)) <= 1:
         _append(map(work, missing), path, len(missing))
-        return
-    with get_context("spawn").Pool(processes) as pool:
-        _append(pool.imap_unordered(work, missing), path, len(missing))
+    else:
+        with get_context("spawn").Pool(processes) as pool:
+            _append(pool.imap_unordered(work, missing), path, len(missing))
+    if missing:
+        _drop_superseded(path)
+
+
+def caption(trials: Iterable[Trial], records: Mapping[str, Record]) -> str:
+    """Name the commits that these trials were measured at."""
+    commits = {records[trial.key].get("commit") or UNRECORDED for trial in trials if trial.key in records}
+    return f"Measured at {', '.join(sorted(commits))}."
+
+
+def _drop_superseded(path: Path) -> None:
+    staged = path.with_suffix(".new")
+    staged.write_text("".join(json.dumps(record) + "\n" for record in read(path).values()), "utf-8")
+    staged.replace(path)
 
 
 def _append(records: Iterable[Record], path: Path, total: int) -> None:

@@ -9,7 +9,7 @@ from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.spec import RunSpec
-from benchmarks.quality.tables import Comparison, Jobs, Rates, Row
+from benchmarks.quality.tables import Comparison, Jobs, Rates, Row, Staleness
 from benchmarks.quality.trials import Trial
 from benchmarks.quality.workloads import WORKLOADS, Folders
 
@@ -161,11 +161,7 @@ def fleets() -> Comparison:
     trials = {
         "step times vary by 10 %": replace(SMALL, jitter=0.1),
         "each worker has 150,000 chips that fail": replace(SMALL, chips=150_000),
-        "without workers 2 and 3": replace(SMALL, speeds=(1, 0.25)),
     }
-    for steps in (1.2, 4, 12, 32):
-        slow = replace(SMALL, transfer_steps=(0, steps, steps, 0), settings={"rounds.inner_steps": 8})
-        trials[f"workers 2 and 3 need {steps} steps per transfer, H fixed"] = slow
     for steps in (32, 128):
         serving = {"serving.policy": "fixed", "serving.every_s": steps}
         trials[f"all serve inference and synchronize every {steps} steps"] = replace(
@@ -173,6 +169,12 @@ def fleets() -> Comparison:
         )
     rows = {"undisturbed": Row(SMALL)} | {label: Row(trial, "undisturbed") for label, trial in trials.items()}
     return Comparison(rows, TUNING)
+
+
+def staleness() -> Staleness:
+    four = replace(SMALL, speeds=(1,) * 4, settings={"rounds.inner_steps": 8})
+    delayed = {late: replace(four, transfer_steps=(0, 0, 8 * late, 8 * late)) for late in (0.15, 0.5, 1.5, 4)}
+    return Staleness(four, replace(four, speeds=(1, 1)), delayed, range(10, 15))
 
 
 def timed_as(trial: Trial, parameters: int, step_s: float, mbit: float, rank: int | None = None) -> Trial:
@@ -196,9 +198,10 @@ def networks() -> Comparison:
     return Comparison(rows)
 
 
-STUDIES: dict[str, Comparison | Jobs | Rates] = {
+STUDIES: dict[str, Comparison | Jobs | Rates | Staleness] = {
     study.__name__: study()
     for study in (
         jobs, rates, skew, scratch, poisoning, slow_merges, rules, truncation, momentum, settings, fleets, networks,
+        staleness,
     )
 }  # fmt: skip

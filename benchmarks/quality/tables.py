@@ -101,6 +101,30 @@ class Rates:
         return _markdown(lines)
 
 
+@dataclass(frozen=True)
+class Staleness:
+    """The share of their benefit that workers keep when their updates arrive late."""
+
+    prompt: Trial  # All workers have fast links.
+    without: Trial  # The workers in question are absent.
+    delayed: Mapping[float, Trial]  # by transfer time in sync periods
+    seeds: Sequence[int]
+
+    def trials(self) -> list[Trial]:
+        ways = self.prompt, self.without, *self.delayed.values()
+        return [replace(way, seed=seed) for seed in self.seeds for way in ways]
+
+    def table(self, records: Records) -> str:
+        def gains(trial: Trial) -> list[float]:
+            pairs = zip(*(_seeded(way, self.seeds, records) for way in (self.without, trial)), strict=True)
+            return [100 * (1 - own["loss"] / without["loss"]) for without, own in pairs]
+
+        lines, full = [["transfer time, sync periods", "loss reduction, %", "value, %"]], fmean(gains(self.prompt))
+        for periods, trial in {0: self.prompt, **self.delayed}.items():
+            lines.append([f"{periods:g}", spread(gains(trial), 2), f"{100 * fmean(gains(trial)) / full:.0f}"])
+        return _markdown(lines)
+
+
 def _seeded(trial: Trial, seeds: Iterable[int], records: Records) -> list[Record]:
     return [records[replace(trial, seed=seed).key] for seed in seeds]
 

@@ -34,7 +34,7 @@ from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.model.description import described
 from anabranch.workers.model.tensors import layout_of
 from anabranch.workers.model.torch_store import TorchStore
-from benchmarks.common import machine
+from benchmarks.common import machine, provenance
 from benchmarks.quality.jobs import alone, job
 from benchmarks.quality.poisoning import PoisonedWorld
 from benchmarks.quality.workloads import WORKLOADS, Folders, Workload
@@ -211,4 +211,5 @@ def measure(trial: Trial, folders: Folders) -> Record:
         "cpu_s": round(time.process_time() - began, 1),
         "processor": machine.processor(),
         "commit": machine.commit(),
+        "code": provenance.code_digest(),
     }

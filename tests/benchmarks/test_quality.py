@@ -8,11 +8,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from benchmarks.common import provenance
 from benchmarks.common.tables import rewrite
 from benchmarks.quality import results, workloads
 from benchmarks.quality.__main__ import PAGE, RESULTS, parse_trial
 from benchmarks.quality.studies import STUDIES, UNEQUAL
-from benchmarks.quality.tables import Comparison, Jobs, Row
+from benchmarks.quality.tables import Comparison, Jobs, Row, Staleness
 from benchmarks.quality.trials import Trial, measure
 from benchmarks.quality.workloads import WORKLOADS, Folders
 
@@ -70,6 +71,27 @@ def test_only_missing_trials_are_run(tmp_path):
     path.write_text(path.read_text()[:-20])
     with pytest.raises(SystemExit, match="line 2 is not a trial's record"):
         results.read(path)
+
+
+def test_a_record_from_other_code_is_replaced(tmp_path):
+    path, trial = tmp_path / "results.jsonl", replace(SHORT, method="untrained")
+    path.write_text(json.dumps({"trial": json.loads(trial.key), "loss": 0, "code": "other"}) + "\n")
+    results.complete([trial], path, Folders(), 1)
+    [record] = map(json.loads, path.read_text().splitlines())
+    assert (record["code"], record["loss"] > 0) == (provenance.code_digest(), True)
+
+
+def test_only_a_change_of_the_program_changes_its_digest(tmp_path):
+    def digest(text):
+        (file := tmp_path / "module.py").write_text(text)
+        return provenance.digest([file])
+
+    assert digest('"""Old."""\nRATE = 1') == digest('"""New."""\n\nRATE = (1)  # why') != digest("RATE = 2")
+
+
+def test_stale_updates_are_valued_by_their_share_of_the_benefit():
+    study = Staleness(Trial(speeds=(1, 1)), Trial(), {4: Trial(transfer_steps=(0, 32))}, [1])
+    assert last_row(study, [1.8, 2.0, 1.95]) == "| 4 | 2.50 | 25 |"
 
 
 def test_missing_data_is_reported_before_any_trial(tmp_path):
@@ -132,4 +154,4 @@ def test_a_table_replaces_only_its_own_block(tmp_path):
 def test_the_manual_shows_the_recorded_results(name):
     study, records = STUDIES[name], results.read(RESULTS)
     block = PAGE.read_text().partition(f"<!-- {name}: begin -->\n")[2]
-    assert block.startswith(study.table(records))
+    assert block.startswith(f"{study.table(records)}\n\n{results.caption(study.trials(), records)}\n")
