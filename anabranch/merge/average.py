@@ -46,7 +46,7 @@ from anabranch.merge._blocks import (
 from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.matrices import transform
 from anabranch.merge.names import Rule as Rule
-from anabranch.merge.packed import Update
+from anabranch.merge.packed import Update, add_multiple
 from anabranch.merge.spectrum import SPECTRAL
 from anabranch.merge.truncated import TRUNCATED
 
@@ -364,23 +364,18 @@ class _Merge:
 
         def combine(block: _Block) -> tuple[float, ...]:
             position, low, high = block
-            out, term = self.out[low:high], scratch(np.float32, high - low)
-            try:
-                with np.errstate(over="raise", invalid="raise", under="ignore"):
-                    first, *rest = zip(self.deltas, coefficients[position], strict=True)
-                    np.multiply(first[0][low:high], first[1], out=out)
-                    for delta, coefficient in rest:
-                        np.multiply(delta[low:high], coefficient, out=term)
-                        np.add(out, term, out=out)
-            except FloatingPointError:  # a rounded sum of shares above one, times float32's largest value
-                if plans[position].radius is not None:
-                    return (math.inf,)
-                self._store_wide(block, plans[position].coefficients)
-                return (0.0,)
-            if plans[position].radius is None:
+            out = self.out[low:high]
+            out.fill(-0.0)  # the neutral element: 0.0 would change the sign of a zero term
+            with np.errstate(all="ignore"):
+                for delta, coefficient in zip(self.deltas, coefficients[position], strict=True):
+                    add_multiple(delta, out, low, coefficient)
+            if plans[position].radius is not None:
+                return (sum_squares(out),)
+            if np.isfinite(out).all():
                 self._end(block)
-                return (0.0,)
-            return (sum_squares(out),)
+            else:  # a rounded sum of shares above one, times float32's largest value
+                self._store_wide(block, plans[position].coefficients)
+            return (0.0,)
 
         return combine
 

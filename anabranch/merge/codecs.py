@@ -43,17 +43,14 @@ def encode_linear(flat: Float32, bits: int) -> memoryview:
     kernels = kernels_for(flat.size) if bits == 4 else plain
     for low, high in spans(0, flat.size):
         at = slice(low // SHARING, -(-high // SHARING))
-        encode_block(kernels, flat[low:high], scales[at], codes[at])
+        _encode_block(kernels, flat[low:high], scales[at], codes[at])
     return made.data
 
 
-def encode_block(kernels: ModuleType, part: Float32, scales: plain.Halves, codes: plain.Codes) -> Float32:
-    """Encode one block. Return its codes as floats [groups, SHARING], which the next call overwrites."""
+def _encode_block(kernels: ModuleType, part: Float32, scales: plain.Halves, codes: plain.Codes) -> None:
     missing = -part.size % SHARING
     values = (np.pad(part, (0, missing)) if missing else np.ascontiguousarray(part)).reshape(-1, SHARING)
-    levels = scratch(np.float32, values.size, "codes").reshape(values.shape)
-    kernels.encode(values, scales, codes, levels)
-    return levels
+    kernels.encode(values, scales, codes, scratch(np.float32, values.size, "codes").reshape(values.shape))
 
 
 def linear_parts(raw: NDArray[np.uint8], size: int, bits: int) -> tuple[NDArray[np.uint16], NDArray[np.uint8]]:

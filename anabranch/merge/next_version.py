@@ -6,6 +6,7 @@ The synchronizer, the replay of an archive and the simulator all call `next_vers
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 from anabranch.merge._blocks import Float32, MapBlocks
@@ -40,15 +41,16 @@ def next_version(
 
     `broadcast` is the setting `workers.broadcast`; `merge_fragment` describes the other arguments.
     """
-    advanced = merger.advance(
-        fragment, old.theta, old.momentum, deltas, weights, norms=norms, bounded=bounded, map_blocks=map_blocks
-    )
-    if isinstance(advanced, str):
-        return advanced
-    theta, momentum = advanced
-    if broadcast == "int4":
+    advance = partial(
+        merger.advance, fragment, old.theta, old.momentum, deltas, weights,
+        norms=norms, bounded=bounded, map_blocks=map_blocks,
+    )  # fmt: skip
+    advanced = advance()
+    if broadcast == "int4" and not isinstance(advanced, str):
+        theta, momentum = advanced
         before = members_hold(old.theta, old.given, fragment.exact, map_blocks=map_blocks)
         step = differ(before, theta, fragment.exact, in_place=bool(deltas), map_blocks=map_blocks)
         if step is not None:
             return VersionData(step.theta, momentum, step.given, step.difference)
-    return VersionData(theta, momentum)
+        advanced = advance()  # The difference overflowed, and has overwritten Θ.
+    return advanced if isinstance(advanced, str) else VersionData(*advanced)

@@ -9,6 +9,7 @@ import numpy as np
 
 from anabranch.errors import SpecError
 from anabranch.merge._blocks import Float32, MapBlocks, run_blocks, scratch, spans
+from anabranch.merge.kernels import kernels_for
 
 
 @dataclass(frozen=True)
@@ -91,8 +92,7 @@ class OuterStep:
                     self.momentum[part] = 0.0
             else:
                 self._advance(part, block)
-            np.subtract(self.theta[part], block, out=block)
-        if not np.isfinite(block, out=scratch(np.bool_, block.size)).all():
+        if not kernels_for(self.theta.size).descend(np.ascontiguousarray(self.theta[part]), block):
             self.finite = False
 
     def _advance(self, part: slice, block: Float32) -> None:

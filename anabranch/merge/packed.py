@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from anabranch.merge._blocks import BLOCK, Float32
+from anabranch.merge._blocks import BLOCK, Float32, scratch
 from anabranch.merge.codecs import SHARING, Codec, decode, decode_groups, encoded_bytes, linear_bytes, linear_parts
 from anabranch.merge.kernels import kernels_for
 
@@ -31,12 +31,32 @@ class PackedUpdate:
             return self._buffers[start - self._weights : stop - self._weights]
         return self.groups(slice(start // SHARING, -(-stop // SHARING)))[start % SHARING :][: stop - start]
 
+    def add_to(self, total: Float32, start: int, coefficient: np.float32) -> None:
+        """Do `add_multiple` in one pass over the groups that lie wholly within the range."""
+        stop = start + total.size
+        groups = slice(-(-start // SHARING), min(stop, self._weights) // SHARING)
+        low, high = groups.start * SHARING, groups.stop * SHARING
+        if low < high:
+            whole = total[low - start : high - start].reshape(-1, SHARING)
+            kernels_for(self.size).accumulate(self._scales[groups], self._codes[groups], coefficient, whole)
+        for first, last in ((start, low), (high, stop)) if low < high else ((start, stop),):
+            if first < last:
+                total[first - start : last - start] += self[first:last] * coefficient
+
     def groups(self, which: slice | NDArray[np.intp]) -> Float32:
         """Decode some groups of 64 elements into one flat vector."""
         return decode_groups(kernels_for(self.size), self._scales[which], self._codes[which])
 
 
 Update = Float32 | PackedUpdate
+
+
+def add_multiple(update: Update, total: Float32, start: int, coefficient: np.float32) -> None:
+    """Add `coefficient` times the elements from `start` on to the block `total`."""
+    if isinstance(update, PackedUpdate):
+        update.add_to(total, start, coefficient)
+    else:
+        total += np.multiply(update[start : start + total.size], coefficient, out=scratch(np.float32, total.size))
 
 
 def open_update(codec: Codec, payload: bytes | memoryview, size: int, exact: int = 0) -> Update:

@@ -20,11 +20,9 @@ from anabranch.merge._blocks import Float32, MapBlocks, run_blocks, scratch, spa
 from anabranch.merge.codecs import (
     SHARING,
     encode,
-    encode_block,
     encoded_bytes,
     linear_bytes,
     linear_parts,
-    widened,
 )
 from anabranch.merge.kernels import kernels_for
 
@@ -33,7 +31,6 @@ Part = Literal["theta", "rest", "momentum", "difference"]
 
 _BITS = 4  # per element of a difference
 LACK = "bf16"  # codec of a second half that differences led to
-_NO_OVERFLOW = 0x7000  # 2⁹⁷ as bfloat16: sums of smaller values need no check
 _HALF = np.uint32(1 << 15)
 
 
@@ -127,34 +124,20 @@ def differ(
 ) -> QuantizedStep | None:
     """Quantize the step from `before` to `theta`, except for the last `exact` elements.
 
-    `in_place` reuses the memory of `theta` for the result. On overflow, return None and leave `theta` unchanged.
+    Return None on overflow. `in_place` overwrites `theta`, even then.
     """
     size, kernels = theta.size - exact, kernels_for(theta.size)
-    old, stored = np.frombuffer(before, "<u2", size), theta if in_place else np.empty(theta.size, np.float32)
+    old, stored = np.frombuffer(before, "<u2", size), theta if in_place else theta.copy()
     made = np.empty(2 * size + 4 * exact, np.uint8), np.empty(encoded_bytes("int4", theta.size, exact), np.uint8)
-    given = made[0][: 2 * size].view("<u2")
+    new = made[0][: 2 * size].view("<u2")
     scales, codes = linear_parts(made[1][: linear_bytes(size, _BITS)], size, _BITS)
 
-    def round_theta(part: slice, out: Float32) -> None:
-        kernels.residual(theta[part], given[part], rest := scratch(np.uint16, out.size))
-        kernels.combine(given[part], rest, out)
-
-    @np.errstate(all="ignore")
     def step(part: slice) -> bool:
-        at, gap = _groups(part), scratch(np.float32, part.stop - part.start)
-        kernels.subtract(theta[part], old[part], gap)
-        rounded = encode_block(kernels, gap, scales[at], codes[at])
-        rounded *= widened(scales[at])[:, None]
-        kernels.advance(old[part], rounded.reshape(-1)[: gap.size], given[part])
-        if scales[at].max() < _NO_OVERFLOW and (given[part] & 0x7FFF).max() < _NO_OVERFLOW:
-            return True
-        round_theta(part, gap)
-        return bool(np.isfinite(gap).all())
+        at = _groups(part)
+        return bool(kernels.quantize_step(old[part], stored[part], scales[at], codes[at], new[part]))
 
     if not all(run_blocks(map_blocks, step, _blocks(size))):
         return None
-    run_blocks(map_blocks, lambda part: round_theta(part, stored[part]), _blocks(size))
-    stored[size:] = theta[size:]
     for buffer in made:
         buffer[buffer.size - 4 * exact :] = theta[size:].astype("<f4").view(np.uint8)
     stored.flags.writeable = False

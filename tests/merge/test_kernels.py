@@ -15,7 +15,7 @@ from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.merger import inspect
 from anabranch.merge.next_version import VersionData, next_version
 from anabranch.merge.packed import PackedUpdate, open_update
-from anabranch.merge.version_parts import complete, differ, follow, lack, split
+from anabranch.merge.version_parts import complete, follow, lack, split
 from anabranch.model import merger_for
 from anabranch.spec import parse_spec
 
@@ -81,13 +81,16 @@ def test_a_payload_of_the_wrong_size_is_refused():
         open_update("int4", encode("int4", noise(0), EXACT)[:-1], SIZE, EXACT)
 
 
-def test_an_overflow_leaves_the_weights_unrounded(use_compiled):
-    use_compiled()
-    theta = noise(0)
-    theta[-1] = 3e38
-    before = theta.copy()
-    assert differ(split(-theta)[0], theta, in_place=True) is None
-    np.testing.assert_array_equal(theta, before)
+@pytest.mark.parametrize("compiled", [False, True])
+def test_a_difference_that_overflows_leaves_the_weights_unrounded(compiled, use_compiled):
+    if compiled:
+        use_compiled()
+    theta, merger = noise(0), merger_for(parse_spec({}))
+    theta[0] = 3e38
+    old, updates = VersionData(theta, None, split(-theta, EXACT)[0]), [noise(1, 0.01)]
+    new, whole = (next_version(merger, FRAGMENT, old, updates, [1], broadcast=kind) for kind in ("int4", "bf16"))
+    assert new.difference is None
+    np.testing.assert_array_equal(new.theta, whole.theta)
 
 
 def test_memory_does_not_grow_with_the_number_of_workers():
@@ -113,13 +116,13 @@ def test_a_truncated_cache_file_is_replaced(tmp_path, monkeypatch, suffix, kept_
     compiled = kernels._load("compiled")
 
     def build():
-        return compiled._compiled("f4:1 u2:1", "f4:1")(compiled.subtract.py_func)
+        return compiled._compiled("u2:1 u2:1", "f4:1")(compiled.combine.py_func)
 
     monkeypatch.setattr("numba.config.CACHE_DIR", str(tmp_path))
     build()
     [file] = tmp_path.rglob(f"*.{suffix}")
     file.write_bytes(file.read_bytes()[:kept_bytes])
     out = np.zeros(1, np.float32)
-    build()(np.full(1, 3, np.float32), np.full(1, 0x3F80, np.uint16), out)
+    build()(*np.full((2, 1), 0x3F80, np.uint16), out)
     assert out == 2
     assert build().stats.cache_hits

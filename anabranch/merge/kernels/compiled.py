@@ -18,11 +18,16 @@ from numpy import float32, int32, uint8, uint16, uint32
 Array = Any  # numba's scalar types do not match numpy's annotations
 Kernel = Callable[..., Any]
 
+GROUP = 64  # elements with one scale
+_TILE = 32  # groups whose intermediate values stay in the first-level cache
+
 
 def _compiled(inputs: str, outputs: str) -> Callable[[Kernel], Kernel]:
-    """Compile at import, so that no round pays for it. An array is given as `dtype:dimensions`."""
+    """Compile at import, so that no round pays for it. An argument is given as `dtype:dimensions`."""
     signature = tuple(
         numba.types.Array(getattr(numba, array[:-2]), int(array[-1]), "C", readonly=readonly, aligned=False)
+        if int(array[-1])
+        else getattr(numba, array[:-2])
         for arrays, readonly in ((inputs, True), (outputs, False))
         for array in arrays.split()
     )
@@ -53,20 +58,23 @@ def _narrow(value: Array) -> Array:
     return uint16(uint32(float32(value).view(uint32) + uint32(0x8000)) >> uint32(16))
 
 
-@_compiled("u2:1 u1:2", "f4:2")
-def decode(scales: Array, codes: Array, out: Array) -> None:
-    packed, flat = codes.reshape(-1), out.reshape(-1)
+@_inlined
+def _unpack(codes: Array, pairs: Array) -> Array:
+    """Spread the codes [groups, 32] to a byte each, in `pairs`. The compiler vectorizes this, unlike a loop that
+    interleaves floats."""
+    packed = codes.reshape(-1)
     for i in range(len(packed)):
-        flat[2 * i] = float32(int32(packed[i] & 15)) - float32(8)
-        flat[2 * i + 1] = float32(int32(packed[i] >> 4)) - float32(8)
-    for group in range(len(scales)):
-        step = _widen(scales[group])
-        for i in range(out.shape[1]):
-            out[group, i] *= step
+        pairs[i] = uint16(uint16(packed[i]) | uint16(uint16(packed[i]) << uint16(4))) & uint16(0x0F0F)
+    return pairs.view(uint8).reshape(-1, GROUP)
 
 
-@_compiled("f4:2", "u2:1 u1:2 f4:2")
-def encode(values: Array, scales: Array, codes: Array, levels: Array) -> None:
+@_inlined
+def _level(code: Array) -> Array:
+    return float32(int32(code)) - float32(8)
+
+
+@_inlined
+def _encode(values: Array, scales: Array, codes: Array, levels: Array) -> None:
     for group in range(len(scales)):
         largest = uint32(0)
         for i in range(values.shape[1]):  # Magnitudes are ordered like their bits, with NaN on top.
@@ -84,10 +92,68 @@ def encode(values: Array, scales: Array, codes: Array, levels: Array) -> None:
         packed[i] = uint8(float32(pair).view(uint32))
 
 
-@_compiled("f4:1 u2:1", "f4:1")
-def subtract(theta: Array, halves: Array, out: Array) -> None:
-    for i in range(len(out)):
-        out[i] = theta[i] - _widen(halves[i])
+@_inlined
+def _is_not_finite(value: Array) -> Array:
+    return uint32(float32(value).view(uint32) & uint32(0x7F800000)) == uint32(0x7F800000)
+
+
+@_compiled("u2:1 u1:2", "f4:2")
+def decode(scales: Array, codes: Array, out: Array) -> None:
+    pairs = np.empty(_TILE * GROUP // 2, uint16)
+    for first in range(0, len(scales), _TILE):
+        tile, rows = _unpack(codes[first : first + _TILE], pairs), out[first : first + _TILE]
+        for group in range(len(rows)):
+            step = _widen(scales[first + group])
+            for i in range(rows.shape[1]):
+                rows[group, i] = _level(tile[group, i]) * step
+
+
+@_compiled("u2:1 u1:2 f4:0", "f4:2")
+def accumulate(scales: Array, codes: Array, coefficient: Array, total: Array) -> None:
+    pairs = np.empty(_TILE * GROUP // 2, uint16)
+    for first in range(0, len(scales), _TILE):
+        tile, rows = _unpack(codes[first : first + _TILE], pairs), total[first : first + _TILE]
+        for group in range(len(rows)):
+            step = _widen(scales[first + group])
+            for i in range(rows.shape[1]):
+                rows[group, i] += _level(tile[group, i]) * step * coefficient
+
+
+@_compiled("f4:2", "u2:1 u1:2 f4:2")
+def encode(values: Array, scales: Array, codes: Array, levels: Array) -> None:
+    _encode(values, scales, codes, levels)
+
+
+@_compiled("u2:1", "f4:1 u2:1 u1:2 u2:1")
+def quantize_step(old: Array, theta: Array, scales: Array, codes: Array, new: Array) -> bool:
+    gaps, levels, overflowed = np.empty((_TILE, GROUP), float32), np.empty((_TILE, GROUP), float32), False
+    for first in range(0, len(scales), _TILE):
+        groups, part = slice(first, first + _TILE), slice(first * GROUP, (first + _TILE) * GROUP)
+        before, after, weights, steps, gap = old[part], new[part], theta[part], scales[groups], gaps.reshape(-1)
+        for i in range(len(weights)):
+            gap[i] = weights[i] - _widen(before[i])
+        gap[len(weights) :] = 0
+        _encode(gaps, steps, codes[groups], levels)
+        for group in range(len(steps)):
+            step = _widen(steps[group])
+            for i in range(levels.shape[1]):
+                gaps[group, i] = levels[group, i] * step
+        for i in range(len(weights)):
+            after[i] = _narrow(_widen(before[i]) + gap[i])
+        for i in range(len(weights)):
+            held = _widen(after[i])
+            weights[i] = held + _widen(_narrow(weights[i] - held))
+            overflowed |= _is_not_finite(weights[i])
+    return not overflowed
+
+
+@_compiled("f4:1", "f4:1")
+def descend(theta: Array, update: Array) -> bool:
+    overflowed = False
+    for i in range(len(update)):
+        update[i] = theta[i] - update[i]
+        overflowed |= _is_not_finite(update[i])
+    return not overflowed
 
 
 @_compiled("u2:1 f4:1", "u2:1")

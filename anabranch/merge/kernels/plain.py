@@ -65,8 +65,35 @@ def encode(values: Float32, scales: Halves, codes: Codes, levels: Float32) -> No
 
 
 @np.errstate(all="ignore")
-def subtract(theta: Float32, halves: Halves, out: Float32) -> None:
-    np.subtract(theta, widened(halves, out), out=out)
+def accumulate(scales: Halves, codes: Codes, coefficient: np.float32, total: Float32) -> None:
+    """Add a multiple of int4 values to `total`."""
+    decode(scales, codes, term := scratch(np.float32, total.size, "term").reshape(total.shape))
+    total += np.multiply(term, coefficient, out=term)
+
+
+@np.errstate(all="ignore")
+def quantize_step(old: Halves, theta: Float32, scales: Halves, codes: Codes, new: Halves) -> bool:
+    """Encode `theta` − `old` as int4, add that to `old`, and round `theta` to `new` plus a bfloat16 residual.
+    Return whether `theta` is still finite."""
+    gaps, levels = (scratch(np.float32, 2 * codes.size, name) for name in ("gaps", "codes"))
+    np.subtract(theta, widened(old, gaps[: theta.size]), out=gaps[: theta.size])
+    gaps[theta.size :] = 0
+    encode(gaps.reshape(len(scales), -1), scales, codes, steps := levels.reshape(len(scales), -1))
+    steps *= widened(scales)[:, None]
+    advance(old, levels[: theta.size], new)
+    residual(theta, new, rest := scratch(np.uint16, theta.size))
+    combine(new, rest, theta)
+    return _is_finite(theta)
+
+
+@np.errstate(all="ignore")
+def descend(theta: Float32, update: Float32) -> bool:
+    """Replace `update` by `theta` − `update`, and return whether that is finite."""
+    return _is_finite(np.subtract(theta, update, out=update))
+
+
+def _is_finite(values: Float32) -> bool:
+    return bool(np.isfinite(values, out=scratch(np.bool_, values.size)).all())
 
 
 @np.errstate(all="ignore")
@@ -75,9 +102,10 @@ def advance(old: Halves, step: Float32, new: Halves) -> None:
     _narrow(np.add(held, step, out=held), new)
 
 
+@np.errstate(all="ignore")
 def residual(theta: Float32, halves: Halves, rest: Halves) -> None:
-    subtract(theta, halves, gap := scratch(np.float32, theta.size, "held"))
-    _narrow(gap, rest)
+    gap = widened(halves, scratch(np.float32, theta.size, "held"))
+    _narrow(np.subtract(theta, gap, out=gap), rest)
 
 
 @np.errstate(all="ignore")
