@@ -81,7 +81,11 @@ async def test_the_last_work_of_who_is_deferred_counts(run_url: str, run_name: s
             await train_until(free, other, run, min(run.versions()) + 3)
             for _ in range(20):
                 train_step(session, model)
+            # A round in flight could supersede a base between the fetch and the last contribution.
+            await run.settle()
+            await wait_until(lambda: session.tokens == run.state.tokens, "it knows of the newest versions")
             await asyncio.to_thread(session.close, final_s=0)
+            await run.command("resume")
             await train_until(free, other, run, min(run.versions()) + 2)
             row = await run.parted("late")
         assert row["processed"] > 0
