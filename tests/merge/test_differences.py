@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from anabranch.errors import UnusablePayload
-from anabranch.merge import _blocks
+from anabranch.merge import _blocks, kernels
 from anabranch.merge.codecs import decode, encoded_bytes
 from anabranch.merge.version_parts import complete, differ, follow, lack, split, stored_parts
 
@@ -32,6 +32,17 @@ def test_members_follow_bit_for_bit(size, exact):
         given = decode("bf16", held, size, exact)
         assert given[size - exact :].tobytes() == theta[size - exact :].tobytes(), "buffers are not rounded"
         assert np.abs(given - theta).max() < 0.1 * np.abs(theta - first).max() + 2.0**-8
+
+
+@pytest.mark.parametrize("compiled_from", [0, kernels.COMPILED_FROM])
+def test_zeros_have_the_same_sign_for_workers_as_for_the_synchronizer(compiled_from, monkeypatch):
+    """Weights that were stored in float16 are often −0, and the digest tells that from 0."""
+    monkeypatch.setattr(kernels, "COMPILED_FROM", compiled_from)
+    edges = np.float32([0, 1e-45, 1e-40, 2.0**-126, 6e-8, 1e-4, 1 + 2.0**-8])
+    old, theta = (grid.ravel() for grid in np.meshgrid(*[np.concatenate([edges, -edges])] * 2))
+    before = split(old)[0]
+    step = differ(before, theta)
+    assert follow(before, step.difference, theta.size) == step.given
 
 
 def test_what_was_rounded_away_follows_later():

@@ -137,7 +137,7 @@ def quantize_step(old: Array, theta: Array, scales: Array, codes: Array, new: Ar
         for group in range(len(steps)):
             step = _widen(steps[group])
             for i in range(levels.shape[1]):
-                gaps[group, i] = levels[group, i] * step
+                gaps[group, i] = levels[group, i] * step + float32(0)
         for i in range(len(weights)):
             after[i] = _narrow(_widen(before[i]) + gap[i])
         for i in range(len(weights)):

@@ -80,6 +80,7 @@ def quantize_step(old: Halves, theta: Float32, scales: Halves, codes: Codes, new
     gaps[theta.size :] = 0
     encode(gaps.reshape(len(scales), -1), scales, codes, steps := levels.reshape(len(scales), -1))
     steps *= widened(scales)[:, None]
+    steps += np.float32(0)  # The codes have no −0, which would keep the sign of a weight of −0 only here.
     advance(old, levels[: theta.size], new)
     residual(theta, new, rest := scratch(np.uint16, theta.size))
     combine(new, rest, theta)

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import msgpack
+import numpy as np
 
 from anabranch._util.recordings import AGAIN_S, Comparison, Segments, read_frames, segments
 from anabranch.errors import UsageError
@@ -32,7 +33,7 @@ from anabranch.merge.fragments import Layout
 from anabranch.merge.merger import Merger
 from anabranch.merge.names import Codec
 from anabranch.merge.next_version import VersionData, next_version
-from anabranch.merge.version_parts import Part, stored_parts
+from anabranch.merge.version_parts import Part, members_hold, stored_parts
 from anabranch.model import Float32, merger_for
 from anabranch.queue.payloads.blobs import make_claim
 from anabranch.queue.protocol.keys import SYNCHRONIZER
@@ -46,6 +47,7 @@ FOLDER = "archive"
 RUN, BASE, MERGED = range(3)
 LENGTHS = "medians"
 _LEVEL = 0  # Deltas do not compress.
+_NEGATIVE_ZERO = 0x8000  # in bfloat16
 
 Payload = bytes | memoryview
 
@@ -196,7 +198,7 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
             if isinstance(made, str):
                 total.difference = f"{where}: {made}"
                 return
-            new = made
+            new = _as_uploaded(old, made, fragment.exact, claims)
         there = stored_parts(new.theta, new.momentum, fragment.exact, halved=broadcast != "fp32", given=new.given)
         if new.difference is not None:
             there["difference"] = "int4", new.difference
@@ -220,6 +222,19 @@ def _merger(spec: RunSpec, recorded: list[Any]) -> Merger:
         return replace(merger, rules=replace(merger.rules, means=not recorded, whole_tensors=True))
     rules = replace(merger.rules, matrix=recorded[1], embeddings=frozenset(recorded[2]), truncated=any(recorded[3:]))
     return replace(merger, rules=rules)
+
+
+def _as_uploaded(old: VersionData, new: VersionData, exact: int, claims: list[list[Any]]) -> VersionData:
+    """Before 0.5.0, a weight of −0 kept its sign in the workers' copy if a negative step was rounded to zero."""
+    if new.given is None:
+        return new
+    weights = new.theta.size - exact
+    given = np.frombuffer(new.given, "<u2").copy()
+    before = np.frombuffer(members_hold(old.theta, old.given, exact), "<u2", weights)
+    given[:weights][(before == _NEGATIVE_ZERO) & (given[:weights] == 0) & (new.theta[:weights] < 0)] = _NEGATIVE_ZERO
+    data = given.view(np.uint8).data
+    theta = [claim for claim in claims if claim[0] == "theta"]
+    return new._replace(given=data) if _differing({"theta": ("bf16", data)}, theta) is None else new
 
 
 def _differing(there: dict[Part, tuple[str, memoryview]], claims: list[list[Any]]) -> str | None:

@@ -20,6 +20,7 @@ from anabranch.cli import app
 from anabranch.errors import UsageError
 from anabranch.merge.average import MergeRules
 from anabranch.merge.merger import inspect
+from anabranch.merge.next_version import next_version
 from anabranch.model import layout_for, merger_for
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Merge
@@ -266,5 +267,29 @@ async def test_an_archive_is_replayed_with_the_tensor_rules_that_wrote_it(header
     made.close()
     kept.close()
     assert table_is_radial != older
+    again = replay_merges(tmp_path)
+    assert (again.difference, again.merges) == (None, 1)
+
+
+@pytest.mark.parametrize("older", [False, True])
+async def test_a_negative_zero_is_replayed_as_the_release_stored_it(older, tmp_path, monkeypatch):
+    def keep_sign(*arguments, **options):
+        new = next_version(*arguments, **options)
+        assert bytes(new.given[:2]) == bytes(2)
+        return new._replace(given=memoryview(b"\x00\x80" + bytes(new.given[2:])))
+
+    if older:
+        monkeypatch.setattr("anabranch.orchestrator.model.backend.next_version", keep_sign)
+    spec = make_spec("kept", rounds={"fragments": 1}, workers={"codec": "fp32", "broadcast": "int4"})
+    layout, kept = layout_for(spec, [("a", (2,))]), Archive(tmp_path, 2**20)
+    made = GlobalModel(spec, Blobs(), layout, archive=kept)
+    made.versions = [await made.upload(Version(np.float32([-0.0, 0]), None))]
+    offer = Offer("w", b"1-0", SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", parcel=0))
+    delta = np.float32([1e-4, 1])
+    norms = inspect(layout.fragments[0], delta, max_norm=None)
+    made.local.buffered["w", b"1-0"] = Verified(offer, delta, norms, delta.tobytes())
+    await made.merge(Merge("", 1, 0, 0, ((offer, 1.0),)))
+    made.close()
+    kept.close()
     again = replay_merges(tmp_path)
     assert (again.difference, again.merges) == (None, 1)
