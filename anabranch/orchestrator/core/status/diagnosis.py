@@ -144,7 +144,7 @@ def _merges_nothing(state: State, now: float, waits: Finding | None, silent: Fin
     """Report a standstill, explained by a round that cannot open (`waits`) or missing answers (`silent`)."""
     if (reason := standstill.reason(state, now)) is None:
         return None
-    remedy = "anabranch tape URL shows the outcome of each round"
+    remedy = "anabranch events URL --all shows the outcome of each round"
     if waits is not None:
         reason = waits.says
     elif silent is not None:
@@ -351,7 +351,7 @@ def unsettled(member: Member, state: State) -> tuple[str, str] | None:
         return None
     return (
         f"no update from {member.name}'s last {steps:,} steps has arrived, although the run is merging",
-        "check its log and its network; anabranch tape URL shows the outcome of its rounds",
+        "check its log and its network; anabranch events URL --all shows the outcome of its rounds",
     )
 
 
