@@ -6,9 +6,8 @@ import io
 import os
 import sys
 
-from anabranch.cli import runs, workers, launch, operators, access, models, studies  # isort: skip  # as `--help` lists them
 from anabranch._util.loops import fill_standard_descriptors, leaf
-from anabranch.cli import logs
+from anabranch.cli import access, launch, logs, models, operators, runs, studies, workers
 from anabranch.cli.common import app, is_debugging
 
 __all__ = ["access", "app", "launch", "main", "models", "operators", "runs", "studies", "workers"]

@@ -1,10 +1,21 @@
-"""Groups the options in `--help`, with the common ones first."""
+"""Groups the commands and options in `--help`, with the common ones first."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from typer.core import TyperCommand, TyperOption
+
+#: The top-level commands by purpose. Aliases are not listed.
+COMMANDS = {
+    "Start a run": "demo up url synchronizer merger",
+    "Join a run": "launch worker evaluator",
+    "Inspect": "status workers events runs doctor report",
+    "Control": "pause resume checkpoint stop set drain drop admit restore remove",
+    "Access and data": "invite invitations revoke acl share preview",
+    "Use the model": "checkpoints sample export",
+    "Study": "simulate chaos replay calibrate hours",
+}
 
 
 class GroupedCommand(TyperCommand):

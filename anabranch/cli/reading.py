@@ -15,7 +15,7 @@ from typer.core import TyperGroup
 from typer.models import CommandFunctionType, ParameterInfo
 
 from anabranch._util.values import folder, with_unit
-from anabranch.cli.help_text import GroupedCommand
+from anabranch.cli.help_text import COMMANDS, GroupedCommand
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import without_passwords
 
@@ -27,7 +27,13 @@ _Complaint: Any = typer.BadParameter.__base__  # from click, or from typer's ven
 
 
 class Group(TyperGroup):
-    """Redacts passwords in usage errors, since an unexpected argument may be a URL."""
+    """Lists the commands by purpose. Redacts passwords in usage errors, since an unexpected argument may be a URL."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        for title, names in COMMANDS.items():
+            rows = [(name, self.commands[name].get_short_help_str(formatter.width - 18)) for name in names.split()]
+            with formatter.section(title):
+                formatter.write_dl(rows)
 
     def invoke(self, ctx: Any) -> Any:
         try:

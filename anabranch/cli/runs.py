@@ -290,8 +290,8 @@ def url_(
     typer.echo(url if bare else join_line(url))
 
 
-@app.command("synchronizer", help="Alias of `orchestrator`.")
-@app.command()
+@app.command("synchronizer")
+@app.command(hidden=True)
 @leads(page_port=8765)
 def orchestrator(
     flags: LeadFlags,
@@ -304,7 +304,7 @@ def orchestrator(
     page: Annotated[bool, typer.Option(help="Serve the status page.")] = True,
     print_config: PrintConfig = False,
 ) -> None:
-    """Run the synchronizer on your own Redis or Valkey server."""
+    """Run the synchronizer on your own Redis or Valkey server. Alias: `orchestrator`."""
     where = run_url(url) if url or not print_config else RunUrl("", "run")
     from anabranch.commands.definition import named, unless_begun
 

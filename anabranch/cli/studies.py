@@ -143,8 +143,8 @@ def hours(
     typer.echo(f"{len(rows)} rows written to {out}")
 
 
-@app.command("events", help="Alias of `tape`: print the run's event log.")
-@app.command()
+@app.command("events")
+@app.command(hidden=True)
 def tape(
     where: Url = "",
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Print new events until Ctrl-C.")] = False,
@@ -154,7 +154,7 @@ def tape(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Print the run's event log.
+    """Print the run's event log. Alias: `tape`.
 
     The server has the recent events. A run directory has a longer history.
     """
