@@ -64,7 +64,7 @@ def skew() -> Comparison:
     rows["C: `merge.weighting=tokens`"] = Row(replace(slow, settings=tokens), "C: FedAvg")
     rows["same data: `merge.weighting=tokens`"] = Row(replace(same, settings=tokens))
     rows["same data: defaults"] = Row(same, "same data: `merge.weighting=tokens`")
-    return Comparison(rows, range(100, 110), by_accuracy=True)
+    return Comparison(rows, by_accuracy=True)
 
 
 def scratch() -> Comparison:
@@ -174,7 +174,7 @@ def fleets() -> Comparison:
 def staleness() -> Staleness:
     four = replace(SMALL, speeds=(1,) * 4, settings={"rounds.inner_steps": 8})
     delayed = {late: replace(four, transfer_steps=(0, 0, 8 * late, 8 * late)) for late in (0.15, 0.5, 1.5, 4)}
-    return Staleness(four, replace(four, speeds=(1, 1)), delayed, range(10, 15))
+    return Staleness(four, replace(four, speeds=(1, 1)), delayed, (10, 11))
 
 
 def timed_as(trial: Trial, parameters: int, step_s: float, mbit: float, rank: int | None = None) -> Trial:
