@@ -68,7 +68,7 @@ class Worker:
             self.learner.call(Call(round=1, fragment=0, timeline="", base=self.version, called=[1]))
         [sent] = self.boundary()
         self.seen.append(bytes(sent.encoded.data()))
-        work = {name: getattr(sent.snapshot, name) for name in ("base", "tokens", "parcel")}
+        work = {"base": sent.snapshot.base, "tokens": sent.snapshot.tokens, "parcel": sent.snapshot.push}
         self.learner.ledger.outcome(Verdict(incarnation=1, fragment=0, applied=True, **work))
 
     def boundary(self):
