@@ -112,8 +112,8 @@ def _with(data: dict[str, Any], typed: Sequence[tuple[str, str, str]], file: Tom
 
     def place(key: Sequence[str | int]) -> str:
         names = [".".join(map(str, key[:length])) for length in range(len(key), 0, -1)]
-        if (given := next((name for name in names if name in givers), None)) is not None:
-            return givers[given]
+        if (overridden := next((name for name in names if name in givers), None)) is not None:
+            return givers[overridden]
         return file.place(key) if file is not None and key else ""
 
     return parse_spec(data, place)

@@ -156,8 +156,8 @@ class RoundsSpec(Section):
         if not isinstance(data, dict):
             return data
         silent = "inner_steps" not in data and data.get("later_inner_steps") is None
-        given = {key: value for key, value in data.items() if (key, value) != ("inner_steps", AUTO)}
-        return {"adaptive": silent or data.get("inner_steps") == AUTO, **given}
+        explicit = {key: value for key, value in data.items() if (key, value) != ("inner_steps", AUTO)}
+        return {"adaptive": silent or data.get("inner_steps") == AUTO, **explicit}
 
     @model_validator(mode="after")
     def _one_schedule(self) -> Self:

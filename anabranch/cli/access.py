@@ -40,7 +40,7 @@ def _note(notes: list[str]) -> None:
 def invite(
     name: Annotated[str, typer.Option("--name", help="The only member name that the invitation allows.")],
     url: Url = "",
-    given: Annotated[str, typer.Option("--url", help="Alternative to the URL argument.", metavar="URL|DIR")] = "",
+    flag: Annotated[str, typer.Option("--url", help="Alternative to the URL argument.", metavar="URL|DIR")] = "",
     expires_s: Annotated[
         float | None,
         typer.Option("--expires", help="Lifetime of the invitation, such as 7d. Default: unlimited.", min=1.0),
@@ -53,7 +53,7 @@ def invite(
     from anabranch.commands.invitations import invite as make
     from anabranch.commands.invitations import preparations
 
-    where = given or url
+    where = flag or url
     needs = run_async(preparations(running_url(where)))
     invitation, password, notes = run_async(make(running_url(where), name, expires_s))
     own = _joining(where)

@@ -93,9 +93,9 @@ class LeadFlags:
             public_url=public_url,
         )
         others = {f.name for f in fields(self)} & {f.name for f in fields(LeadOptions)} - {"sinks"}
-        given = {name: getattr(self, name) for name in others}
-        given["payloads"] = "" if self.payloads in (None, "none") else self.payloads
-        return LeadOptions(shown if page else None, sinks=tuple(map(_sink, self.sinks or ())), **given)
+        arguments = {name: getattr(self, name) for name in others}
+        arguments["payloads"] = "" if self.payloads in (None, "none") else self.payloads
+        return LeadOptions(shown if page else None, sinks=tuple(map(_sink, self.sinks or ())), **arguments)
 
     def options_of_up(self, directory: Path, public_url: str | None) -> LeadOptions:
         """Like `options`, with the run directory's previous values for omitted flags."""
@@ -142,8 +142,8 @@ def leads(**defaults: Any) -> Callable[[Callable[..., None]], Callable[..., None
         ]
 
         @wraps(command)
-        def typed(**given: Any) -> None:
-            command(flags=LeadFlags(**{flag.name: given.pop(flag.name) for flag in flags}), **given)
+        def typed(**arguments: Any) -> None:
+            command(flags=LeadFlags(**{flag.name: arguments.pop(flag.name) for flag in flags}), **arguments)
 
         signature = inspect.signature(command, eval_str=True)
         own = [p.replace(kind=inspect.Parameter.KEYWORD_ONLY) for p in signature.parameters.values()]

@@ -58,12 +58,12 @@ class Commands(typer.Typer):
 
 def _reading(function: Command) -> Command:
     @wraps(function)
-    def typed(**given: Any) -> Any:
+    def typed(**arguments: Any) -> Any:
         if function.__name__ in HOSTING and platform.system() == "Windows":
             raise UsageError(
                 "Windows can join a run but cannot host one: run this command in WSL (`wsl --install`) or on Linux"
             )
-        return function(**{name: _path(value) for name, value in given.items()})
+        return function(**{name: _path(value) for name, value in arguments.items()})
 
     signature = inspect.signature(function, eval_str=True)
     parameters = [p.replace(annotation=_with_unit(p.name, p.annotation)) for p in signature.parameters.values()]

@@ -185,8 +185,8 @@ def up(
     implied = JOB.intersection(settings.explicit()).difference(typed.explicit())  # ignored without a warning
     applied = frozenset({*changes(directory, typed), *implied})
     options = replace(flags.options_of_up(directory, public_url), write_budget_gb=write_budget_gb, applied=applied)
-    given = None if goes_on else settings
-    run_async(_keep_up(_Start(directory, given, typed, settings.name, options, (host, port, tls), share_data, stay)))
+    wanted = None if goes_on else settings
+    run_async(_keep_up(_Start(directory, wanted, typed, settings.name, options, (host, port, tls), share_data, stay)))
 
 
 @dataclass(frozen=True)
@@ -324,9 +324,9 @@ def orchestrator(
         folder = RunDirectory(directory) if directory is not None else None
         if folder is not None:
             folder.write("url", str(where))  # lets other commands accept the folder instead of the URL
-        given = settings if spec is not None or overrides else await unless_begun(where, settings)
+        definition = settings if spec is not None or overrides else await unless_begun(where, settings)
         with set_on_signals(ending):
-            async with lead(where, given, folder, options) as led:
+            async with lead(where, definition, folder, options) as led:
                 if led.page:
                     typer.echo(f"status page: {led.page}")
                 await _first_of(ending, led.synchronizer.loaded, led.task)

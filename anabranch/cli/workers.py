@@ -269,11 +269,11 @@ def task_options(
     model: Path | None, data: Path | None, lora: bool | None, column: str | None = None, **more: object
 ) -> dict[str, Any]:
     """Collect the local options that override the run's task options."""
-    given = {"model": model, "data": data, "column": column, "lora": lora, **more}
+    options = {"model": model, "data": data, "column": column, "lora": lora, **more}
     # Forward slashes keep owner/name a hub name on Windows, and work in its paths too.
     return {
         key: value.as_posix() if isinstance(value, PurePath) else value
-        for key, value in given.items()
+        for key, value in options.items()
         if value is not None
     }
 

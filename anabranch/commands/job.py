@@ -63,11 +63,11 @@ class Job:
         return load_spec(path, overrides=[*self._overrides(overrides), *_as_overrides(implied)]) if implied else spec
 
     def _overrides(self, overrides: Sequence[str]) -> list[str]:
-        given = {_KEYS[name]: value for name, value in vars(self).items() if value is not None}
+        typed = {_KEYS[name]: value for name, value in vars(self).items() if value is not None}
         for name, key in _KEYS.items():
-            if key in given and any(item.partition("=")[0].strip() == key for item in overrides):
+            if key in typed and any(item.partition("=")[0].strip() == key for item in overrides):
                 raise UsageError(f"--{name.replace('_', '-')} and --set {key} are the same setting: give only one")
-        return [*overrides, *_as_overrides(given)]
+        return [*overrides, *_as_overrides(typed)]
 
     def _implied(self, spec: RunSpec, new: bool) -> Iterator[tuple[str, Any]]:
         task = spec.explicit().get("task.name", "hf" if self.model else "gpt")
@@ -123,23 +123,23 @@ def changes(directory: Path, typed: RunSpec) -> dict[str, Any]:
 
 @asynccontextmanager
 async def applying(
-    directory: Path, synchronizer: Synchronizer, url: RunUrl, given: RunSpec | None
+    directory: Path, synchronizer: Synchronizer, url: RunUrl, typed: RunSpec | None
 ) -> AsyncIterator[None]:
     """Apply the `changes` in the background, once the synchronizer has accepted the definition and leads."""
-    task = asyncio.create_task(_apply(directory, synchronizer, url, given or RunSpec()), name="apply job settings")
+    task = asyncio.create_task(_apply(directory, synchronizer, url, typed or RunSpec()), name="apply job settings")
     try:
         yield
     finally:
         await end_tasks(task)
 
 
-async def _apply(directory: Path, synchronizer: Synchronizer, url: RunUrl, given: RunSpec) -> None:
+async def _apply(directory: Path, synchronizer: Synchronizer, url: RunUrl, typed: RunSpec) -> None:
     await synchronizer.loaded.wait()
     try:
-        for key, value in changes(directory, given).items():
+        for key, value in changes(directory, typed).items():
             if (core := synchronizer.core) is None or core.state.spec.mutable().get(key) != value:
                 await obeyed(url, "set", partial(log.debug, "%s"), key=key, value=value, by="up")
-        Remembered(directory).store_job({key: value for key, value in given.explicit().items() if key in JOB})
+        Remembered(directory).store_job({key: value for key, value in typed.explicit().items() if key in JOB})
     except AnabranchError as error:
         log.error("the given settings were not all applied: %s", error)
 

@@ -366,9 +366,11 @@ def _led(run: str) -> str:
     return f"a synchronizer leads run {run}: end it first (anabranch stop URL), then remove the run"
 
 
-async def _second_server(stack: AsyncExitStack, url: RunUrl, given: str, record: RunRecord | None) -> Redis | None:
+async def _second_server(
+    stack: AsyncExitStack, url: RunUrl, requested: str, record: RunRecord | None
+) -> Redis | None:
     """Connect to the payload server. It must be reachable only if it was named explicitly."""
-    if not (address := given or (record.payloads if record is not None else "")):
+    if not (address := requested or (record.payloads if record is not None else "")):
         return None
     redis = connect(url.beside(address), name="anabranch-operator", retries=0)
     stack.push_async_callback(redis.aclose)
@@ -377,7 +379,7 @@ async def _second_server(stack: AsyncExitStack, url: RunUrl, given: str, record:
             async with asyncio.timeout(ANSWER_S):
                 await redis.ping()
     except ServerError:
-        if given:
+        if requested:
             raise
         return None  # it is diskless, and its keys expire
     return redis

@@ -79,7 +79,7 @@ async def bring_up(
     directory = RunDirectory(path)
     directory.lock()
     try:
-        before, given = Remembered(directory.path), host
+        before, requested_host = Remembered(directory.path), host
         host = before.address("host", host, "remote workers cannot join")
         encrypted = before.encrypts(host, tls)
         budget_gb = before.write_budget_gb(options.write_budget_gb)
@@ -93,8 +93,8 @@ async def bring_up(
             url = joining = RunUrl.parse(f"{server.url}?run={run}")
             if front is not None:
                 joining = _through(front, url, host)
-            if given:  # store the host only after listening on it has succeeded
-                before.store("host", given)
+            if requested_host:  # store the host only after listening on it has succeeded
+                before.store("host", requested_host)
             directory.write("url", reachable_url(joining, host))
             directory.write("server-url", str(url))
             own = await _synchronizers(url, options.payloads)

@@ -21,7 +21,7 @@ class VersionData(NamedTuple):
 
     theta: Float32  # [size]
     momentum: Float32 | None = None  # None: zeros
-    given: memoryview | None = None  # the workers' copy if a difference led to it; None: Θ, rounded
+    worker_weights: memoryview | None = None  # the workers' copy if a difference led to it; None: Θ, rounded
     difference: memoryview | None = None  # from the workers' previous copy; None: they fetch the version whole
 
 
@@ -48,9 +48,9 @@ def next_version(
     advanced = advance()
     if broadcast == "int4" and not isinstance(advanced, str):
         theta, momentum = advanced
-        before = members_hold(old.theta, old.given, fragment.exact, map_blocks=map_blocks)
+        before = members_hold(old.theta, old.worker_weights, fragment.exact, map_blocks=map_blocks)
         step = differ(before, theta, fragment.exact, in_place=bool(deltas), map_blocks=map_blocks)
         if step is not None:
-            return VersionData(step.theta, momentum, step.given, step.difference)
+            return VersionData(step.theta, momentum, step.worker_weights, step.difference)
         advanced = advance()  # The difference overflowed, and has overwritten Θ.
     return advanced if isinstance(advanced, str) else VersionData(*advanced)

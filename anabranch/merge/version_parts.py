@@ -4,8 +4,8 @@
 costs no quality (docs/defaults.md). Δ is relative to the workers' copy, so it contains no rounding error.
 
 With `workers.broadcast = "int4"`, workers receive a quantized difference from their previous copy, with error
-feedback. The resulting copy (`given`) is bfloat16, identical everywhere and verified by its digest. A worker that
-joins or misses a difference fetches it whole. It is within 1/14 of a step of Θ, and the second half stores that
+feedback. The resulting copy (`worker_weights`) is bfloat16, identical everywhere and verified by its digest. A worker
+that joins or misses a difference fetches it whole. It is within 1/14 of a step of Θ, and the second half stores that
 residual in bfloat16. Θ is rounded to the sum of the halves, by at most 2⁻⁹ of the residual.
 """
 
@@ -83,14 +83,15 @@ def stored_parts(
     exact: int,
     *,
     halved: bool,
-    given: memoryview | None = None,
+    worker_weights: memoryview | None = None,
     map_blocks: MapBlocks = map,
 ) -> dict[Part, tuple[str, memoryview]]:
-    """Return each stored part's codec and bytes. `halved` sends workers bf16; `given` is their copy under int4."""
+    """Return each stored part's codec and bytes. `halved` sends workers bf16; int4 supplies `worker_weights`."""
     found: dict[Part, tuple[str, memoryview]] = {}
     kernels_for(theta.size)  # Load them with version 0: a slow first round would raise H.
-    if given is not None:
-        found |= {"theta": ("bf16", given), "rest": (LACK, lack(theta, given, exact, map_blocks=map_blocks))}
+    if worker_weights is not None:
+        rest = lack(theta, worker_weights, exact, map_blocks=map_blocks)
+        found |= {"theta": ("bf16", worker_weights), "rest": (LACK, rest)}
     elif halved:
         members, rest = split(theta, exact, map_blocks=map_blocks)
         found |= {"theta": ("bf16", members), "rest": ("rest", rest)}
@@ -108,15 +109,15 @@ class QuantizedStep(NamedTuple):
     """The result of quantizing the difference between two versions."""
 
     theta: Float32  # [size], rounded to what is stored
-    given: memoryview  # the workers' new copy: bfloat16, with buffers in float32
+    worker_weights: memoryview  # the workers' new copy: bfloat16, with buffers in float32
     difference: memoryview
 
 
 def members_hold(
-    theta: Float32, given: memoryview | None, exact: int = 0, *, map_blocks: MapBlocks = map
+    theta: Float32, worker_weights: memoryview | None, exact: int = 0, *, map_blocks: MapBlocks = map
 ) -> memoryview:
-    """Return the workers' copy of a version: `given`, or else Θ rounded to bfloat16."""
-    return given if given is not None else split(theta, exact, map_blocks=map_blocks)[0]
+    """Return the workers' copy of a version: `worker_weights`, or else Θ rounded to bfloat16."""
+    return worker_weights if worker_weights is not None else split(theta, exact, map_blocks=map_blocks)[0]
 
 
 def differ(
@@ -145,43 +146,43 @@ def differ(
 
 
 def follow(before: memoryview, difference: memoryview, size: int, exact: int = 0) -> memoryview:
-    """Apply a difference to `before`, reproducing `QuantizedStep.given` exactly."""
+    """Apply a difference to `before`, reproducing `QuantizedStep.worker_weights` exactly."""
     weights = size - exact
     expected = encoded_bytes("int4", size, exact)
     if difference.nbytes != expected:
         raise UnusablePayload(f"a difference of {difference.nbytes} bytes, {expected} expected ({size} elements)")
     cut = linear_bytes(weights, _BITS)
     scales, codes = linear_parts(np.frombuffer(difference, np.uint8, cut), weights, _BITS)
-    old, given = np.frombuffer(before, "<u2", weights), np.empty(2 * weights + 4 * exact, np.uint8)
-    halves = given[: 2 * weights].view("<u2")
+    old, worker_weights = np.frombuffer(before, "<u2", weights), np.empty(2 * weights + 4 * exact, np.uint8)
+    halves = worker_weights[: 2 * weights].view("<u2")
     kernels = kernels_for(size)
     for part in _blocks(weights):
         at = _groups(part)
         step = scratch(np.float32, len(scales[at]) * SHARING)
         kernels.decode(scales[at], codes[at], step.reshape(-1, SHARING))
         kernels.advance(old[part], step[: part.stop - part.start], halves[part])
-    given[2 * weights :] = np.frombuffer(difference[cut:], np.uint8)
-    return given.data
+    worker_weights[2 * weights :] = np.frombuffer(difference[cut:], np.uint8)
+    return worker_weights.data
 
 
-def lack(theta: Float32, given: memoryview, exact: int = 0, *, map_blocks: MapBlocks = map) -> memoryview:
-    """Return the residual Θ − `given`, for a Θ from `differ` or `complete`."""
+def lack(theta: Float32, worker_weights: memoryview, exact: int = 0, *, map_blocks: MapBlocks = map) -> memoryview:
+    """Return the residual Θ − `worker_weights`, for a Θ from `differ` or `complete`."""
     size = theta.size - exact
-    halves, made = np.frombuffer(given, "<u2", size), np.empty(size, "<u2")
+    halves, made = np.frombuffer(worker_weights, "<u2", size), np.empty(size, "<u2")
     residual = kernels_for(theta.size).residual
     run_blocks(map_blocks, lambda part: residual(theta[part], halves[part], made[part]), _blocks(size))
     return made.view(np.uint8).data
 
 
-def complete(given: memoryview, lacking: memoryview, size: int, exact: int = 0) -> Float32:
+def complete(worker_weights: memoryview, lacking: memoryview, size: int, exact: int = 0) -> Float32:
     """Θ from its two halves, bit for bit. `UnusablePayload` for other lengths."""
     weights = size - exact
-    _check_halves(given, lacking, size, exact)
-    halves, rest = np.frombuffer(given, "<u2", weights), np.frombuffer(lacking, "<u2")
+    _check_halves(worker_weights, lacking, size, exact)
+    halves, rest = np.frombuffer(worker_weights, "<u2", weights), np.frombuffer(lacking, "<u2")
     theta = np.empty(size, np.float32)
     for part in _blocks(weights):
         kernels_for(size).combine(halves[part], rest[part], theta[part])
-    theta[weights:] = np.frombuffer(given, "<f4", exact, offset=2 * weights)
+    theta[weights:] = np.frombuffer(worker_weights, "<f4", exact, offset=2 * weights)
     return theta
 
 

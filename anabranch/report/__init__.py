@@ -65,9 +65,9 @@ def _section(title: str, shown: dict[str, Any], history: History, events: list[d
 
 def render(runs: list[dict[str, Any]]) -> str:
     """The file. Names and reasons of members stay data in it, never markup."""
-    given = [run["title"] for run in runs]
-    same = [given[:at].count(title) for at, title in enumerate(given)]
-    titles = [f"{title} ({before + 1})" if before else title for title, before in zip(given, same, strict=True)]
+    original = [run["title"] for run in runs]
+    same = [original[:at].count(title) for at, title in enumerate(original)]
+    titles = [f"{title} ({before + 1})" if before else title for title, before in zip(original, same, strict=True)]
     entries = [{**run, "title": title} for run, title in zip(runs, titles, strict=True)]
     data = to_json({"runs": entries}).replace("<", "\\u003c")
     modules = {name: _module((_STATIC / name).read_text("utf-8")) for name in _SHARED}

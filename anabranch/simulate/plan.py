@@ -151,14 +151,14 @@ def _machines(plan: Plan, spec: RunSpec, fastest: float, steps: int) -> Iterator
     """Yield the machines with staggered starts, each present for its share of the day."""
     unit_s = plan.step_tokens / fastest
     size = round(plan.parameters / spec.rounds.fragments)
-    sent, given = (encoded_bytes(codec, size) for codec in (spec.workers.codec, spec.workers.broadcast))
+    sent, received = (encoded_bytes(codec, size) for codec in (spec.workers.codec, spec.workers.broadcast))
     number = 0
     for place, kind in enumerate(plan.workers):
         for index in range(kind.count):
             begins = number * JOIN_STEPS
             yield Machine(
                 _name(place, index), fastest / kind.tokens_per_s, spread=0.05, tokens=plan.step_tokens,
-                up_s=_seconds(sent, kind.upload) / unit_s, down_s=_seconds(given, kind.download) / unit_s,
+                up_s=_seconds(sent, kind.upload) / unit_s, down_s=_seconds(received, kind.download) / unit_s,
                 joins_at=begins, leaves_at=begins + steps * kind.hours_per_day / 24,
             )  # fmt: skip
             number += 1

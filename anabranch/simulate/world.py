@@ -142,7 +142,7 @@ class World:
         [worker.incarnation] = [m.incarnation for m in self.state.members.values() if m.name == name]
         learner.switch_timeline(self.state.timeline)
         for fragment in self.state.fragments:
-            version = fragment.version, fragment.digest, self._as_given(fragment.index)
+            version = fragment.version, fragment.digest, self._worker_weights(fragment.index)
             learner.offer(NewVersion(fragment.index, *version, self.state.timeline))
         learner.boundary(None, lambda item: None)
         self._report(worker)
@@ -304,12 +304,12 @@ class World:
             return self.merge_s[fragment]
         return merge_seconds(self.layout.fragments[fragment], self._merger.rules, workers)
 
-    def _as_given(self, fragment: int) -> Float32:
+    def _worker_weights(self, fragment: int) -> Float32:
         """Return the workers' copy of the newest version."""
         version, exact = self._versions[fragment], self.layout.fragments[fragment].exact
         if self.spec.workers.broadcast == "fp32":
             return version.theta
-        return decode("bf16", members_hold(version.theta, version.given, exact), version.theta.size, exact)
+        return decode("bf16", members_hold(version.theta, version.worker_weights, exact), version.theta.size, exact)
 
     def _call(self, call: messages.Call) -> None:
         def arrive() -> None:
@@ -326,8 +326,8 @@ class World:
         fragment = merged.fragment
         self._versions[fragment] = self._prepared.pop(merged.round)
         self.theta[fragment] = self._versions[fragment].theta
-        given = self._as_given(fragment)
-        version = NewVersion(fragment, merged.version, merged.claim.digest, given, merged.timeline)
+        worker_weights = self._worker_weights(fragment)
+        version = NewVersion(fragment, merged.version, merged.claim.digest, worker_weights, merged.timeline)
 
         def arrive() -> None:
             for worker in self.workers:

@@ -36,7 +36,7 @@ def merging(shape: tuple[int, int], rule: str, workers: int) -> Callable[[], obj
         updates = [open_update("int4", payload, fragment.size) for payload in payloads]
         norms = [inspect(fragment, update, max_norm=None) for update in updates]
         new = next_version(merger, fragment, old, updates, [1.0] * workers, broadcast="int4", norms=norms)
-        return lack(new.theta, new.given)
+        return lack(new.theta, new.worker_weights)
 
     return work
 

@@ -36,7 +36,7 @@ def measured(fragment: Fragment, rules: MergeRules, workers: int) -> float:
     def merge() -> None:
         new = next_version(merger, fragment, VersionData(theta), deltas, [1.0] * workers, broadcast="int4")
         assert isinstance(new, VersionData)
-        for codec, data in stored_parts(new.theta, None, 0, halved=True, given=new.given).values():
+        for codec, data in stored_parts(new.theta, None, 0, halved=True, worker_weights=new.worker_weights).values():
             make_claim("benchmark", data, codec)
 
     return min(timeit.repeat(merge, timer=time.thread_time, number=1, repeat=3))

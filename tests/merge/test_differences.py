@@ -27,7 +27,7 @@ def test_members_follow_bit_for_bit(size, exact):
     for theta in later:
         step = differ(led, theta, exact)
         assert step.difference.nbytes == encoded_bytes("int4", size, exact)
-        held, led = follow(held, step.difference, size, exact), step.given
+        held, led = follow(held, step.difference, size, exact), step.worker_weights
         assert held == led
         given = decode("bf16", held, size, exact)
         assert given[size - exact :].tobytes() == theta[size - exact :].tobytes(), "buffers are not rounded"
@@ -42,7 +42,7 @@ def test_zeros_have_the_same_sign_for_workers_as_for_the_synchronizer(compiled_f
     old, theta = (grid.ravel() for grid in np.meshgrid(*[np.concatenate([edges, -edges])] * 2))
     before = split(old)[0]
     step = differ(before, theta)
-    assert follow(before, step.difference, theta.size) == step.given
+    assert follow(before, step.difference, theta.size) == step.worker_weights
 
 
 def test_what_was_rounded_away_follows_later():
@@ -51,7 +51,7 @@ def test_what_was_rounded_away_follows_later():
     held = split(first)[0]
     away = []
     for _ in range(5):
-        held = differ(held, theta).given
+        held = differ(held, theta).worker_weights
         away.append(np.abs(decode("bf16", held, 1000) - theta).max())
     assert away[0] > 1e-3
     assert away[-1] <= np.abs(theta).max() * 2.0**-8
@@ -65,11 +65,11 @@ def test_what_is_stored_is_read_back_and_stored_again_with_the_same_bits(spread)
     first = (random.standard_normal(size) * 10.0 ** random.uniform(-8, 2, size)).astype(np.float32)
     theta = first + (spread * random.standard_normal(size)).astype(np.float32)
     step = differ(split(first, exact)[0], theta, exact)
-    rest = lack(step.theta, step.given, exact)
-    read = complete(step.given, rest, size, exact)
+    rest = lack(step.theta, step.worker_weights, exact)
+    read = complete(step.worker_weights, rest, size, exact)
     assert read.tobytes() == step.theta.tobytes()
-    assert lack(read, step.given, exact) == rest
-    away = np.abs(decode("bf16", step.given, size, exact) - theta)
+    assert lack(read, step.worker_weights, exact) == rest
+    away = np.abs(decode("bf16", step.worker_weights, size, exact) - theta)
     assert (np.abs(step.theta - theta) <= away * 2.0**-8 + np.abs(theta) * 2.0**-23 + 1e-38).all()
 
 
@@ -97,7 +97,7 @@ def test_another_length_is_refused():
 def test_members_and_leaders_share_what_is_stored():
     first, theta = versions(100, 2)
     step = differ(split(first)[0], theta)
-    parts = stored_parts(step.theta, None, 0, halved=True, given=step.given)
+    parts = stored_parts(step.theta, None, 0, halved=True, worker_weights=step.worker_weights)
     assert {part: (codec, data.nbytes) for part, (codec, data) in parts.items()} == {
         "theta": ("bf16", 200),
         "rest": ("bf16", 200),

@@ -43,11 +43,19 @@ def all_results(rule, scale, read, map_blocks=map):
     payloads = [encode("int4", noise(seed, scale / 50), EXACT) for seed in (1, 2, 3)]
     updates = [read("int4", payload, SIZE, EXACT) for payload in payloads]
     new = next_version(merger, FRAGMENT, old, updates, [1, 2, 3], broadcast="int4", map_blocks=map_blocks)
-    rest = lack(new.theta, new.given, EXACT)
+    rest = lack(new.theta, new.worker_weights, EXACT)
     followed = follow(split(old.theta, EXACT)[0], new.difference, SIZE, EXACT)
-    np.testing.assert_array_equal(*(decode("bf16", copy, SIZE, EXACT) for copy in (followed, new.given)))
-    np.testing.assert_array_equal(complete(new.given, rest, SIZE, EXACT), new.theta)
-    arrays = [*payloads, followed, new.theta, new.given, new.difference, rest, Course(FRAGMENT, 0).sample(updates[0])]
+    np.testing.assert_array_equal(*(decode("bf16", copy, SIZE, EXACT) for copy in (followed, new.worker_weights)))
+    np.testing.assert_array_equal(complete(new.worker_weights, rest, SIZE, EXACT), new.theta)
+    arrays = [
+        *payloads,
+        followed,
+        new.theta,
+        new.worker_weights,
+        new.difference,
+        rest,
+        Course(FRAGMENT, 0).sample(updates[0]),
+    ]
     return [hash(array.tobytes()) for array in arrays if array is not None], inspect(
         FRAGMENT, updates[0], max_norm=None
     )

@@ -400,7 +400,7 @@ async def test_a_copy_takes_the_place_of_what_the_server_holds():
     async def upload_all(versions, how):
         assert how is upload
         for version, of in zip(versions, claims, strict=True):
-            made.append((version.theta, version.momentum, version.claims, version.exact, version.given))
+            made.append((version.theta, version.momentum, version.claims, version.exact, version.worker_weights))
             version.claims = {"theta": of.model_copy(update={"id": f"{len(made):x}"})}
         return versions
 

@@ -167,7 +167,7 @@ class Bench:
         assert global_model is not None
         assert global_model.layout is not None
         size, exact = global_model.layout.fragments[fragment].size, global_model.layout.fragments[fragment].exact
-        held = global_model.versions[fragment].given
+        held = global_model.versions[fragment].worker_weights
         return decode("bf16", held if held is not None else split(self.theta(fragment), exact)[0], size, exact)
 
     def given_model(self) -> dict[str, Float32]:
@@ -362,7 +362,7 @@ class PlainMembers:
         """Θ of the next version, as it is stored."""
         step = differ(self._given, theta)
         assert step is not None
-        self._given = step.given
+        self._given = step.worker_weights
         return step.theta
 
 

@@ -144,7 +144,7 @@ class LocalBackend(MergeBackend):
             next_version,
             merger,
             fragment,
-            VersionData(old.theta, old.momentum, old.given),
+            VersionData(old.theta, old.momentum, old.worker_weights),
             [part.delta for part in parts],
             weights,
             broadcast=self.spec.workers.broadcast,
@@ -156,7 +156,7 @@ class LocalBackend(MergeBackend):
         if isinstance(result, str):
             return result
         fail_at("after merge")
-        new = Version(result.theta, result.momentum, exact=fragment.exact, given=result.given)
+        new = Version(result.theta, result.momentum, exact=fragment.exact, worker_weights=result.worker_weights)
         await self.store.upload(new, result.difference)
         if self.archive is not None:
             data = [part.data for part in parts]

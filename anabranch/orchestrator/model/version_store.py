@@ -59,7 +59,7 @@ class VersionStore:
 
     async def _payloads(self, version: Version) -> dict[Part, tuple[str, memoryview]]:
         halved = self.spec.workers.broadcast != "fp32"
-        cut = partial(stored_parts, halved=halved, given=version.given, map_blocks=self.map_blocks)
+        cut = partial(stored_parts, halved=halved, worker_weights=version.worker_weights, map_blocks=self.map_blocks)
         return await off_loop(version.theta.nbytes, cut, version.theta, version.momentum, version.exact)
 
     def reading(self, versions: Sequence[Version]) -> AbstractAsyncContextManager[None]:
@@ -81,17 +81,17 @@ class VersionStore:
         return version if version.is_here else await self.download(fragment, version.claims)
 
     async def download(self, fragment: Fragment, claims: dict[Part, Claim]) -> Version:
-        given = None
+        worker_weights = None
         if "rest" in claims:
             limit = encoded_bytes("fp32", fragment.size)
             members, rest = await self.blobs.get(claims["theta"], limit), await self.blobs.get(claims["rest"], limit)
-            given = members if claims["rest"].codec == LACK else None
-            put_together = join if given is None else complete
+            worker_weights = members if claims["rest"].codec == LACK else None
+            put_together = join if worker_weights is None else complete
             theta = await asyncio.to_thread(put_together, members, rest, fragment.size, fragment.exact)
         else:
             theta = await self.download_fp32(claims["theta"], fragment.size)
         momentum = await self.download_fp32(claims["momentum"], fragment.size) if "momentum" in claims else None
-        return Version(theta, momentum, claims, fragment.exact, given)
+        return Version(theta, momentum, claims, fragment.exact, worker_weights)
 
     async def download_fp32(self, claim: Claim, size: int) -> Float32:
         return decode("fp32", await self.blobs.get(claim, encoded_bytes("fp32", size)), size)

@@ -4,8 +4,8 @@
 
     [RUN, spec, layout, "medians", matrix rule, embeddings, truncated]    the first frame. Release 0.3.0 wrote six
         items, releases that treated every tensor as one matrix four, and those that merged mean norms three
-    [BASE, fragment, Θ, momentum, claims, given]   where the last merge did not lead to it; momentum None: zeros;
-        given: the workers' copy, if differences led there
+    [BASE, fragment, Θ, momentum, claims, weights]   where the last merge did not lead to it; momentum None: zeros;
+        weights: the workers' copy, if differences led there
     [MERGED, fragment, round, base, codec, parts, claims]
         parts: [sender, incarnation, tokens, digest of the base, weight, payload] of each, and its push number
         claims: [part, digest, bytes of a chunk] of each uploaded part
@@ -105,7 +105,8 @@ class Archive(Segments):
     def _begin_with(self, fragment: int, version: Version) -> None:
         if self._reached.get(fragment) != (claims := _claims(version)):
             momentum = None if version.momentum is None else encode("fp32", version.momentum)
-            self.add(msgpack.packb([BASE, fragment, encode("fp32", version.theta), momentum, claims, version.given]))
+            theta = encode("fp32", version.theta)
+            self.add(msgpack.packb([BASE, fragment, theta, momentum, claims, version.worker_weights]))
             self._reached[fragment] = claims
 
 
@@ -199,7 +200,9 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
                 total.difference = f"{where}: {made}"
                 return
             new = _as_uploaded(old, made, fragment.exact, claims)
-        there = stored_parts(new.theta, new.momentum, fragment.exact, halved=broadcast != "fp32", given=new.given)
+        there = stored_parts(
+            new.theta, new.momentum, fragment.exact, halved=broadcast != "fp32", worker_weights=new.worker_weights
+        )
         if new.difference is not None:
             there["difference"] = "int4", new.difference
         if (part := _differing(there, claims)) is not None:
@@ -226,15 +229,15 @@ def _merger(spec: RunSpec, recorded: list[Any]) -> Merger:
 
 def _as_uploaded(old: VersionData, new: VersionData, exact: int, claims: list[list[Any]]) -> VersionData:
     """Before 0.5.0, a weight of −0 kept its sign in the workers' copy if a negative step was rounded to zero."""
-    if new.given is None:
+    if new.worker_weights is None:
         return new
     weights = new.theta.size - exact
-    given = np.frombuffer(new.given, "<u2").copy()
-    before = np.frombuffer(members_hold(old.theta, old.given, exact), "<u2", weights)
-    given[:weights][(before == _NEGATIVE_ZERO) & (given[:weights] == 0) & (new.theta[:weights] < 0)] = _NEGATIVE_ZERO
-    data = given.view(np.uint8).data
+    bits = np.frombuffer(new.worker_weights, "<u2").copy()
+    before = np.frombuffer(members_hold(old.theta, old.worker_weights, exact), "<u2", weights)
+    bits[:weights][(before == _NEGATIVE_ZERO) & (bits[:weights] == 0) & (new.theta[:weights] < 0)] = _NEGATIVE_ZERO
+    data = bits.view(np.uint8).data
     theta = [claim for claim in claims if claim[0] == "theta"]
-    return new._replace(given=data) if _differing({"theta": ("bf16", data)}, theta) is None else new
+    return new._replace(worker_weights=data) if _differing({"theta": ("bf16", data)}, theta) is None else new
 
 
 def _differing(there: dict[Part, tuple[str, memoryview]], claims: list[list[Any]]) -> str | None:

@@ -55,7 +55,8 @@ class Snapshot:
 
     def single_use(self) -> Snapshot:
         """Return a snapshot that frees each fragment once it is written, as merges replace them meanwhile."""
-        held, remote = {i: replace(v, given=None) for i, v in enumerate(self.versions) if v.is_here}, self.bring
+        held = {i: replace(v, worker_weights=None) for i, v in enumerate(self.versions) if v.is_here}
+        remote = self.bring
 
         def bring(index: int, version: Version) -> Version:
             return held.pop(index) if index in held or remote is None else remote(index, version)
@@ -69,7 +70,7 @@ class Snapshot:
         momenta = [
             v.momentum if v.momentum is not None else np.zeros(v.theta.size, np.float32) for v in self.versions
         ]
-        worker_weights = [version.given for version in self.versions]
+        worker_weights = [version.worker_weights for version in self.versions]
         claims = [{} if version.is_here else version.claims for version in self.versions]
         return Restored(location, self.manifest, self.layout, thetas, momenta, self.state, worker_weights, claims)
 

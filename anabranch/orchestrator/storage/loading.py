@@ -80,8 +80,8 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
         lambda: read_stored(context.redis, context.keys, context.spec, nonce, now, may_change=context.fresh),
         "read the stored run",
     )
-    given = context.spec if context.fresh else None
-    if given is not None and (overruled := given.overruled(stored.state.spec, context.applied)):
+    requested = context.spec if context.fresh else None
+    if requested is not None and (overruled := requested.overruled(stored.state.spec, context.applied)):
         log.warning(
             "ignored because the run already exists: %s; use `anabranch set` to change it", ", ".join(overruled)
         )

@@ -230,10 +230,10 @@ def _departed(fields: dict[bytes, bytes], fragments: int) -> list[list[int]]:
     return rows if any(map(any, rows)) else []
 
 
-def _first_difference(given: RunSpec, stored: RunSpec, here: str = "here", there: str = "in the run") -> str:
+def _first_difference(requested: RunSpec, stored: RunSpec, here: str = "here", there: str = "in the run") -> str:
     """Name an immutable setting that differs, preferring one that was given to one that was left out."""
-    ours, theirs = given.as_before(stored).flat(), stored.flat()
-    for key in [*given.explicit(), *ours, *theirs]:
+    ours, theirs = requested.as_before(stored).flat(), stored.flat()
+    for key in [*requested.explicit(), *ours, *theirs]:
         if ours.get(key) != theirs.get(key) and key not in MUTABLE | SCHEDULE:
             return f"{key} = {ours.get(key)!r} {here}, {theirs.get(key)!r} {there}"
     return "its hash differs"

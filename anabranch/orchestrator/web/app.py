@@ -355,9 +355,9 @@ async def _install(request: web.Request) -> web.Response:
 
 async def _control(request: web.Request) -> web.Response:
     options, synchronizer = request.app[OPTIONS], request.app[SYNCHRONIZER]
-    given = request.headers.get("Authorization", "").removeprefix("Bearer ").encode(errors="surrogateescape")
+    presented = request.headers.get("Authorization", "").removeprefix("Bearer ").encode(errors="surrogateescape")
     token = (options.token or "").encode()  # The page URL-encodes it, because headers allow few characters.
-    if not token or not any(hmac.compare_digest(text, token) for text in (given, unquote_to_bytes(given))):
+    if not token or not any(hmac.compare_digest(text, token) for text in (presented, unquote_to_bytes(presented))):
         raise web.HTTPUnauthorized(text="needs the run's control token: Authorization: Bearer $(cat DIR/token)\n")
     origin = request.headers.get("Origin")  # set by browsers
     if origin is not None and not _is_ours(urlsplit(origin).netloc, options):

@@ -156,10 +156,10 @@ class RunUrl:
 
     def limited(self, max_upload: str | None, max_download: str | None) -> RunUrl:
         """Override the given rate limits. Raises `UrlError` for an invalid rate."""
-        given = {name: value for name, value in zip(_LIMITS, (max_upload, max_download), strict=True) if value}
-        for name, value in given.items():
+        overrides = {name: value for name, value in zip(_LIMITS, (max_upload, max_download), strict=True) if value}
+        for name, value in overrides.items():
             _check_rate(name, value)
-        return replace(self, **given)
+        return replace(self, **overrides)
 
     def beside(self, address: str) -> RunUrl:
         """Return the run's URL on a second server, given as a URL or a port on this host. Invitations carry over."""

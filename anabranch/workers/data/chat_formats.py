@@ -139,11 +139,11 @@ def _messages(value: Any, name: str) -> list[Message]:
     return [_message(message) for message in found]
 
 
-def _message(given: Message) -> Message:
-    names = {"from": "role", "value": "content"} if given.get("role") is None else {}  # ShareGPT
-    message = {names.get(folded(key), folded(key)): value for key, value in given.items() if value is not None}
+def _message(raw: Message) -> Message:
+    names = {"from": "role", "value": "content"} if raw.get("role") is None else {}  # ShareGPT
+    message = {names.get(folded(key), folded(key)): value for key, value in raw.items() if value is not None}
     if not isinstance(role := message.get("role"), str):
-        raise BadRow(f"the message {given!r:.60} has no role")
+        raise BadRow(f"the message {raw!r:.60} has no role")
     message["role"] = _ROLES.get(folded(role), role)
     source = "content" if role == "function_call" else "function_call"
     if calls := _parsed(message.pop("tool_calls", None) or message.pop(source, None)):

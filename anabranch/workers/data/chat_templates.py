@@ -156,7 +156,7 @@ def _spellings(messages: list[Message]) -> Iterator[list[Message]]:
             message["content"] = message["content"] or None
             call["function"]["arguments"] = json.dumps(call["function"]["arguments"], ensure_ascii=False, default=str)
     if openai != messages:
-        yield [{**given, "content": other["content"]} for given, other in zip(messages, openai, strict=True)]
+        yield [{**original, "content": other["content"]} for original, other in zip(messages, openai, strict=True)]
         yield openai
     yield [{**message, "content": [{"type": "text", "text": message["content"]}]} for message in messages]
 

@@ -63,8 +63,8 @@ class Conversations:
         longest = max(inputs.size for inputs, _ in chosen)
         inputs = np.zeros((len(chosen), longest), np.int64)  # causal attention never sees the padding
         targets = np.full((len(chosen), longest), IGNORED, np.int64)
-        for row, (given, wanted) in enumerate(chosen):
-            inputs[row, : given.size], targets[row, : wanted.size] = given, wanted
+        for row, (tokens, wanted) in enumerate(chosen):
+            inputs[row, : tokens.size], targets[row, : wanted.size] = tokens, wanted
         learned = sum(int((wanted != IGNORED).sum()) for _, wanted in chosen)
         return AnswerBatch(torch.from_numpy(inputs), torch.from_numpy(targets), learned)
 

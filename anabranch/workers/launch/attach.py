@@ -54,10 +54,10 @@ def _add_callback(callbacks: list[Any], integration: str) -> Any:
     assert options is not None
     note_start()
     defaults = asdict(LaunchOptions(options.started, own_data=options.own_data))
-    given = {key: value for key, value in asdict(options).items() if value != defaults[key]}
+    explicit = {key: value for key, value in asdict(options).items() if value != defaults[key]}
     callback = next((one for one in callbacks if isinstance(one, Membership)), None)
     if callback is None:
         callback = import_module(f"anabranch.workers.integrations.{integration}").AnabranchCallback(None)
         callbacks.insert(0, callback)
-    callback._launch(given, own_data=options.own_data)
+    callback._launch(explicit, own_data=options.own_data)
     return callback

@@ -30,12 +30,12 @@ def default_name(role: str = "worker") -> str:
     return f"{role}-{secrets.token_hex(3)}"
 
 
-def name_for(url: RunUrl, given: str | None, role: str = "worker") -> str:
+def name_for(url: RunUrl, requested: str | None, role: str = "worker") -> str:
     """Return the explicit, invited or a generated name. Raises `UsageError` if the first two differ."""
     invited = url.invitation.name if url.invitation is not None else None
-    if given and invited and given != invited:
-        raise UsageError(f"--name {given!r}: this URL is the invitation of {invited!r}; leave the name out")
-    return given or invited or default_name(role)
+    if requested and invited and requested != invited:
+        raise UsageError(f"--name {requested!r}: this URL is the invitation of {invited!r}; leave the name out")
+    return requested or invited or default_name(role)
 
 
 @dataclass(frozen=True)

@@ -118,9 +118,9 @@ def adopter_for(
     return Adopter(first)
 
 
-def optimizers_of(given: Optimizers) -> list[torch.optim.Optimizer]:
+def optimizers_of(argument: Optimizers) -> list[torch.optim.Optimizer]:
     """List the optimizers of an argument that may be one, several or none."""
-    return list(given) if isinstance(given, Sequence) else [] if given is None else [given]
+    return list(argument) if isinstance(argument, Sequence) else [] if argument is None else [argument]
 
 
 @dataclass(frozen=True)

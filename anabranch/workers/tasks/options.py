@@ -32,7 +32,7 @@ def read_options(kind: type[T], options: Mapping[str, Any], task: str) -> T:
     """
     types, fields = get_type_hints(kind), dataclasses.fields(kind)  # type: ignore[arg-type]
     wanted: Any = {field.name: (types[field.name], field.default) for field in fields}
-    given: dict[str, Any] = {}
+    parsed: dict[str, Any] = {}
     texts: dict[str, str] = {}
     for name, value in options.items():
         try:
@@ -42,11 +42,11 @@ def read_options(kind: type[T], options: Mapping[str, Any], task: str) -> T:
         if types.get(name) is str and isinstance(read, str):
             texts[name] = read  # bypass pydantic, which rejects paths that are not UTF-8
         elif types.get(name) is int and isinstance(read, float) and read.is_integer():
-            given[name] = int(read)  # 1e7 is a float to TOML
+            parsed[name] = int(read)  # 1e7 is a float to TOML
         else:
-            given[name] = read
+            parsed[name] = read
     try:
-        return kind(**{**create_model(task, __config__=_EXACT, **wanted)(**given).model_dump(), **texts})
+        return kind(**{**create_model(task, __config__=_EXACT, **wanted)(**parsed).model_dump(), **texts})
     except ValidationError as error:
         first = error.errors()[0]
     name, value = str(first["loc"][0]), first["input"]

@@ -250,8 +250,8 @@ async def test_whatever_travels_the_next_leader_has_the_same_bits(broadcast):
     for found, there in zip(again.versions, made.versions, strict=True):
         np.testing.assert_array_equal(found.theta, there.theta)
         assert (found.momentum is None) == (there.momentum is None)
-        assert (found.given is None) == (there.given is None)
-        assert found.given is None or bytes(found.given) == bytes(there.given)
+        assert (found.worker_weights is None) == (there.worker_weights is None)
+        assert found.worker_weights is None or bytes(found.worker_weights) == bytes(there.worker_weights)
     np.testing.assert_array_equal(again.versions[0].momentum, made.versions[0].momentum)
     made.close()
     again.close()

@@ -275,8 +275,8 @@ async def test_an_archive_is_replayed_with_the_tensor_rules_that_wrote_it(header
 async def test_a_negative_zero_is_replayed_as_the_release_stored_it(older, tmp_path, monkeypatch):
     def keep_sign(*arguments, **options):
         new = next_version(*arguments, **options)
-        assert bytes(new.given[:2]) == bytes(2)
-        return new._replace(given=memoryview(b"\x00\x80" + bytes(new.given[2:])))
+        assert bytes(new.worker_weights[:2]) == bytes(2)
+        return new._replace(worker_weights=memoryview(b"\x00\x80" + bytes(new.worker_weights[2:])))
 
     if older:
         monkeypatch.setattr("anabranch.orchestrator.model.backend.next_version", keep_sign)

@@ -61,7 +61,7 @@ class Versions:
     def next(self, index):
         last, fragment = self._last[index], self._fragments[index]
         step = differ(last.data, self._noise(fragment), fragment.exact)
-        self._last[index] = PackedVersion(step.given, last.digest + b"+", last.digest, (step.difference,))
+        self._last[index] = PackedVersion(step.worker_weights, last.digest + b"+", last.digest, (step.difference,))
         return self._last[index]
 
 

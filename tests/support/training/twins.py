@@ -54,10 +54,12 @@ class Worker:
 
     def publish(self, *, lost=False, decoded=False):
         step = differ(self.given, self.noise(self.size), self.exact)
-        self.given, self.version = step.given, self.version + 1
-        theta = PackedVersion(step.given, bytes([self.version]), bytes([self.version - 1]), (step.difference,))
+        self.given, self.version = step.worker_weights, self.version + 1
+        theta = PackedVersion(
+            step.worker_weights, bytes([self.version]), bytes([self.version - 1]), (step.difference,)
+        )
         if decoded or self.learner.packed is None:
-            theta = decode("bf16", step.given, self.size, self.exact)
+            theta = decode("bf16", step.worker_weights, self.size, self.exact)
         if not lost:
             self.learner.offer(NewVersion(0, self.version, bytes([self.version]), theta))
 

@@ -32,8 +32,8 @@ class Server:
         for version in range(2, versions + 2):
             theta = theta + 0.01 * random.standard_normal(SIZE).astype(np.float32)
             step = differ(self.given[-1], theta, EXACT)
-            self.given.append(step.given)
-            whole, difference = self.keep(step.given, "bf16"), self.keep(step.difference, "int4")
+            self.given.append(step.worker_weights)
+            whole, difference = self.keep(step.worker_weights, "bf16"), self.keep(step.difference, "int4")
             self.records.append(FragmentRecord(version, whole, "main", difference))
         self.blobs = self
 
