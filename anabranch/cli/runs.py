@@ -17,6 +17,7 @@ import typer
 from anabranch._util.loops import run_async
 from anabranch._util.values import folder
 from anabranch.cli import job_flags, logs
+from anabranch.cli.allocator import keep_freed_memory
 from anabranch.cli.common import (
     RUN_DIR,
     AsJson,
@@ -186,6 +187,7 @@ def up(
     applied = frozenset({*changes(directory, typed), *implied})
     options = replace(flags.options_of_up(directory, public_url), write_budget_gb=write_budget_gb, applied=applied)
     wanted = None if goes_on else settings
+    keep_freed_memory()
     run_async(_keep_up(_Start(directory, wanted, typed, settings.name, options, (host, port, tls), share_data, stay)))
 
 
@@ -335,6 +337,7 @@ def orchestrator(
                 await _first_of(ending, led.synchronizer.stopped, led.task)
             check_final_checkpoint(led.synchronizer)
 
+    keep_freed_memory()
     run_async(run())
 
 
@@ -356,6 +359,7 @@ def merger(
         with set_on_signals(ending):
             await MergerProcess(where, name).run(ending)
 
+    keep_freed_memory()
     run_async(run())
 
 

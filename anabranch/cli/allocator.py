@@ -1,0 +1,24 @@
+"""Makes the processes that merge reuse their large buffers."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import platform
+
+_TRIM_THRESHOLD, _MMAP_MAX, _ARENA_MAX = -1, -4, -8  # from glibc's malloc.h
+
+
+def keep_freed_memory() -> None:
+    """Keep freed memory, unless the environment configures the allocator. Call this before any thread starts.
+
+    Every merge allocates about ten bytes per parameter. By default glibc returns such buffers to the kernel, which
+    then clears each page again on its first use.
+    """
+    configured = any(name.startswith("MALLOC_") for name in os.environ)
+    if configured or "glibc.malloc" in os.environ.get("GLIBC_TUNABLES", "") or platform.libc_ver()[0] != "glibc":
+        return
+    mallopt = ctypes.CDLL(None).mallopt
+    mallopt(_MMAP_MAX, 0)
+    mallopt(_TRIM_THRESHOLD, -1)  # never
+    mallopt(_ARENA_MAX, 1)  # Further arenas cannot hold a buffer above 64 MiB.
