@@ -141,7 +141,7 @@ class Worth:
     def look(self, world: World) -> None:
         for member in world.state.members.values():
             if member.live:
-                self._seen[member.name].append(inner_steps.worth(member, world.state))
+                self._seen[member.name].append(inner_steps.update_value(member, world.state))
 
     def of(self, name: str) -> float:
         return statistics.fmean(self._seen[name]) if name in self._seen else 1.0

@@ -26,8 +26,10 @@ RESERVE = 1.5  # headroom required to lower H, so that the next slow rounds do n
 CLEAR = 2  # the smallest factor by which a new run raises H: its first measurements are noisy
 LEAST_GAIN = 0.05  # minimum gain for a change, in doublings of total work
 
-#: Transfer time in sync periods, and the relative value of a pushed update with that staleness.
-STALE_VALUES = ((0.0, 1.0), (0.15, 0.84), (0.5, 0.44), (1.5, 0.14), (4.0, 0.07), (16.0, 0.02))
+#: Transfer time in sync periods, and the relative value of a pushed update with that staleness (docs/quality.md).
+#: The tail is measured as zero, but must keep falling, or no H would look better than another.
+STALE_VALUES = ((0.0, 1.0), (0.15, 0.69), (0.5, 0.23), (1.5, 0.02), (4.0, 0.008), (16.0, 0.002))
+STALE_VALUES_4 = ((0.0, 1.0), (0.15, 0.84), (0.5, 0.44), (1.5, 0.14), (4.0, 0.07), (16.0, 0.02))  # up to revision 4
 COST = 0.3  # cost of doubling H, in doublings of total work
 
 
@@ -46,12 +48,12 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
     state.adapted_at = state.merges
     # Use the configured fragment count, because readers of the definition reject an H that is too small for it.
     least = math.ceil(state.spec.rounds.fragments / rounds.in_flight)
-    worth = {
+    progress = {
         steps: _useful_share(rounds.model_copy(update={"inner_steps": steps}), workers, state, now)
         for steps in {rounds.inner_steps, *(steps for steps in CHOICES if steps >= least)}
     }
-    best = max(worth, key=lambda steps: (worth[steps], -steps))
-    better = worth[best] >= worth[rounds.inner_steps] + LEAST_GAIN
+    best = max(progress, key=lambda steps: (progress[steps], -steps))
+    better = progress[best] >= progress[rounds.inner_steps] + LEAST_GAIN
     if starting and rounds.inner_steps < best < CLEAR * rounds.inner_steps:
         return
     state.fewer_steps = state.fewer_steps + 1 if better and best < rounds.inner_steps else 0
@@ -70,7 +72,7 @@ def _useful_share(rounds: RoundsSpec, workers: list[Member], state: State, now: 
     speeds = {m.incarnation: min(credit.speed(m), most) for m in workers}
     called = [speeds[m.incarnation] for m in workers if limit_s is None or m.transfer_s <= limit_s]
     far = [m for m in workers if limit_s and m.transfer_s > limit_s]
-    helping = [speeds[m.incarnation] * _stale_value(m.transfer_s / period_s) for m in far]
+    helping = [speeds[m.incarnation] * _stale_value(m.transfer_s / period_s, state) for m in far]
     room = RESERVE if rounds.inner_steps < state.pacing.inner_steps else 1.0
     answers = len(called) if rounds.quorum == "all" or state.averages.keeps_up(rounds, room) else rounds.quorum
     work = sum(sorted(called, reverse=True)[:answers]) + sum(helping)
@@ -78,17 +80,18 @@ def _useful_share(rounds: RoundsSpec, workers: list[Member], state: State, now: 
     return math.log2(work) - COST * math.log2(steps) if work > 0 else -math.inf
 
 
-def worth(member: Member, state: State) -> float:
+def update_value(member: Member, state: State) -> float:
     """Return the value of a worker's updates relative to a fast link."""
     period_s = state.averages.sync_period_s(state.pacing)
-    return _stale_value(member.transfer_s / period_s) if member.distant and period_s else 1.0
+    return _stale_value(member.transfer_s / period_s, state) if member.distant and period_s else 1.0
 
 
-def _stale_value(periods: float) -> float:
-    for (low, more), (high, less) in pairwise(STALE_VALUES):
+def _stale_value(periods: float, state: State) -> float:
+    values = STALE_VALUES if state.revision >= 5 else STALE_VALUES_4
+    for (low, more), (high, less) in pairwise(values):
         if periods < high:
             return more + (less - more) * (periods - low) / (high - low)
-    return STALE_VALUES[-1][1]
+    return values[-1][1]
 
 
 def _reason(steps: int, state: State) -> str:

@@ -119,6 +119,11 @@ def test_it_is_said_in_run_toml():
         parse_spec({"rounds": {"inner_steps": "auto", "later_inner_steps": 32}})
 
 
-def test_late_work_helps_less_the_more_versions_came_meanwhile():
-    lives = (0.0, 0.075, 0.5, 1.0, 16.0, 99.0)
-    assert [inner_steps._stale_value(each) for each in lives] == pytest.approx([1.0, 0.92, 0.44, 0.29, 0.02, 0.02])
+@pytest.mark.parametrize(
+    ("revision", "values"), [(5, [1.0, 0.845, 0.23, 0.125, 0.002, 0.002]), (4, [1.0, 0.92, 0.44, 0.29, 0.02, 0.02])]
+)
+def test_late_work_helps_less_the_more_versions_came_meanwhile(revision, values):
+    state = Bench().state
+    state.revision = revision
+    periods = (0.0, 0.075, 0.5, 1.0, 16.0, 99.0)
+    assert [inner_steps._stale_value(each, state) for each in periods] == pytest.approx(values)
