@@ -53,6 +53,10 @@ def _standing(shown: dict[str, Any]) -> Text:
         f"\ntokens merged {quantity(shown['tokens'])} ({quantity(pace.get('merged_per_s'))}/s), "
         f"held-out loss {loss_text(heldout)}, rounds: {rounds}"
     )
+    if (steps := pace.get("sync_interval_steps")) is not None:
+        settings = shown["settings"]
+        chosen = ", automatic" if settings["adaptive"] else ""
+        text.append(f"\nsync interval {steps:,.0f} steps (H = {settings['inner_steps']:,}{chosen})")
     if (done := shown.get("progress")) is not None:
         text.append(f"\n{_progress_line(done, shown.get('job') or {}, pace.get('left_s'))}")
     for item in shown["open"]:

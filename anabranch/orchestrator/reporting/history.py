@@ -14,6 +14,8 @@ from typing import Any
 
 import msgpack
 
+from anabranch.orchestrator.reporting.sync_interval import SyncInterval
+
 Row = list[Any]  # Unix time, then values; None if unknown
 
 #: Columns of the run's series. Counters accumulate over all members and leaders.
@@ -116,6 +118,7 @@ class History:
         self._known: dict[int, tuple[float, float]] = {}  # incarnation: tokens trained and bytes sent, last seen
         self._lately: deque[tuple[float, Row]] = deque()  # with monotonic timestamps
         self._advances: deque[tuple[float, float]] = deque(maxlen=ADVANCES)  # (time, share done) at each change
+        self._interval = SyncInterval()
         self._written_at: float | None = None
         self._now: float | None = None  # the caller's last monotonic time
 
@@ -156,6 +159,7 @@ class History:
         while at - self._lately[0][0] > window_s:
             self._lately.popleft()
         self._note_advance(at, shown.get("progress"), idle=not shown["live"] or shown.get("phase") == "paused")
+        self._interval.take(shown)
         self.run.offer(row)
         if self.began is None:
             self.began = time
@@ -231,6 +235,7 @@ class History:
             "merged_per_s": rate("tokens"),
             "trained_per_s": rate("trained"),
             "rounds_per_min": 60 * rounds if rounds is not None else None,
+            "sync_interval_steps": self._interval.steps,
             "bytes_per_s": rate("bytes"),
             "trained": last["trained"],
             "worker_hours": last["worker_s"] / 3600,

@@ -34,6 +34,13 @@ class CallForecast:
         self._called_at = now
         self._next_fragment = call.fragment + 1
 
+    @property
+    def spacing_s(self) -> float:
+        """The recent time between calls, which grows once they stop. It is infinite before the second call."""
+        if self._called_at is None or self._spacing_s is None:
+            return math.inf
+        return max(self._spacing_s, self._clock() - self._called_at)
+
     def due(self, step_s: float, count: int) -> list[int]:
         """Return the fragments likely to be called during the next step. Short steps need no forecast."""
         if self._called_at is None or self._spacing_s is None or step_s <= LONG_STEP * self._spacing_s:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
@@ -82,7 +83,7 @@ class Client:
         self.joined = self._process.joined
         self.range_requests = self._process.range_requests
         self._begin = partial(Incarnation, self.connection, self._process)
-        self._heartbeats = Heartbeats(self.connection, self._progress, lambda: self.paused)
+        self._heartbeats = Heartbeats(self.connection, self._progress, lambda: self.paused, self._round_spacing_s)
 
     @property
     def incarnation(self) -> int:
@@ -297,6 +298,9 @@ class Client:
     def progressed(self) -> None:
         """The training side made a step: report soon. Call it in the I/O thread."""
         self._heartbeats.due.set()
+
+    def _round_spacing_s(self) -> float:
+        return self.current.learner.round_spacing_s if self.current is not None else math.inf
 
     async def _beat(self, heartbeat_s: float) -> None:
         await self.joined.wait()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import time
 from collections.abc import Callable
@@ -21,8 +22,9 @@ from anabranch.workers.member.outgoing import finite
 log = logging.getLogger("anabranch.worker")
 
 FACTOR = 0.25  # smoothing factor of the step time
-LEAST_S = 0.1  # reports are coalesced to 10 per second
+LEAST_S = 0.1  # reports are usually coalesced to 10 per second
 CALM_S = 1.0  # or to one per second if no round needs them, since each is written to the append-only file
+PER_ROUND, FASTEST_S = 2, 0.025  # Only a report opens a round, so frequent rounds need more reports than that.
 EARLY = 0.9  # fraction of the heartbeat interval after which the next one is sent
 _KEPT = 16  # entries of the stream
 _TTL_S = 3600  # expires abandoned streams
@@ -72,30 +74,39 @@ def resident_bytes() -> int:
     return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
 
-def pause_s(heartbeat_s: float, *, calm: bool) -> float:
-    """The shortest time between two reports."""
-    return min(CALM_S, heartbeat_s * EARLY) if calm else min(LEAST_S, heartbeat_s / 2)
+def pause_s(heartbeat_s: float, *, calm: bool, spacing_s: float = math.inf) -> float:
+    """The shortest time between two reports. It follows the time between rounds, `spacing_s`, instead of H, so
+    that a synchronizer that cannot keep up gets no more reports."""
+    if calm:
+        return min(CALM_S, heartbeat_s * EARLY)
+    return min(LEAST_S, heartbeat_s / 2, max(FASTEST_S, spacing_s / PER_ROUND))
 
 
 class Heartbeats:
     """Sends heartbeats until it is cancelled."""
 
     def __init__(
-        self, connection: RunConnection, message: Callable[[], bytes | None], calm: Callable[[], bool] = lambda: False
+        self,
+        connection: RunConnection,
+        message: Callable[[], bytes | None],
+        calm: Callable[[], bool] = lambda: False,
+        spacing_s: Callable[[], float] = lambda: math.inf,
     ) -> None:
-        """`message` returns the encoded heartbeat or None. `calm` is true while no round can open."""
+        """`message` returns the encoded heartbeat or None. `calm` is true while no round can open, and `spacing_s`
+        is the time between rounds."""
         self.beats = 0
         self.due = asyncio.Event()  # asks for a report before the next heartbeat
         self._connection = connection
         self._key = connection.keys.progress(connection.name)
         self._message = message
         self._calm = calm
+        self._spacing_s = spacing_s
         self._gone = False
 
     async def beat(self, heartbeat_s: float) -> None:
-        """Report at least once per heartbeat, at most ten times per second."""
+        """Report at least once per heartbeat, and sooner when it is `due`."""
         while True:
-            started, least_s = time.monotonic(), pause_s(heartbeat_s, calm=self._calm())
+            started, least_s = time.monotonic(), pause_s(heartbeat_s, calm=self._calm(), spacing_s=self._spacing_s())
             # Cap the backoff: the run drops a member three heartbeats after an outage ends.
             await self._connection.persist(lambda: self.report(), "send a heartbeat", longest_s=heartbeat_s)
             await asyncio.sleep(max(0.0, least_s - (time.monotonic() - started)))

@@ -122,6 +122,12 @@ class Learner:
         with self._lock:
             self._forecast.receive(call)
 
+    @property
+    def round_spacing_s(self) -> float:
+        """The time between the rounds that this worker's steps can make due."""
+        with self._lock:
+            return math.inf if self.distant else self._forecast.spacing_s
+
     def call(self, call: messages.Call) -> Outgoing | None:
         """Answer a call at once from a copy, or leave it for the next step boundary (None)."""
         with self._lock:

@@ -53,6 +53,14 @@ def test_no_word_is_cut_in_any_terminal(width: int, picture: dict[str, Any]) -> 
     assert max(map(len, text.splitlines())) <= width
 
 
+@pytest.mark.parametrize(("adaptive", "note"), [(True, "H = 16, automatic"), (False, "H = 16")])
+def test_the_measured_sync_interval_stands_beside_h(picture: dict[str, Any], adaptive: bool, note: str) -> None:
+    console, out = printed(80)
+    settings = {**picture["settings"], "inner_steps": 16, "adaptive": adaptive}
+    print_status(console, {**picture, "settings": settings, "pace": {"sync_interval_steps": 40.2}})
+    assert f"\nsync interval 40 steps ({note})\n" in out.getvalue()
+
+
 def test_a_command_is_one_line_in_any_terminal(picture: dict[str, Any]) -> None:
     console, out = printed(60)
     remedy = "start one: anabranch worker '/home/ada/my runs/the first one'"

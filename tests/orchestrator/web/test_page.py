@@ -195,6 +195,17 @@ async def test_curves_are_read_by_pointer_and_by_keys(browser: Browser, run_url:
 
 
 @pytest.mark.slow
+async def test_the_measured_sync_interval_stands_beside_h(browser: Browser, run_url: str, run_name: str) -> None:
+    async with bench(run_url, small(run_name)) as run:
+        run.add("only", Pace(step_s=0.01))
+        await run.reach(1)
+        async with serve_page(run.synchronizer, PageOptions()) as address, opened(browser, address) as shown:
+            await shown.until("#interval", " steps")
+            await shown.until("#interval-note", f"H = {small(run_name).rounds.inner_steps}")
+            assert shown.complaints == []
+
+
+@pytest.mark.slow
 async def test_the_tape_can_be_filtered_and_held(browser: Browser, run_url: str, run_name: str) -> None:
     async with bench(run_url, small(run_name)) as run:
         run.add("only", Pace(step_s=0.01))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
 from anabranch.queue.protocol.messages import Call
@@ -30,6 +32,13 @@ def forecast(clock: Clock) -> CallForecast:
     made = CallForecast(lambda: clock.now)
     receive(made, clock, (100.0, 1, 0), (102.0, 2, 1), (104.0, 3, 2))
     return made
+
+
+def test_the_spacing_of_calls_grows_once_they_stop(forecast: CallForecast, clock: Clock) -> None:
+    assert CallForecast(lambda: clock.now).spacing_s == math.inf
+    assert forecast.spacing_s == 2.0
+    clock.now = 134.0
+    assert forecast.spacing_s == 30.0
 
 
 @pytest.mark.parametrize(

@@ -32,6 +32,12 @@ def test_where_no_round_waits_for_steps_they_are_reported_less_often(
     assert pause_s(heartbeat_s, calm=True) == pytest.approx(calm), "and still once a heartbeat"
 
 
+@pytest.mark.parametrize(("spacing_s", "expected"), [(math.inf, 0.1), (1.0, 0.1), (0.08, 0.04), (0.001, 0.025)])
+def test_frequent_rounds_get_more_reports_up_to_a_limit(spacing_s: float, expected: float) -> None:
+    assert pause_s(1.0, calm=False, spacing_s=spacing_s) == pytest.approx(expected)
+    assert pause_s(1.0, calm=True, spacing_s=spacing_s) == pytest.approx(0.9)
+
+
 def test_the_first_step_counts_whole_and_later_ones_a_quarter() -> None:
     vitals = Vitals()
     vitals.stepped(2.0)

@@ -43,6 +43,8 @@ function drawFigures(s) {
   text($("merged"), whole(s.rounds["all arrived"] + s.rounds["grace expired"]));
   text($("merged-note"), [known(pace.rounds_per_min, (rate) => `${count(Math.round(rate))} per minute`),
     s.rounds.abandoned ? `${whole(s.rounds.abandoned)} abandoned` : ""].filter(Boolean).join(", "));
+  text($("interval"), known(pace.sync_interval_steps, (steps) => `${whole(Math.round(steps))} steps`) || "–");
+  text($("interval-note"), known(s.settings, (set) => `H = ${whole(set.inner_steps)}${set.adaptive ? ", automatic" : ""}`));
   text($("goodput"), s.goodput === null ? "–" : percent(s.goodput));
   text($("cost-name"), s.cost === null ? "Worker hours" : "Cost");
   text($("cost"), known(s.cost, (money) => money.toFixed(2)) || known(pace.worker_hours, hours) || "–");

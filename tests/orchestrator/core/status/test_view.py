@@ -135,12 +135,14 @@ def test_how_fast_a_run_goes(bench: Bench) -> None:
     shown, history = view(bench.state, bench.now), History()
     history.take({**shown, "progress": 0.1}, 1.7e9)
     members = [{**member, "processed": member["processed"] + 600, "bytes_sent": 1000} for member in shown["members"]]
+    members = [{**member, "steps": member["steps"] + 15} for member in members]
     rounds = {"all arrived": 4, "grace expired": 2, "abandoned": 9}
     later = {**shown, "tokens": 1225, "members": members, "rounds": rounds, "progress": 0.35}
     history.take(later, 1.7e9 + 10)
     assert history.pace() == {
         "merged_per_s": 100.0, "trained_per_s": 180.0, "rounds_per_min": 30.0, "bytes_per_s": 260.0, "trained": 1800,
         "worker_hours": 20 / 3600, "elapsed_s": 10.0, "left_s": pytest.approx(26.0),
+        "sync_interval_steps": pytest.approx(15 / 5 * bench.state.pacing.fragments),
     }  # fmt: skip
 
 

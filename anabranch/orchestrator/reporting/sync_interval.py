@@ -1,0 +1,41 @@
+"""Measures the real sync interval, which exceeds H whenever rounds cannot follow each other fast enough."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+CYCLES, SAMPLES = 2, 5  # The window has at least this many of each, because a sample is not taken right at a merge.
+
+
+class _Sample(NamedTuple):
+    merges: int
+    steps: dict[int, int]  # by incarnation
+
+
+class SyncInterval:
+    """Counts steps as pacing does: those of the K-th fastest worker."""
+
+    def __init__(self) -> None:
+        self.steps: float | None = None  # between two merges of a fragment; None if unknown
+        self._samples = deque[_Sample]()
+
+    def take(self, shown: Mapping[str, Any]) -> None:
+        """Update the measurement from a status snapshot."""
+        samples, merges = self._samples, shown["rounds"]["all arrived"] + shown["rounds"]["grace expired"]
+        steps = {m["incarnation"]: m["steps"] for m in shown["members"] if m["condition"] == "live" and m["steps"]}
+        if not steps or shown["phase"] == "paused" or (samples and merges < samples[-1].merges):
+            samples.clear()
+            self.steps = None
+            return
+        if samples and merges == samples[-1].merges:
+            return
+        samples.append(_Sample(merges, steps))
+        fragments, quorum = shown["settings"]["fragments"], shown["settings"]["quorum"]
+        while len(samples) > SAMPLES and merges - samples[1].merges >= CYCLES * fragments:
+            samples.popleft()
+        first = samples[0]
+        made = sorted((count - first.steps[who] for who, count in steps.items() if who in first.steps), reverse=True)
+        cycles = (merges - first.merges) / fragments
+        self.steps = min(made if quorum == "all" else made[:quorum]) / cycles if made and cycles >= 1 else None
