@@ -58,8 +58,9 @@ def skew() -> Comparison:
     }
     rows = {}
     for name, trial in splits.items():
-        rows[f"{name}: FedAvg"] = Row(replace(trial, method="fedavg"))
-        rows[f"{name}: defaults"] = Row(trial, f"{name}: FedAvg")
+        seeds = range(100, 110) if name == "A" else ()  # Its difference is small, and varies much between seeds.
+        rows[f"{name}: FedAvg"] = Row(replace(trial, method="fedavg"), seeds=seeds)
+        rows[f"{name}: defaults"] = Row(trial, f"{name}: FedAvg", seeds)
     tokens, same = {"merge.weighting": "tokens"}, replace(slow, workload="cnn")
     rows["C: `merge.weighting=tokens`"] = Row(replace(slow, settings=tokens), "C: FedAvg")
     rows["same data: `merge.weighting=tokens`"] = Row(replace(same, settings=tokens))
@@ -73,11 +74,9 @@ def scratch() -> Comparison:
         "fastest alone": Row(Trial("gpt-muon", "sync", steps=3000)),
         "balanced DDP": Row(Trial("gpt-muon", "sync", UNEQUAL, steps=3000)),
         "DDP at equal tokens": Row(Trial("gpt-muon-large-batch", "sync", (1,) * 4, steps=1500)),
-        "four workers (target: −5 % or less)": Row(four, "fastest alone"),
-        "four workers (target: 1.5 % or less)": Row(four, "balanced DDP"),
-        "four workers (target: 1 % or less)": Row(four, "DDP at equal tokens"),
+        "four workers": Row(four, "balanced DDP"),
         "DDP on eight": Row(Trial("gpt-muon-large-batch", "sync", EIGHT, steps=3000)),
-        "eight workers (target: 3 % or less)": Row(replace(four, speeds=EIGHT), "DDP on eight"),
+        "eight workers": Row(replace(four, speeds=EIGHT), "DDP on eight"),
     }
     return Comparison(rows)
 

@@ -18,6 +18,7 @@ Records = Mapping[str, Record]
 class Row(NamedTuple):
     trial: Trial
     against: str = ""  # label of the row that it is compared with
+    seeds: Sequence[int] = ()  # instead of the table's
 
 
 @dataclass(frozen=True)
@@ -29,10 +30,10 @@ class Comparison:
     by_accuracy: bool = False  # the difference is in points of accuracy, not in percent of loss
 
     def trials(self) -> list[Trial]:
-        return [replace(row.trial, seed=seed) for seed in self.seeds for row in self.rows.values()]
+        return [replace(row.trial, seed=seed) for row in self.rows.values() for seed in row.seeds or self.seeds]
 
     def table(self, records: Records) -> str:
-        found = {label: _seeded(row.trial, self.seeds, records) for label, row in self.rows.items()}
+        found = {label: _seeded(row.trial, row.seeds or self.seeds, records) for label, row in self.rows.items()}
         difference = "accuracy difference, points" if self.by_accuracy else "loss difference, %"
         lines = [["", "loss", "accuracy, %", "compared with", difference, "final H", "quarantines"]]
         for label, row in self.rows.items():
