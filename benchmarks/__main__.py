@@ -10,9 +10,10 @@ import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 from benchmarks.common import machine
-from benchmarks.common.rows import HEAD, Row, as_json, line, records
+from benchmarks.common.rows import HEAD, Row, as_json, line, published, records
 from benchmarks.common.tables import rewrite
 from benchmarks.speed import fleet_speed, gpu_pace, merge_speed, payload_speed
 
@@ -26,15 +27,14 @@ PARTS: dict[str, Callable[[bool], Iterator[Row]]] = {
 }
 
 
-def store(path: Path, part: str, rows: Sequence[Row], where: str) -> list[Row]:
+def store(path: Path, part: str, rows: Sequence[Row], where: str) -> list[dict[str, Any]]:
     """Put a part's rows in the place of its older ones; what another machine measured goes. All rows, in order."""
     old = json.loads(path.read_text()) if path.exists() else []
     kept = [row for row in old if row["part"] in PARTS.keys() - {part} and row["machine"] == where]
     all_rows = sorted(kept + records(rows, part=part, machine=where), key=lambda row: list(PARTS).index(row["part"]))
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(as_json(all_rows))
-    fields = Row.__dataclass_fields__
-    return [Row(**{name: value for name, value in row.items() if name in fields}) for row in all_rows]
+    return all_rows
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -54,9 +54,7 @@ def main(arguments: list[str] | None = None) -> None:
         if options.out:
             store(options.out, part, rows, where)
         elif not options.quick:
-            known = store(RESULTS, part, rows, where)
-            text = "\n".join([f"{where}; missed targets are bold.", "", HEAD, *map(line, known)])
-            rewrite(PAGE, text, "speed")
+            rewrite(PAGE, published(store(RESULTS, part, rows, where)), "speed")
 
 
 if __name__ == "__main__":

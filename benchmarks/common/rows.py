@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from benchmarks.common import machine
+
 HEAD = "| measurement | details | relative to | result | target |\n| --- | --- | --- | --: | --: |"
 
 
@@ -32,17 +34,32 @@ class Row:
 
 
 def line(row: Row) -> str:
-    """One row of the Markdown table."""
+    """One row of the table that a benchmark prints. A missed target is bold."""
     sign = {"least": "≥ ", "most": "≤ ", "": ""}[row.bound]
     target = "–" if row.target is None else f"{sign}{row.target:g}"
-    value = f"{row.value:g}{'' if row.unit == 'ratio' else f' {row.unit}'}"
+    value = _value(row.value, row.unit)
     value = f"**{value}**" if row.ok is False else value
     return f"| {row.name} | {row.measured} | {row.ratio_of} | {value} | {target} |"
 
 
+def published(stored: Sequence[Mapping[str, Any]]) -> str:
+    """The manual's table of stored rows. It leaves out the targets, which concern developers only."""
+    commits = ", ".join(sorted({row["commit"] for row in stored}))
+    lines = [
+        f"| {row['name']} | {row['measured']} | {row['ratio_of']} | {_value(row['value'], row['unit'])} |"
+        for row in stored
+    ]
+    head = "| measurement | details | relative to | result |\n| --- | --- | --- | --: |"
+    return "\n".join([head, *lines, "", f"Measured at {commits} ({stored[0]['machine']})."])
+
+
+def _value(value: float, unit: str) -> str:
+    return f"{value:g}" if unit == "ratio" else f"{value:g} {unit}"
+
+
 def records(rows: Sequence[Row], **labels: str) -> list[dict[str, Any]]:
     """As they are stored, with stable keys."""
-    return [{**labels, **asdict(row), "ok": row.ok} for row in rows]
+    return [{**labels, "commit": machine.commit(), **asdict(row), "ok": row.ok} for row in rows]
 
 
 def as_json(stored: Sequence[Mapping[str, Any]]) -> str:

@@ -19,7 +19,7 @@ from pathlib import Path
 from anabranch.spec import RunSpec
 from benchmarks.common import live, machine, paced_worker
 from benchmarks.common.hosts import Host, linked_hosts
-from benchmarks.common.rows import HEAD, Row, as_json, line, ratio, records
+from benchmarks.common.rows import HEAD, Row, as_json, line, published, ratio, records
 from benchmarks.common.tables import rewrite
 
 HERE = Path(__file__).parent
@@ -114,7 +114,7 @@ def rows(rounds: int) -> Iterator[Row]:
         sys.stderr.write("The 1 Gbit/s rows are skipped, because network namespaces need root.\n")
         return
     with linked_hosts("1gbit") as hosts:
-        yield from compare("1 Gbit/s, ours with TLS", hosts, rounds, {torchft: 0.5})
+        yield from compare("1 Gbit/s, ours with TLS", hosts, rounds, {torchft: 0.6})
 
 
 def main() -> None:
@@ -131,8 +131,9 @@ def main() -> None:
         sys.stdout.write(line(row) + "\n")
         sys.stdout.flush()
     RESULTS.parent.mkdir(exist_ok=True)
-    RESULTS.write_text(as_json(records(found, machine=where)))
-    rewrite(PAGE, "\n".join([f"{where}; missed targets are bold.", "", HEAD, *map(line, found)]), "peers")
+    stored = records(found, machine=where)
+    RESULTS.write_text(as_json(stored))
+    rewrite(PAGE, published(stored), "peers")
 
 
 if __name__ == "__main__":

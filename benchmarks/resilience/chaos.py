@@ -58,7 +58,8 @@ def table(results: Sequence[dict[str, Any]]) -> str:
     first = results[0]
     return "\n".join(
         [
-            f"{machine.processor()}, {machine.cores()} cores; {first['workers']} workers of speed 1 : ½ : ¼, "
+            f"Measured at {first['commit']} ({first['processor']}, {first['cores']} cores); "
+            f"{first['workers']} workers of speed 1 : ½ : ¼, "
             f"{first['minutes']:g} minutes each, seed {first['seed']}. "
             "Rounds and tokens are relative to a fault-free run.",
             "",
@@ -121,9 +122,9 @@ def main() -> None:
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         results = run_async(_all(Path(folder), given.workers, given.minutes, given.seed))
-    labels = {"processor": machine.processor(), "cores": machine.cores()}
-    stored = json.dumps([{**labels, **found} for found in results], indent=1)
-    (DOCS / "results" / "chaos.json").write_text(stored + "\n")
+    labels = {"processor": machine.processor(), "cores": machine.cores(), "commit": machine.commit()}
+    results = [{**labels, **found} for found in results]
+    (DOCS / "results" / "chaos.json").write_text(json.dumps(results, indent=1) + "\n")
     (DOCS / "chaos.svg").write_text(draw(results[DRAWN]))
     rewrite(DOCS / "goodput.md", table(results), "chaos")
     sys.stdout.write(table(results) + "\n")

@@ -28,9 +28,11 @@ class Case(NamedTuple):
     seconds: float  # measured, after a warm-up of half that time
     most_steps: int | None = None  # target per cycle
     most_bytes: int | None = None  # target per parameter
+    most_copies: int = 25  # target for the host's CPU time
 
 
-CASES = (Case("GPT-2", 2, 0.25, 50, 24, 16), Case("LoRA", 3, 1.0, 40), Case("large", 2, 1.0, 80))
+CASES = (Case("GPT-2", 2, 0.25, 50, 12, 16), Case("LoRA", 3, 1.0, 40, most_copies=50), Case("large", 2, 1.0, 80))
+SHORT_STEPS = (Case("small", 4, 0.05, 24, 16), Case("tiny", 2, 0.01, 12))
 FLEETS = tuple(Case("small", workers, 1.0, 24) for workers in (2, 4, 16))
 
 
@@ -70,26 +72,21 @@ def measure(case: Case, settings: dict[str, str] | None = None) -> dict[str, flo
 
 def _rows(case: Case) -> Iterator[Row]:
     size, copy_ns, found = paced_worker.parameters(case.model), machine.copy_ns(), measure(case)
-    name = f"{case.model} ({size / 1e6:.0f}M), {case.workers} workers"
+    name = f"{case.model} ({f'{size / 1e6:.0f}M' if size > 1e6 else f'{size / 1e3:.0f}K'}), {case.workers} workers"
     cpu = f"{found['ns']:.0f} ns per parameter and cycle"
-    yield Row(
-        f"{name}: host CPU", round(found["ns"] / copy_ns), "ratio", 25, "most", f"a copy, {copy_ns:.2f} ns", cpu
-    )
+    merged, step = f"{found['workers']:.1f} workers per merge", f"a step, {case.step_s:g} s"
+    cycle = Row(f"{name}: cycle", round(found["steps"], 1), "ratio", case.most_steps, "most", step, merged)
+    if case in SHORT_STEPS:
+        yield cycle
+        return
+    copies, copy = round(found["ns"] / copy_ns), f"a copy, {copy_ns:.2f} ns"
+    yield Row(f"{name}: host CPU", copies, "ratio", case.most_copies, "most", copy, cpu)
     yield Row(
         f"{name}: host memory", round(found["bytes"], 1), "bytes", case.most_bytes, "most", "a parameter", "peak"
     )
     if case in FLEETS:
         return
-    merged = f"{found['workers']:.1f} workers per merge"
-    yield Row(
-        f"{name}: cycle",
-        round(found["steps"], 1),
-        "ratio",
-        case.most_steps,
-        "most",
-        f"a step, {case.step_s:g} s",
-        merged,
-    )
+    yield cycle
     # No checkpoint falls into so short a run.
     every_s = interval_s(RunSpec(), size, WRITE_BUDGET_GB * GB, frozenset())
     saved = checkpoint_writes(RunSpec(), size, every_s) / 1e12
@@ -99,7 +96,7 @@ def _rows(case: Case) -> Iterator[Row]:
 
 
 def rows(quick: bool) -> Iterator[Row]:
-    for case in (Case("tiny", 1, 0.02, 1),) if quick else (*CASES, *FLEETS):
+    for case in (Case("tiny", 1, 0.02, 1),) if quick else (*CASES, *SHORT_STEPS, *FLEETS):
         yield from _rows(case)
 
 

@@ -1,11 +1,14 @@
-"""Measures the CPU time from int4 payloads to the stored version and its int4 broadcast, on one thread."""
+"""Measures the time from int4 payloads to the stored version and its broadcast, on one thread and on two."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import numpy as np
 
+from anabranch.merge._blocks import MapBlocks
 from anabranch.merge.codecs import encode
 from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.merger import inspect
@@ -26,17 +29,24 @@ CASES = [
 ]
 
 
-def merging(shape: tuple[int, int], rule: str, workers: int) -> Callable[[], object]:
-    fragment, generator = Fragment(0, (TensorSpec("matrix", shape),)), np.random.default_rng(0)
+#: Fragments like those of GPT-2 and of LoRA: the shape of their matrices, and how many they have.
+THREADED = {"5 matrices of 768 × 3072": (NARROW, 5), "56 adapters of 16 × 4096": ((16, 4096), 56)}
+
+
+def merging(shape: tuple[int, int], rule: str, workers: int, count: int = 1) -> Callable[..., object]:
+    fragment = Fragment(0, tuple(TensorSpec(f"matrix{number}", shape) for number in range(count)))
+    generator = np.random.default_rng(0)
     theta = generator.standard_normal(fragment.size, np.float32)
     payloads = [encode("int4", generator.standard_normal(fragment.size, np.float32)) for _ in range(workers)]
     old, merger = VersionData(theta, None, split(theta)[0]), merger_for(parse_spec({"merge": {"matrix": rule}}))
 
-    def work() -> object:
+    def work(map_blocks: MapBlocks = map) -> object:
         updates = [open_update("int4", payload, fragment.size) for payload in payloads]
-        norms = [inspect(fragment, update, max_norm=None) for update in updates]
-        new = next_version(merger, fragment, old, updates, [1.0] * workers, broadcast="int4", norms=norms)
-        return lack(new.theta, new.worker_weights)
+        norms = list(map_blocks(partial(inspect, fragment, max_norm=None), updates))
+        new = next_version(
+            merger, fragment, old, updates, [1.0] * workers, broadcast="int4", norms=norms, map_blocks=map_blocks
+        )
+        return lack(new.theta, new.worker_weights, map_blocks=map_blocks)
 
     return work
 
@@ -47,3 +57,9 @@ def rows(quick: bool) -> Iterator[Row]:
         ns = 1e9 * in_turns({rule: merging(shape, rule, workers)}, 3)[rule] / (shape[0] * shape[1])
         name = f"merge of {workers} updates, {shape[0]} × {shape[1]}, `{rule}`"
         yield ratio(name, round(ns / copy_ns), f"a copy, {copy_ns:.2f} ns", f"{ns:.1f} ns per parameter")
+    with ThreadPoolExecutor(2) as pool:
+        for label, (shape, count) in ({"2 matrices of 64 × 64": ((64, 64), 2)} if quick else THREADED).items():
+            work = merging(shape, "auto", 2, count)
+            one, two = in_turns({"one": work, "two": partial(work, pool.map)}, 9).values()
+            times = f"{1e3 * two:.0f} ms against {1e3 * one:.0f} ms"
+            yield ratio(f"merge of 2 updates, {label}: speed-up on two threads", round(one / two, 2), "one", times)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import __main__ as bench
-from benchmarks.common.rows import Row, line, ratio
+from benchmarks.common.rows import Row, line, published, ratio
 from benchmarks.speed import slow_links
 
 pytestmark = pytest.mark.slow
@@ -38,3 +38,10 @@ def test_what_falls_short_is_bold() -> None:
     assert "**0.4**" in line(short)
     assert "**" not in line(kept)
     assert Row("late", 20.0, "ms", 20.0, "most").ok
+
+
+@pytest.mark.parametrize("name", ["bench", "peers"])
+def test_the_manual_shows_the_stored_rows_with_their_commit(name: str) -> None:
+    stored = json.loads((bench.RESULTS.parent / f"{name}.json").read_text())
+    assert published(stored) in bench.PAGE.read_text()
+    assert all(row["commit"] for row in stored)
