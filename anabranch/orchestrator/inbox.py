@@ -7,6 +7,7 @@ import logging
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -128,29 +129,24 @@ LOOK_EVERY_S = 1.0
 SILENT_S = 10.0  # idle time before the join channel's connection is pinged
 
 
+@dataclass(eq=False, repr=False)
 class Inbox:
     """Feeds the event queue from tasks in the term's task group."""
 
-    def __init__(
-        self,
-        context: Context,
-        events: asyncio.Queue[Event],
-        members: Callable[[], set[str]],
-        most: int,
-        fullest: Callable[[], float],
-    ) -> None:
-        """`members` returns the registered names, and `fullest` the highest memory share among payload-only nodes."""
-        self._context = context
-        self._events = events
-        self._members = members
-        self._fullest = fullest
-        self._reading = context.open("reader", MOST_BYTES)
-        self.inboxes = InboxReader(context.keys, most)
-        for name in members():
-            self.inboxes.follow(name, members())
+    context: Context
+    events: asyncio.Queue[Event]
+    members: Callable[[], set[str]]  # returns the registered names
+    most: int
+    fullest: Callable[[], float]  # returns the highest memory share among payload-only nodes
+
+    def __post_init__(self) -> None:
+        self._reading = self.context.open("reader", MOST_BYTES)
+        self.inboxes = InboxReader(self.context.keys, self.most)
+        for name in self.members():
+            self.inboxes.follow(name, self.members())
 
     def begin(self) -> None:
-        context = self._context
+        context = self.context
         context.clock.set_receiving(True)  # the run has just been loaded
         context.spawn(self._read(), "read streams")
         context.spawn(self._listen(context.open("joiners", MOST_BYTES)), "listen for joiners")
@@ -164,13 +160,13 @@ class Inbox:
 
     def _take(self, entries: list[Entry]) -> None:
         for event in self.inboxes.events(entries):
-            self._events.put_nowait(event)
+            self.events.put_nowait(event)
 
     async def _read(self) -> None:
         """Read every inbox and progress stream. Reads block briefly, so that new streams are soon among them."""
         while True:
             try:
-                entries = await self._context.persist(
+                entries = await self.context.persist(
                     lambda: self.inboxes.read(self._reading, int(BLOCK_S * 1000)), "read streams", reading=True
                 )
             except CommandRefused as error:
@@ -183,14 +179,14 @@ class Inbox:
 
     async def _drop_damaged(self, error: CommandRefused) -> None:
         """Stop reading a stream that its member replaced by something else; all others are read on."""
-        context = self._context
+        context = self.context
         if error.code != "WRONGTYPE":
             raise error
         damaged = await context.persist(lambda: self.inboxes.drop_damaged(context.redis), "look for a damaged stream")
         if not damaged:
             raise error
         for sender in damaged:
-            self._events.put_nowait(Troubled(f"a stream key of {sender} has the wrong type and is no longer read"))
+            self.events.put_nowait(Troubled(f"a stream key of {sender} has the wrong type and is no longer read"))
 
     async def _listen(self, redis: Redis) -> None:
         """Listen for new members. Each names its inbox, which is not read yet, again and again until it is
@@ -198,7 +194,7 @@ class Inbox:
         while True:
             pubsub = redis.pubsub()
             try:
-                await pubsub.subscribe(self._context.keys.knock)
+                await pubsub.subscribe(self.context.keys.knock)
                 while True:
                     message = await pubsub.get_message(timeout=SILENT_S)
                     if message is None:  # The channel is idle, or the connection is dead.
@@ -206,25 +202,25 @@ class Inbox:
                         if await pubsub.get_message(timeout=REPLY_S) is None:
                             break
                     elif message["type"] == "message":
-                        self.inboxes.announced(message["data"].decode(errors="replace"), self._members)
+                        self.inboxes.announced(message["data"].decode(errors="replace"), self.members)
             except ReplyTooLong:
                 log.warning("a message of more than %d bytes on the join channel was skipped", MOST_BYTES)
             except STALL as error:
                 if isinstance(error, ResponseError) and not is_passing(error):
-                    raise refused(error, ("SUBSCRIBE", self._context.keys.knock)) from None
+                    raise refused(error, ("SUBSCRIBE", self.context.keys.knock)) from None
                 await asyncio.sleep(LONGEST_S / 4)
             finally:
                 with suppress(*OUTAGE):
                     await pubsub.aclose()  # type: ignore[no-untyped-call]
 
     async def _count_entries(self) -> None:
-        keys = self._context.keys
+        keys = self.context.keys
         for name, key in {"broadcast": keys.broadcast, "tape": keys.tape, "control": keys.control}.items():
-            self._context.metrics.entries.labels(name).set(await self._context.redis.xlen(key))
+            self.context.metrics.entries.labels(name).set(await self.context.redis.xlen(key))
 
     async def _watch_server(self) -> None:
         """Poll the server's memory use and repeat the preflight check, because its settings can change."""
-        context = self._context
+        context = self.context
         while info := await context.persist(partial(look, context.redis), "check the server"):
             if (reason := unfit(info)) is not None:
                 raise ServerUnfit(reason)
@@ -232,7 +228,7 @@ class Inbox:
             context.replicas.look(info, context.clock.now)
             limit = int(info.get("maxmemory", 0))
             used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
-            self._events.put_nowait(MemorySeen(max(used / limit if limit else 0.0, self._fullest())))
+            self.events.put_nowait(MemorySeen(max(used / limit if limit else 0.0, self.fullest())))
             with suppress(CommandRefused):
                 await context.persist(self._count_entries, "count stream entries")
             await asyncio.sleep(LOOK_EVERY_S)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from anabranch.workers.member.heartbeat import Vitals
 
@@ -15,25 +16,22 @@ FACTOR = 0.25  # smoothing factor of the average step time
 MOST_YIELDED = 0.95  # fraction of time; keeps the worker from stalling completely
 
 
+@dataclass(eq=False, repr=False)
 class Rests:
     """Idles the training thread of one session."""
 
-    def __init__(
-        self, duty: float, vitals: Vitals, wake: threading.Event, boundary: Callable[[], bool], *, yields: bool
-    ) -> None:
-        """`boundary` is called whenever `wake` is set, and returns whether training continues."""
-        self._duty = duty
-        self._vitals = vitals
-        self._wake = wake
-        self._boundary = boundary
-        self._yields = yields
-        self.hurried = False
-        self._usual_s = 0.0  # average step time
+    duty: float
+    vitals: Vitals
+    wake: threading.Event
+    boundary: Callable[[], bool]  # called whenever `wake` is set; returns whether training continues
+    yields: bool
+    hurried: bool = False
+    _usual_s: float = 0.0  # average step time
 
     def hurry(self) -> None:
         """Stop idling. Can be called from any thread."""
         self.hurried = True
-        self._wake.set()
+        self.wake.set()
 
     def rest(self, trained_s: float, *, first: bool) -> None:
         """Idle after a step that took `trained_s`. The `first` step includes warm-up and is not representative."""
@@ -41,29 +39,29 @@ class Rests:
             if self._usual_s:
                 trained_s = min(trained_s, max(STOOD_STILL_S, STOOD_STILL * self._usual_s))
             self._usual_s += (trained_s - self._usual_s) * (FACTOR if self._usual_s else 1.0)
-        goes_on = self._duty == 1.0 or first or self._pause(trained_s * (1.0 / self._duty - 1.0))
-        if self._yields and goes_on:
+        goes_on = self.duty == 1.0 or first or self._pause(trained_s * (1.0 / self.duty - 1.0))
+        if self.yields and goes_on:
             self._give_way(trained_s)
 
     def _pause(self, seconds: float) -> bool:
         """Idle, and return whether training continues."""
         started, goes_on = time.monotonic(), True
         while goes_on and not self.hurried and (left := seconds - (time.monotonic() - started)) > 0:
-            if self._wake.wait(left):
-                self._wake.clear()
-                goes_on = self._boundary()
-        self._vitals.rest_s += time.monotonic() - started
+            if self.wake.wait(left):
+                self.wake.clear()
+                goes_on = self.boundary()
+        self.vitals.rest_s += time.monotonic() - started
         return goes_on
 
     def _give_way(self, trained_s: float) -> None:
         """Idle for a fraction of time equal to the pressure, which is re-read periodically."""
         rested_s, goes_on = 0.0, True
         while goes_on and not self.hurried:
-            load = self._vitals.load
+            load = self.vitals.load
             pressure = min(MOST_YIELDED, (load.pressure or 0.0) if load is not None else 0.0)
             left = trained_s * pressure / (1.0 - pressure) - rested_s
             if left <= 0:
                 break
             goes_on = self._pause(min(left, YIELD_S))
             rested_s += min(left, YIELD_S)
-        self._vitals.yielded_s += rested_s
+        self.vitals.yielded_s += rested_s

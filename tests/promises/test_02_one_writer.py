@@ -148,7 +148,7 @@ async def test_every_write_of_an_old_epoch_is_refused_inside_redis(run_url: str,
         assert term is not None
         global_model, context = term.global_model, term._context
         global_model.prepared[99] = await global_model.upload(replace(global_model.versions[0], claims={}))
-        batch_writer = BatchWriter(run.keys, term.core, global_model, run.synchronizer.tape, term._batch_writer._run)
+        batch_writer = BatchWriter(run.keys, term.core, global_model, run.synchronizer.tape, term._batch_writer.run)
         old = FencedWriter(run.redis, run.keys, run.synchronizer.owner)
         old.epoch, old._number = context.writer.epoch, context.writer._number
         transactions = {  # before the leader notices that it is none any more, and forgets what it has prepared

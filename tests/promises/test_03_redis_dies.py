@@ -219,14 +219,14 @@ def _lose_first_upload(worker: SyntheticWorker, lose: Callable[[Claim], Awaitabl
 
     def loses(life: Incarnation) -> None:
         outbox = life.outbox
-        post = outbox._post
+        post = outbox.post
 
         async def post_without_payload(message: Message) -> None:
             if not lost and isinstance(message, Contribution):
                 await lose(message.claim)
             await post(message)
 
-        outbox._post = post_without_payload
+        outbox.post = post_without_payload
 
     each_life(worker.client, loses)
 

@@ -95,4 +95,4 @@ def test_the_run_hears_who_joins(nobody):
         duty=0.5, serving=(source := Source(print, yields=True)),
     )  # fmt: skip
     assert session._client.identity == Identity("w", "A100", "evaluator", "cuda", can_init=False, task="gpt")
-    assert (session._client._serving, session._rests._duty, session._rests._yields) == (source, 0.5, True)
+    assert (session._client._serving, session._rests.duty, session._rests.yields) == (source, 0.5, True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from anabranch.errors import OversizedMessage
@@ -43,31 +43,20 @@ from anabranch.queue.protocol.keys import (
 from anabranch.queue.protocol.record_changes import Records
 
 
+@dataclass(eq=False, repr=False)
 class BatchWriter:
-    def __init__(
-        self,
-        keys: Keys,
-        core: Core,
-        global_model: GlobalModel,
-        tape: Tape,
-        run: records.RunRecord,
-        history: History | None = None,
-        replicas: Replicas | None = None,
-        outages: Outages | None = None,
-        retention: Retention | None = None,
-    ) -> None:
-        self._keys = keys
-        self._core = core
-        self._global_model = global_model
-        self._tape = tape
-        self._run = run
-        self._history = history or History()
-        self._replicas = replicas or Replicas()
-        self._outages = outages
-        self._retention = retention
-        self._records = Records(stored_state.pack_record)
-        self._decided = False  # whether anything was decided since the last full write
-        self.shown: dict[str, Any] | None = None  # the latest status snapshot
+    keys: Keys
+    core: Core
+    global_model: GlobalModel
+    tape: Tape
+    run: records.RunRecord
+    history: History = field(default_factory=History)
+    replicas: Replicas = field(default_factory=Replicas)
+    outages: Outages | None = None
+    retention: Retention | None = None
+    shown: dict[str, Any] | None = None  # the latest status snapshot
+    _records: Records = field(default_factory=lambda: Records(stored_state.pack_record))
+    _decided: bool = False  # whether anything was decided since the last full write
 
     # --- a term's first and last write --------------------------------------------------------------------
 
@@ -80,37 +69,37 @@ class BatchWriter:
     ) -> Transaction:
         """Begin a term's first write, which records the server instance. After a restore, it also stores the whole
         model, deletes the `restored` incarnations and `replaced` blobs, and advances the numbering by `broadcast`."""
-        transaction = Transaction(self._keys)
-        transaction.set(self._keys.spec, self._run.pack())
-        if without_secret(self._run.payloads) != self._run.payloads:  # invited members read `spec`
-            transaction.set(self._keys.payloads, self._run.payloads.encode())
+        transaction = Transaction(self.keys)
+        transaction.set(self.keys.spec, self.run.pack())
+        if without_secret(self.run.payloads) != self.run.payloads:  # invited members read `spec`
+            transaction.set(self.keys.payloads, self.run.payloads.encode())
         if run_id is not None:
-            transaction.hset(self._keys.state, {SERVER_FIELD: run_id})
+            transaction.hset(self.keys.state, {SERVER_FIELD: run_id})
         if restored is None:
             return transaction
-        transaction.hdel(self._keys.state, self._fields_of(restored))
-        transaction.unlink(self._keys.ledger)
-        transaction.unlink(self._keys.history)
+        transaction.hdel(self.keys.state, self._fields_of(restored))
+        transaction.unlink(self.keys.ledger)
+        transaction.unlink(self.keys.history)
         booked = {f"{number}:{name}": n for number, account in self._accounts() for name, n in account.items() if n}
         if booked:
-            transaction.hset(self._keys.ledger, booked)
-        for index, version in enumerate(self._global_model.versions):
-            self._keep(transaction, index, self._core.state.fragments[index].version, version)
+            transaction.hset(self.keys.ledger, booked)
+        for index, version in enumerate(self.global_model.versions):
+            self._keep(transaction, index, self.core.state.fragments[index].version, version)
         for claim in replaced:
             transaction.drop_blob(claim)
         if broadcast > 0:
-            transaction.hincrby(self._keys.state, BROADCAST_FIELD, broadcast)
+            transaction.hincrby(self.keys.state, BROADCAST_FIELD, broadcast)
         return transaction
 
     def parting(self) -> Transaction:
         """The last write of a term: the next leader need not suspect the server of having lost anything."""
-        transaction = Transaction(self._keys)
-        transaction.hdel(self._keys.state, [SERVER_FIELD])
+        transaction = Transaction(self.keys)
+        transaction.hdel(self.keys.state, [SERVER_FIELD])
         self._write_history(transaction, last=True)
         return transaction
 
     def _accounts(self) -> Iterator[tuple[str, dict[str, int]]]:
-        state = self._core.state
+        state = self.core.state
         for member in state.members.values():
             yield (
                 str(member.incarnation),
@@ -125,34 +114,34 @@ class BatchWriter:
         self, batch: Decisions, now: float, begun: Transaction | None = None, unlogged: Sequence[TapeEvent] = ()
     ) -> tuple[Transaction, list[TapeEvent]]:
         """Return a batch's transaction (extending `begun`, if given) and its log events, preceded by `unlogged`."""
-        state = self._core.state
-        transaction = begun if begun is not None else Transaction(self._keys)
-        tape_events = [self._tape.stamp(event) for event in unlogged]
+        state = self.core.state
+        transaction = begun if begun is not None else Transaction(self.keys)
+        tape_events = [self.tape.stamp(event) for event in unlogged]
         for instruction in batch.instructions:
             self._write(instruction, transaction, state)
             if (event := tape_event(instruction)) is not None:
-                tape_events.append(self._tape.stamp(event))
+                tape_events.append(self.tape.stamp(event))
         for event in tape_events:
-            transaction.xadd(self._keys.tape, {"e": messages.pack(event)})
-        if tape_events and not self._tape.failing:  # the stream keeps what the file lacks
-            transaction.trim(self._keys.tape, state.spec.limits.tape_length)
-        if self._retention is not None:
-            self._drop_unneeded(self._retention, batch, now, transaction)
+            transaction.xadd(self.keys.tape, {"e": messages.pack(event)})
+        if tape_events and not self.tape.failing:  # the stream keeps what the file lacks
+            transaction.trim(self.keys.tape, state.spec.limits.tape_length)
+        if self.retention is not None:
+            self._drop_unneeded(self.retention, batch, now, transaction)
         self._store_state(batch, now, transaction, state)
         return transaction, tape_events
 
     def _drop_unneeded(self, retention: Retention, batch: Decisions, now: float, transaction: Transaction) -> None:
-        model, commits = self._global_model, [i for i in batch.instructions if isinstance(i, do.Commit)]
+        model, commits = self.global_model, [i for i in batch.instructions if isinstance(i, do.Commit)]
         for commit in commits:
             retention.add(model.versions[commit.fragment].theta_claim, commit.fragment, commit.version - 1, now)
             if (difference := model.prepared[commit.round].claims.get("difference")) is not None:
                 retention.add(difference, commit.fragment, commit.version, now)
         if commits or batch.everything:
-            for claim in retention.take_unneeded(self._core.state, now, model.store.being_read):
+            for claim in retention.take_unneeded(self.core.state, now, model.store.being_read):
                 transaction.drop_blob(claim)
 
     def _write(self, instruction: do.Instruction, transaction: Transaction, state: State) -> None:
-        keys = self._keys
+        keys = self.keys
         match instruction:
             case do.Tell():
                 self._broadcast(instruction.message, transaction, state)
@@ -175,34 +164,34 @@ class BatchWriter:
 
     def _broadcast(self, message: messages.Message, transaction: Transaction, state: State) -> None:
         if isinstance(message, messages.Setting):
-            self._run = replace(self._run, spec=state.spec)
-            transaction.set(self._keys.spec, self._run.pack())
+            self.run = replace(self.run, spec=state.spec)
+            transaction.set(self.keys.spec, self.run.pack())
         if (
             isinstance(message, messages.Merged)
-            and (new := self._global_model.prepared.get(message.round)) is not None
+            and (new := self.global_model.prepared.get(message.round)) is not None
         ):
             message = message.model_copy(update={"difference": new.claims.get("difference")})
-        for part in in_envelopes(message, self._keys.run):
-            envelope = messages.encode(part, self._keys.run, self._run.schema)
+        for part in in_envelopes(message, self.keys.run):
+            envelope = messages.encode(part, self.keys.run, self.run.schema)
             transaction.broadcast(envelope, state.spec.limits.broadcast_length)
 
     def _commit(self, commit: do.Commit, transaction: Transaction, state: State) -> None:
         """Keep the new version's blobs, and let those of the superseded one expire."""
-        new, old = self._global_model.prepared[commit.round], self._global_model.versions[commit.fragment]
+        new, old = self.global_model.prepared[commit.round], self.global_model.versions[commit.fragment]
         self._keep(transaction, commit.fragment, commit.version, new)
         for part, claim in old.claims.items():
-            if part in MEMBERS or self._global_model.store.being_read[claim.id]:  # It may be being fetched.
+            if part in MEMBERS or self.global_model.store.being_read[claim.id]:  # It may be being fetched.
                 transaction.expire_blob(claim, state.spec.limits.superseded_ttl_s)
             else:
                 transaction.drop_blob(claim)
 
     def _initialize(self, transaction: Transaction) -> None:
-        initial = self._global_model.uncommitted
+        initial = self.global_model.uncommitted
         assert initial is not None
         layout, versions, description = initial
-        transaction.require_absent(self._keys.state, fragment_field(0))
-        self._run = replace(self._run, layout=layout, description=description)
-        transaction.set(self._keys.spec, self._run.pack())
+        transaction.require_absent(self.keys.state, fragment_field(0))
+        self.run = replace(self.run, layout=layout, description=description)
+        transaction.set(self.keys.spec, self.run.pack())
         for index, version in enumerate(versions):
             self._keep(transaction, index, 0, version)
 
@@ -213,20 +202,20 @@ class BatchWriter:
                 transaction.require_blob(claim)
                 transaction.keep_blob(claim)
         head = messages.FragmentHead(version=number, claim=version.theta_claim)
-        transaction.hset(self._keys.state, {fragment_field(fragment): self._for_members(head)})
+        transaction.hset(self.keys.state, {fragment_field(fragment): self._for_members(head)})
         for part in LEADERS:
             name = leaders_field(part, fragment)
             if part in version.claims:
-                transaction.hset(self._keys.state, {name: records.pack_claim(version.claims[part])})
+                transaction.hset(self.keys.state, {name: records.pack_claim(version.claims[part])})
             else:
-                transaction.hdel(self._keys.state, [name])
+                transaction.hdel(self.keys.state, [name])
 
     def _for_members(self, message: messages.Message) -> bytes:
-        return messages.encode(message, self._keys.run, self._run.schema, messages.STATE_LIMIT)
+        return messages.encode(message, self.keys.run, self.run.schema, messages.STATE_LIMIT)
 
     def _close_ledger(self, closing: do.CloseBooks, transaction: Transaction) -> None:
         """Add an incarnation's ledger to the run's and delete its streams, so that both stay bounded."""
-        keys, fields = self._keys, []
+        keys, fields = self.keys, []
         for fragment, booked in enumerate(closing.books):
             for column, tokens in zip(COLUMNS, booked, strict=True):
                 if tokens:
@@ -251,8 +240,8 @@ class BatchWriter:
             if (member := state.members.get(number)) is not None:
                 fields |= put(member_field(number), stored_state.member_values(member, now), now, whole=since)
                 fields[own_field(number)] = self._for_members(announcements.own(member, state))
-        transaction.hset(self._keys.state, fields)
-        transaction.hdel(self._keys.state, self._fields_of(sorted(batch.removed)))
+        transaction.hset(self.keys.state, fields)
+        transaction.hdel(self.keys.state, self._fields_of(sorted(batch.removed)))
 
     def _fields_of(self, gone: Iterable[int]) -> list[str]:
         return [name for i in gone for name in (*self._records.forget(member_field(i)), own_field(i))]
@@ -260,19 +249,19 @@ class BatchWriter:
     def _status_snapshot(self, transaction: Transaction, now: float) -> dict[str, Any]:
         """Build the snapshot for `anabranch status`, and record it in the history."""
         shown = status_snapshot(
-            self._core.state, now, self._tape, self._history, self._replicas, self._global_model.trouble
+            self.core.state, now, self.tape, self.history, self.replicas, self.global_model.trouble
         )
-        self._history.take(shown, time.time(), time.monotonic())
+        self.history.take(shown, time.time(), time.monotonic())
         self._write_history(transaction)
-        if self._outages is not None and (trouble := self._outages.noted) is not None:
+        if self.outages is not None and (trouble := self.outages.noted) is not None:
             findings.first(shown, findings.server(trouble))
-        self.shown = {**shown, "pace": self._history.pace(), "began": self._history.began}  # as it is by now
+        self.shown = {**shown, "pace": self.history.pace(), "began": self.history.began}  # as it is by now
         return self.shown
 
     def _write_history(self, transaction: Transaction, *, last: bool = False) -> None:
-        news, gone = self._history.news(last=last)
-        transaction.hset(self._keys.history, news)
-        transaction.hdel(self._keys.history, gone)
+        news, gone = self.history.news(last=last)
+        transaction.hset(self.keys.history, news)
+        transaction.hdel(self.keys.history, gone)
 
 
 def in_envelopes(message: messages.Message, run: str) -> list[messages.Message]:

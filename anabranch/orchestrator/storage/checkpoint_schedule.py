@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 
 from anabranch.orchestrator.context import Context
@@ -35,36 +36,29 @@ def interval_s(spec: RunSpec, size: int, budget: float, pinned: frozenset[str]) 
     return max(every_s, DAY_S * checkpoint_bytes(spec, size) / (BUDGET_SHARE * budget))
 
 
+@dataclass(eq=False, repr=False)
 class CheckpointSchedule:
-    def __init__(
-        self,
-        context: Context,
-        events: asyncio.Queue[Event],
-        snapshot: Callable[[], Snapshot | None],
-        global_model: GlobalModel,
-    ) -> None:
-        """`snapshot` captures the current state, or returns None without a model."""
-        self._global_model = global_model
-        self._context = context
-        self._events = events
-        self._snapshot = snapshot
-        self._running: set[asyncio.Task[None]] = set()
-        self._last_location: str | None = None  # the last result; None: none yet
+    context: Context
+    events: asyncio.Queue[Event]
+    snapshot: Callable[[], Snapshot | None]  # captures the current state, or returns None without a model
+    global_model: GlobalModel
+    _running: set[asyncio.Task[None]] = field(default_factory=set)
+    _last_location: str | None = None  # the last result; None: none yet
 
     def begin(self, command: str = "", *, last: bool = False) -> None:
         """Begin a checkpoint of this moment, if there is a model and a place for it. The core is told (`Saved`)."""
-        snapshot = self._snapshot()
+        snapshot = self.snapshot()
         needed: AbstractAsyncContextManager[None] = nullcontext()
-        if snapshot is not None and self._context.checkpoints is not None:
-            needed = self._global_model.store.reading(snapshot.versions)
-        self._track(self._context.spawn(self._save(snapshot, needed, command, last), "checkpoint"))
+        if snapshot is not None and self.context.checkpoints is not None:
+            needed = self.global_model.store.reading(snapshot.versions)
+        self._track(self.context.spawn(self._save(snapshot, needed, command, last), "checkpoint"))
 
     def score(self, tokens: int, loss: float, score: float | None) -> None:
-        if (checkpoints := self._context.checkpoints) is not None:
+        if (checkpoints := self.context.checkpoints) is not None:
             self._afterwards(partial(checkpoints.score, tokens, loss, score), "store a checkpoint's loss")
 
     def publish_best(self) -> None:
-        publish = partial(publish_best, self._context, self._global_model.store.blobs, self._events.put_nowait)
+        publish = partial(publish_best, self.context, self.global_model.store.blobs, self.events.put_nowait)
         self._afterwards(publish, "publish the best checkpoint")
 
     def _afterwards(self, work: Callable[[], Awaitable[None]], name: str) -> None:
@@ -76,7 +70,7 @@ class CheckpointSchedule:
                 await asyncio.wait(earlier)
             await work()
 
-        self._track(self._context.spawn(wait_and_work(), name))
+        self._track(self.context.spawn(wait_and_work(), name))
 
     def _track(self, task: asyncio.Task[None]) -> None:
         self._running.add(task)
@@ -84,15 +78,15 @@ class CheckpointSchedule:
 
     def keep(self, every_s: Callable[[], float | None]) -> None:
         """Start a checkpoint every `every_s()` seconds, unless that is None."""
-        self._context.spawn(self._keep(every_s), "keep checkpoints")
+        self.context.spawn(self._keep(every_s), "keep checkpoints")
 
     async def finish(self) -> None:
         while self._running:
             await asyncio.wait(self._running)
 
     async def _keep(self, every_s: Callable[[], float | None]) -> None:
-        if self._context.checkpoints is not None:
-            await self._context.checkpoints.refresh()
+        if self.context.checkpoints is not None:
+            await self.context.checkpoints.refresh()
         while (wait_s := every_s()) is not None:
             await asyncio.sleep(wait_s)
             if (next_s := every_s()) != wait_s:
@@ -103,7 +97,7 @@ class CheckpointSchedule:
     async def _save(
         self, snapshot: Snapshot | None, needed: AbstractAsyncContextManager[None], command: str, last: bool
     ) -> None:
-        checkpoints, where = self._context.checkpoints, ""
+        checkpoints, where = self.context.checkpoints, ""
         reason = NO_MODEL if snapshot is None else NO_PLACE
         if checkpoints is None or snapshot is None:
             if not command and not last:
@@ -114,7 +108,7 @@ class CheckpointSchedule:
             )  # A failure never stops training.
             reason = checkpoints.failure or reason
         if command or last or where != self._last_location:  # Report an unchanged checkpoint only once.
-            self._events.put_nowait(Saved(where, reason, command, last))
+            self.events.put_nowait(Saved(where, reason, command, last))
         self._last_location = where
 
 

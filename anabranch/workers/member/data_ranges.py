@@ -10,7 +10,7 @@ import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from threading import Condition
 
 import numpy as np
@@ -54,35 +54,27 @@ class JobRequest:
     own_data: bool = False
 
 
+@dataclass(eq=False, repr=False)
 class DataFeed:
     """Thread-safe. One per worker; `restart` for every incarnation."""
 
-    def __init__(
-        self,
-        items: int,
-        fingerprint: str,
-        seed: int,
-        ledger: Ledger,
-        on_low: Callable[[], None],
-        job: JobRequest | None = None,
-        clock: Callable[[], float] = lambda: time.monotonic(),
-    ) -> None:
-        """`seed` is the run's seed. `on_low` is called in the training thread when more ranges are needed."""
-        self.items = items
-        self.fingerprint = fingerprint
-        self._job = job
-        self._in_order = job is not None and job.recipe.steps > 0  # positions in a script's job
-        self._clock = clock
-        self._seed = seed
-        self._on_low = on_low
-        self._changed = Condition()
-        self._open: list[_Open] = []
-        self._batch = 1  # items that were asked for last
-        self._item_s = 0.0  # seconds per item; 0 if unknown
-        self._taken = (0.0, 0)  # when items were taken last, and how many
-        self._ledger = ledger
-        self.exhausted = False  # the run has nothing more to give, for now
-        self._refused = ""
+    items: int
+    fingerprint: str
+    seed: int  # the run's
+    ledger: Ledger
+    on_low: Callable[[], None]  # called in the training thread when more ranges are needed
+    job: JobRequest | None = None
+    clock: Callable[[], float] = lambda: time.monotonic()
+    exhausted: bool = False  # the run has nothing more to give, for now
+    _changed: Condition = field(default_factory=Condition)
+    _open: list[_Open] = field(default_factory=list)
+    _batch: int = 1  # items that were asked for last
+    _item_s: float = 0.0  # seconds per item; 0 if unknown
+    _taken: tuple[float, int] = (0.0, 0)  # when items were taken last, and how many
+    _refused: str = ""
+
+    def __post_init__(self) -> None:
+        self._in_order = self.job is not None and self.job.recipe.steps > 0  # positions in a script's job
 
     # --- the I/O thread -----------------------------------------------------------------------------------
 
@@ -90,11 +82,11 @@ class DataFeed:
         """Start a new incarnation, dropping the previous one's ranges."""
         with self._changed:
             self._open.clear()
-            self._ledger, self.exhausted, self._refused = ledger, False, ""
+            self.ledger, self.exhausted, self._refused = ledger, False, ""
 
     def drop(self) -> None:
         """Drop all ranges at the end of an incarnation."""
-        self.restart(self._ledger)
+        self.restart(self.ledger)
 
     def take(self, leases: Iterable[Lease], *, exhausted: bool = False, refused: str = "") -> None:
         """Accept the run's reply, ignoring leases that are already known."""
@@ -103,19 +95,19 @@ class DataFeed:
             for lease in leases:
                 if (lease.first + lease.stop > self.items and not self._in_order) or lease.start >= lease.stop:
                     self._refused = f"range {lease.range} does not lie within the dataset's {self.items:,} items"
-                elif self._ledger.lease(lease):
+                elif self.ledger.lease(lease):
                     self._open.append(_Open(lease, lease.start, self._order(lease)))
             self._changed.notify_all()
 
     def _order(self, lease: Lease) -> Indices:
         if self._in_order:
             return np.arange(lease.stop, dtype=np.int64)
-        return item_order(lease.stop, self._seed, lease.epoch, lease.range)
+        return item_order(lease.stop, self.seed, lease.epoch, lease.range)
 
     def keep(self, leases: Iterable[Lease]) -> None:
         """Keep only the leases that the run still records under a new timeline."""
         with self._changed:
-            given_up = set(self._ledger.keep_leases(lease.number for lease in leases))
+            given_up = set(self.ledger.keep_leases(lease.number for lease in leases))
             self._open = [item for item in self._open if item.lease.number not in given_up]
 
     @property
@@ -136,14 +128,14 @@ class DataFeed:
 
     def _measure(self) -> None:
         """Update the time per item, assuming that the previous batch has just been trained."""
-        now, (at, items) = self._clock(), self._taken
+        now, (at, items) = self.clock(), self._taken
         if items and (item_s := (now - at) / items) > 0:
             self._item_s += (FACTOR if self._item_s else 1.0) * (item_s - self._item_s)
 
     @property
     def after(self) -> int:
         """Number of the newest lease taken."""
-        return self._ledger.leased
+        return self.ledger.leased
 
     def request(self, incarnation: int, wanted: int) -> messages.RangeRequest:
         return messages.RangeRequest(
@@ -152,7 +144,7 @@ class DataFeed:
             fingerprint=self.fingerprint,
             wanted=wanted,
             after=self.after,
-            **(vars(self._job) if self._job is not None else {}),
+            **(vars(self.job) if self.job is not None else {}),
         )
 
     # --- the training thread ------------------------------------------------------------------------------
@@ -184,27 +176,27 @@ class DataFeed:
                 count -= part.size
                 if self._open[0].position >= self._open[0].lease.stop or not part.size:
                     self._open.pop(0)
-            self._taken = self._clock(), sum(part.size for part in taken)
+            self._taken = self.clock(), sum(part.size for part in taken)
             is_low = len(self._open) < AHEAD or self._missing() > 0
         if is_low:
-            self._on_low()
+            self.on_low()
         indices = np.concatenate(taken) if taken else np.empty(0, np.int64)
         return Items(epoch, indices, tuple(reserved)) if indices.size else None
 
     def deliver(self, items: Items) -> None:
         for number, position in items.reserved:
-            self._ledger.deliver(number, position)
+            self.ledger.deliver(number, position)
 
     def pass_over(self) -> None:
         """Note that no step will follow the delivered items."""
-        self._ledger.pass_over()
+        self.ledger.pass_over()
 
     def _take(self, item: _Open, count: int, reserved: list[tuple[int, int]] | None) -> Indices:
         """The next items of one range; none if the range is no longer ours."""
         stop = min(item.position + count, item.lease.stop)
         if reserved is not None:
             reserved.append((item.lease.number, stop))
-        elif not self._ledger.deliver(item.lease.number, stop):
+        elif not self.ledger.deliver(item.lease.number, stop):
             return np.empty(0, np.int64)
         part = item.lease.first + item.order[item.position : stop]
         item.position = stop

@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from anabranch._util.loops import off_loop
@@ -40,43 +40,28 @@ class _Held:
     data: memoryview
 
 
+@dataclass(eq=False, repr=False)
 class Fetcher:
     """Finishes each download before starting a newer one, or a link slower than the rounds would never finish any."""
 
-    def __init__(
-        self,
-        connection: RunConnection,
-        fragments: Sequence[Fragment],
-        newest: Callable[[int], Awaitable[FragmentRecord | None]],
-        deliver: Callable[[NewVersion], None],
-        tasks: asyncio.TaskGroup,
-        superseded_ttl_s: float,
-        transfers: Transfers,
-        *,
-        differences: bool = False,
-        packed: bool = False,
-        prepare: Callable[[NewVersion], None] = lambda version: None,
-    ) -> None:
-        """`newest` reads a fragment's record from `state`. `prepare` processes a version in another thread before
-        delivery. `differences` is true if the run publishes them. With `packed`, bf16 versions are not decoded."""
-        self._connection = connection
-        self._fragments = fragments
-        self._newest = newest
-        self._deliver = deliver
-        self._prepare = prepare
-        self._tasks = tasks
-        self._superseded_ttl_s = superseded_ttl_s
-        self._wanted: dict[int, FragmentRecord] = {}
-        self._differences = differences
-        self._packed = packed
-        self._held: dict[int, _Held] = {}
-        self._differing: dict[int, list[FragmentRecord]] = {}  # by fragment: versions with a difference, oldest first
-        self._running: dict[int, asyncio.Task[None]] = {}
-        self._transfers = transfers
-        self._turn = asyncio.Lock()
-        self._there: set[int] = set()  # fragments of which a version was fetched
-        self.deferred = False
-        self.coming: int | None = None  # the fragment that is fetched now
+    connection: RunConnection
+    fragments: Sequence[Fragment]
+    newest: Callable[[int], Awaitable[FragmentRecord | None]]  # reads a fragment's record from `state`
+    deliver: Callable[[NewVersion], None]
+    tasks: asyncio.TaskGroup
+    superseded_ttl_s: float
+    transfers: Transfers
+    differences: bool = False  # whether the run publishes them
+    packed: bool = False  # leaves bf16 versions undecoded
+    prepare: Callable[[NewVersion], None] = lambda version: None  # runs in another thread, before delivery
+    deferred: bool = False
+    coming: int | None = None  # the fragment that is fetched now
+    _wanted: dict[int, FragmentRecord] = field(default_factory=dict)
+    _held: dict[int, _Held] = field(default_factory=dict)
+    _differing: dict[int, list[FragmentRecord]] = field(default_factory=dict)  # those with a difference, oldest first
+    _running: dict[int, asyncio.Task[None]] = field(default_factory=dict)
+    _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _there: set[int] = field(default_factory=set)  # fragments of which a version was fetched
 
     def want(self, fragment: int, record: FragmentRecord) -> None:
         """Fetch this version: now, after the download that is under way, or once the worker is no longer deferred."""
@@ -102,7 +87,7 @@ class Fetcher:
         running = self._running.get(fragment)
         if running is None or running.done():
             work = self._fetch_all(fragment)
-            self._running[fragment] = self._tasks.create_task(work, name=f"fetch fragment {fragment}")
+            self._running[fragment] = self.tasks.create_task(work, name=f"fetch fragment {fragment}")
 
     async def _fetch_all(self, fragment: int) -> None:
         while fragment in self._wanted:
@@ -115,44 +100,44 @@ class Fetcher:
                     self._there.add(fragment)
 
     async def _fetch(self, fragment: int, record: FragmentRecord) -> None:
-        size, exact = self._fragments[fragment].size, self._fragments[fragment].exact
+        size, exact = self.fragments[fragment].size, self.fragments[fragment].exact
         while True:
             record = self._wanted.pop(fragment, record)
             try:
                 codec = codec_named(record.theta.codec)
-                with self._transfers.measured("down", size):
+                with self.transfers.measured("down", size):
                     followed = await self._follow(fragment, record)
                     data = followed.data if followed else await self._get(record.theta, codec, size, exact)
                 break
             except BlobMissing:  # superseded meanwhile: `state` names the newer one
-                newest = await self._newest(fragment)
+                newest = await self.newest(fragment)
                 if newest is None or newest.theta == record.theta:
                     await asyncio.sleep(LOST_S)
                 record = newest or record
             except PayloadError as error:
                 log.error("fragment %d, version %d: %s", fragment, record.version, error)
                 return
-        if self._differences:
+        if self.differences:
             self._held[fragment] = _Held(record, data)
         theta: Float32 | PackedVersion
-        if self._packed and codec == "bf16" and data.nbytes == encoded_bytes(codec, size, exact):
+        if self.packed and codec == "bf16" and data.nbytes == encoded_bytes(codec, size, exact):
             theta = followed or PackedVersion(data, record.theta.digest)
         else:
             theta = await off_loop(data.nbytes, decode, codec, data, size, exact)
         version = NewVersion(fragment, record.version, record.theta.digest, theta, record.timeline)
-        await off_loop(4 * size, self._prepare, version)
-        self._deliver(version)
+        await off_loop(4 * size, self.prepare, version)
+        self.deliver(version)
 
     async def _get(self, claim: Claim, codec: Codec, size: int, exact: int) -> memoryview:
-        fetch = partial(self._connection.blobs.get, claim, encoded_bytes(codec, size, exact), self._superseded_ttl_s)
-        return await self._connection.persist(fetch, "fetch a fragment", bounded=False)
+        fetch = partial(self.connection.blobs.get, claim, encoded_bytes(codec, size, exact), self.superseded_ttl_s)
+        return await self.connection.persist(fetch, "fetch a fragment", bounded=False)
 
     async def _follow(self, fragment: int, record: FragmentRecord) -> PackedVersion | None:
         """Reconstruct a version from differences. Returns None if that is impossible or saves nothing."""
         held = self._held.pop(fragment, None)
         if held is None or not (path := self._path(fragment, held.record, record)):
             return None
-        size, exact = self._fragments[fragment].size, self._fragments[fragment].exact
+        size, exact = self.fragments[fragment].size, self.fragments[fragment].exact
         data, differences = held.data, []
         try:
             for claim in path:

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 
 from anabranch._util.faults import fail_at
@@ -25,38 +26,26 @@ from anabranch.workers.member.transfers import Transfers
 log = logging.getLogger("anabranch.worker")
 
 Post = Callable[[messages.Message], Awaitable[None]]
+_Sent = tuple[messages.Contribution, memoryview | None]  # with its payload, if that is kept
 
 
+@dataclass(eq=False, repr=False)
 class Outbox:
     """Sends one item at a time, in order. On a slow link, only each fragment's newest contribution stays queued."""
 
-    def __init__(
-        self,
-        connection: RunConnection,
-        payloads: Payloads,
-        incarnation: int,
-        ledger: Ledger,
-        post: Post,
-        ttl_s: float,
-        on_sent: Callable[[int], None],
-        on_free: Callable[[], None],
-        transfers: Transfers,
-    ) -> None:
-        """`on_sent` receives the size of each upload, and `on_free` is called when the queue becomes empty."""
-        self._connection = connection
-        self._payloads = payloads
-        self._incarnation = incarnation
-        self._ledger = ledger
-        self._post = post
-        self._ttl_s = ttl_s
-        self._on_sent = on_sent
-        self._on_free = on_free
-        self._transfers = transfers
-        self._queue: asyncio.Queue[int | DeclinedCall] = asyncio.Queue()  # an int is a key of `_waiting`
-        self._waiting: dict[int, Outgoing] = {}  # by fragment
-        self._under_way: tuple[int, int] | None = None  # fragment and base of the current upload
-        # Sent contributions by key, with their payloads if kept.
-        self._unsettled: dict[tuple[int, int, int], tuple[messages.Contribution, memoryview | None]] = {}
+    connection: RunConnection
+    payloads: Payloads
+    incarnation: int
+    ledger: Ledger
+    post: Post
+    ttl_s: float
+    on_sent: Callable[[int], None]  # receives the size of each upload
+    on_free: Callable[[], None]  # called when the queue becomes empty
+    transfers: Transfers
+    _queue: asyncio.Queue[int | DeclinedCall] = field(default_factory=asyncio.Queue)  # an int is a key of `_waiting`
+    _waiting: dict[int, Outgoing] = field(default_factory=dict)  # by fragment
+    _under_way: tuple[int, int] | None = None  # fragment and base of the current upload
+    _unsettled: dict[tuple[int, int, int], _Sent] = field(default_factory=dict)  # by contribution key
 
     def submit(self, item: Outgoing | DeclinedCall) -> None:
         """Queue an item from the learner. Must be called in the I/O thread."""
@@ -66,7 +55,7 @@ class Outbox:
         if (earlier := self._waiting.get(item.fragment)) is None:
             self._queue.put_nowait(item.fragment)
         elif (base := earlier.snapshot.base) != item.snapshot.base and not self._was_sent(item.fragment, base):
-            self._ledger.withdraw(item.fragment, base)
+            self.ledger.withdraw(item.fragment, base)
         self._waiting[item.fragment] = item
 
     async def run(self) -> None:
@@ -76,7 +65,7 @@ class Outbox:
             while True:
                 item = await self._queue.get()
                 if isinstance(item, DeclinedCall):
-                    await self._decline(item)
+                    await self.post(item.message(self.incarnation))
                 else:
                     outgoing = self._waiting.pop(item)
                     self._under_way = (item, outgoing.snapshot.base)
@@ -85,7 +74,7 @@ class Outbox:
                     self._under_way = None
                 self._queue.task_done()
                 if self._queue.empty():
-                    self._on_free()
+                    self.on_free()
 
     def _was_sent(self, fragment: int, base: int) -> bool:
         """Whether a contribution on this base is in flight. Its outcome then covers all of that base's tokens."""
@@ -95,28 +84,25 @@ class Outbox:
         """Return once everything that was submitted is sent."""
         await self._queue.join()
 
-    async def _decline(self, item: DeclinedCall) -> None:
-        await self._post(item.message(self._incarnation))
-
     async def _contribute(self, item: Outgoing) -> None:
         snapshot = item.snapshot
         fail_at("worker before upload")
         encoded = item.encoded
         # Even a small packed update may have to wait for its device, which must not block the event loop.
         data = await (asyncio.to_thread(encoded.data) if encoded.packed else off_loop(4 * encoded.size, encoded.data))
-        put = partial(self._payloads.put, self._connection.name, data, encoded.codec, self._ttl_s)
-        with self._transfers.measured("up", encoded.size):
-            claim = await self._connection.persist(put, "upload a contribution", bounded=False)
+        put = partial(self.payloads.put, self.connection.name, data, encoded.codec, self.ttl_s)
+        with self.transfers.measured("up", encoded.size):
+            claim = await self.connection.persist(put, "upload a contribution", bounded=False)
         fail_at("worker after upload")
         # An earlier answer on the same base may have been merged during the upload.
-        if self._ledger.has_outcome(item.fragment, snapshot.base, snapshot.push):
+        if self.ledger.has_outcome(item.fragment, snapshot.base, snapshot.push):
             await self._discard(claim)
             return
-        message = item.message(self._incarnation, claim)
+        message = item.message(self.incarnation, claim)
         earlier = self._unsettled.get(message.key)
         self._unsettled[message.key] = (message, data if item.kept else None)
-        await self._post(message)
-        self._on_sent(claim.bytes)
+        await self.post(message)
+        self.on_sent(claim.bytes)
         if earlier is not None:
             await self._discard(earlier[0].claim)
         if item.needed_again and not encoded.packed:
@@ -130,13 +116,13 @@ class Outbox:
         """Record outcomes in the ledger, and return the payloads that can be deleted."""
         done = []
         for verdict in verdicts:
-            if verdict.incarnation != self._incarnation:
+            if verdict.incarnation != self.incarnation:
                 continue
             key = verdict.fragment, verdict.base, verdict.parcel
-            if not verdict.applied and not self._ledger.has_outcome(*key):
+            if not verdict.applied and not self.ledger.has_outcome(*key):
                 level = logging.DEBUG if messages.Rejection.of(verdict.reason).is_routine else logging.WARNING
                 log.log(level, "fragment %d rejected: %s", verdict.fragment, verdict.reason)
-            self._ledger.outcome(verdict)
+            self.ledger.outcome(verdict)
             if (sent := self._unsettled.pop(key, None)) is not None:
                 done.append(sent[0].claim)
         return done
@@ -156,22 +142,22 @@ class Outbox:
         if (sent := self._unsettled.get((fragment, base, push))) is None:
             return
         message, data = sent
-        own = self._payloads.own
-        if not await self._connection.persist(partial(own.refresh, message.claim, self._ttl_s), "refresh a payload"):
+        own = self.payloads.own
+        if not await self.connection.persist(partial(own.refresh, message.claim, self.ttl_s), "refresh a payload"):
             if data is None:
                 return
-            put = partial(own.put_again, message.claim, data, self._ttl_s)
-            await self._connection.persist(put, "upload again", bounded=False)
-        await self._post(message)
+            put = partial(own.put_again, message.claim, data, self.ttl_s)
+            await self.connection.persist(put, "upload again", bounded=False)
+        await self.post(message)
 
     async def _refresh(self) -> None:
         while True:
-            await asyncio.sleep(self._ttl_s / 3)
+            await asyncio.sleep(self.ttl_s / 3)
             for message, _ in list(self._unsettled.values()):
-                refresh = partial(self._payloads.refresh, message.claim, self._ttl_s)
-                await self._connection.persist(refresh, "refresh a payload")  # bounded: its connection may be dead
+                refresh = partial(self.payloads.refresh, message.claim, self.ttl_s)
+                await self.connection.persist(refresh, "refresh a payload")  # bounded: its connection may be dead
 
     async def _discard(self, claim: messages.Claim) -> None:
         with suppress(ServerError, *STALL):  # the TTL will remove it
             async with asyncio.timeout(REPLY_S):
-                await self._payloads.delete(claim)
+                await self.payloads.delete(claim)
