@@ -6,13 +6,13 @@ import inspect
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from anabranch.errors import UsageError
-from anabranch.queue.client.url import RunUrl
 from anabranch.workers import data_order
 from anabranch.workers.arguments import whole
 from anabranch.workers.integrations import huggingface_job
@@ -23,14 +23,12 @@ from anabranch.workers.integrations.predictions import IGNORED as IGNORED  # was
 from anabranch.workers.integrations.predictions import Count, predictions
 from anabranch.workers.integrations.problem_type import predicted_problem_type
 from anabranch.workers.job.notes import show
-from anabranch.workers.member.final_model import FINAL_S
-from anabranch.workers.model.optimizer_copies import OnAdopt
-from anabranch.workers.model.selection import AlsoSync
 from anabranch.workers.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # transformers is not followed by mypy
     """Joins a Hugging Face `Trainer` to a run: `Trainer(..., callbacks=[AnabranchCallback(url)])`.
 
@@ -70,48 +68,15 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         UsageError: Training begins with FSDP1, DeepSpeed or `torch.nn.DataParallel`.
     """
 
-    def __init__(
-        self,
-        url: str | RunUrl | None,
-        *,
-        name: str | None = None,
-        label: str = "",
-        duty: float = 1.0,
-        offload_base: bool = False,
-        warm_start: bool = False,
-        tokens: Callable[[Mapping[str, Any]], Count] | None = None,
-        learning_rate: Callable[[int], float] | None = None,
-        on_adopt: OnAdopt | None = None,
-        reseed: bool = True,
-        final_s: float = FINAL_S,
-        share_job: bool = False,
-        own_data: bool = False,
-        also_sync: AlsoSync | None = None,
-        processor: object = None,
-        allow_differences: bool = False,
-    ) -> None:
-        super().__init__(
-            url,
-            name=name,
-            label=label,
-            duty=duty,
-            offload_base=offload_base,
-            warm_start=warm_start,
-            on_adopt=on_adopt,
-            reseed=reseed,
-            final_s=final_s,
-            share_job=share_job,
-            own_data=own_data,
-            also_sync=also_sync,
-            processor=processor,
-            allow_differences=allow_differences,
-        )
-        if share_job:
-            if learning_rate is not None:
+    tokens: Callable[[Mapping[str, Any]], Count] | None = None
+    learning_rate: Callable[[int], float] | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.share_job:
+            if self.learning_rate is not None:
                 raise UsageError("learning_rate= conflicts with share_job=True, where the script's scheduler applies")
             huggingface_job.install()
-        self._count_tokens = tokens
-        self._learning_rate = learning_rate
         self._factors: list[float] = []  # of the learning rate, by parameter group
         self._counter: _Counter | None = None
         self._logged_loss: float | None = None
@@ -133,10 +98,10 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
             of_collator = [getattr(collator, name, None) for name in ("processor", "tokenizer")]
             session = self._join(model, kwargs.get("optimizer"), [kwargs.get("processing_class"), *of_collator])
         self._factors = []
-        self._counter = _Counter(model, self._count_tokens or predictions(model))
+        self._counter = _Counter(model, self.tokens or predictions(model))
         if trainer is not None:
             wrap(self._heeding, trainer, "training_step", self._counter.training_step)
-            if not self._share_job:
+            if not self.share_job:
                 wrap(self._heeding, trainer, "_load_best_model", self._load_best_model)
         if loader is not None:
             self._report_dataset_size([loader])
@@ -153,8 +118,8 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
             # The Trainer restores a checkpoint's random generators after `on_train_begin`.
             data_order.reseed_globals(self.session.data_seed)
             self._reseed_again = False
-        if self.session is not None and self._learning_rate is not None:
-            groups, rate = kwargs["optimizer"].param_groups, self._learning_rate(self.session.tokens)
+        if self.session is not None and self.learning_rate is not None:
+            groups, rate = kwargs["optimizer"].param_groups, self.learning_rate(self.session.tokens)
             if len(groups) != len(self._factors):
                 self._factors = rate_factors(groups, args.learning_rate)
             for group, factor in zip(groups, self._factors, strict=True):

@@ -36,7 +36,7 @@ def install() -> None:
 def share(train: Callable[[], Any], trainer: Any) -> Any:
     """Call the trainer's `train`, within the job if a callback asks for that."""
     callback = next(
-        (c for c in trainer.callback_handler.callbacks if isinstance(c, Membership) and c._share_job), None
+        (c for c in trainer.callback_handler.callbacks if isinstance(c, Membership) and c.share_job), None
     )
     if callback is None or "_shared_loop" in vars(trainer):  # Both `launch` and the script may have asked.
         return train()
@@ -119,7 +119,7 @@ class _SharedLoop:
         trainer, callback = self._trainer, self._callback
         trainer.callback_handler.train_dataloader = self._loader
         control = original(args, state, control)
-        if callback._may_reseed:
+        if callback.reseed:
             data_order.reseed_globals(callback.session.data_seed)
         scheduler = trainer.callback_handler.lr_scheduler
         counts_steps = not any(kind.__name__ in ("ReduceLROnPlateau", "GreedyLR") for kind in type(scheduler).__mro__)
@@ -133,7 +133,7 @@ class _SharedLoop:
             accumulation=args.gradient_accumulation_steps,
             divisible=lambda: has_independent_examples(trainer, self._loader),
             whole_steps=_shares_generations(args),
-            own_data=callback._own_data,
+            own_data=callback.own_data,
             seed=args.seed if args.data_seed is None else args.data_seed,
             start=state.global_step,
         )

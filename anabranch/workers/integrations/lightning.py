@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from pytorch_lightning import Callback  # the package `lightning` has it, too
 
 from anabranch.errors import UsageError
-from anabranch.queue.client.url import RunUrl
 from anabranch.spec import is_running
 from anabranch.workers import data_order
 from anabranch.workers.arguments import whole
@@ -17,14 +17,13 @@ from anabranch.workers.integrations.lightning_job import SharedLoop
 from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.patching import replace
 from anabranch.workers.integrations.predictions import Count, predictions
-from anabranch.workers.member.final_model import FINAL_S
-from anabranch.workers.model.optimizer_copies import OnAdopt
 from anabranch.workers.model.selection import AlsoSync, declared_names, trained_child
 from anabranch.workers.model.tensors import plain_name
 
 _SHARDED = ("fsdp", "deepspeed", "model_parallel", "modelparallel")
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class AnabranchCallback(Membership, Callback):
     """Joins a Lightning `Trainer` to a run: `Trainer(callbacks=[AnabranchCallback(url)])`.
 
@@ -60,42 +59,10 @@ class AnabranchCallback(Membership, Callback):
         UsageError: Training begins with a strategy that shards the model.
     """
 
-    def __init__(
-        self,
-        url: str | RunUrl | None,
-        *,
-        name: str | None = None,
-        label: str = "",
-        duty: float = 1.0,
-        offload_base: bool = False,
-        warm_start: bool = False,
-        tokens: Callable[[Any], Count] | None = None,
-        on_adopt: OnAdopt | None = None,
-        reseed: bool = True,
-        final_s: float = FINAL_S,
-        share_job: bool = False,
-        own_data: bool = False,
-        also_sync: AlsoSync | None = None,
-        processor: object = None,
-        allow_differences: bool = False,
-    ) -> None:
-        super().__init__(
-            url,
-            name=name,
-            label=label,
-            duty=duty,
-            offload_base=offload_base,
-            warm_start=warm_start,
-            on_adopt=on_adopt,
-            reseed=reseed,
-            final_s=final_s,
-            share_job=share_job,
-            own_data=own_data,
-            also_sync=also_sync,
-            processor=processor,
-            allow_differences=allow_differences,
-        )
-        self._tokens = tokens
+    tokens: Callable[[Any], Count] | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self._count: Callable[[Any], Count] = len
         self._seen: Count = 0  # since the optimizer's last step
         self._steps = 0
@@ -109,7 +76,7 @@ class AnabranchCallback(Membership, Callback):
             raise UsageError(f"strategy {strategy} shards the model, which a run cannot synchronize yet: use ddp")
         later = _unfrozen_later(trainer, pl_module, self._options["also_sync"])
         model = _model_of(pl_module, later)
-        self._count = self._tokens or _by_name(getattr(pl_module, trained_child(pl_module) or "", model))
+        self._count = self.tokens or _by_name(getattr(pl_module, trained_child(pl_module) or "", model))
         self._seen, self._steps = 0, trainer.global_step
         owners = pl_module, trainer.datamodule
         processors = [getattr(owner, name, None) for name in ("processor", "tokenizer") for owner in owners]
@@ -118,7 +85,7 @@ class AnabranchCallback(Membership, Callback):
         # This callback must leave the run before another one copies a moving average into the model.
         trainer.callbacks = [self, *(callback for callback in trainer.callbacks if callback is not self)]
         self._prepare_loaders(trainer.fit_loop, data_order.reseed)
-        if self._share_job:
+        if self.share_job:
             SharedLoop(trainer, self, self._heeding)
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:

@@ -58,7 +58,7 @@ class SharedLoop:
         self._per_step = 1 if automatic else len(trainer.optimizers)  # by which `global_step` rises
         if not automatic and trainer.lr_scheduler_configs:
             log.warning("the module steps its own schedulers, so they count this worker's steps and not the job's")
-        if callback._may_reseed:
+        if callback.reseed:
             data_order.reseed_globals(callback.session.data_seed)
         self._step = trainer.global_step // self._per_step  # the job steps that Lightning has been told of
         self._job = Job(
@@ -66,7 +66,7 @@ class SharedLoop:
             self._loader(),
             steps=self._total_steps(),
             accumulation=self._accumulation,
-            own_data=callback._own_data,
+            own_data=callback.own_data,
             seed=int(os.environ.get("PL_GLOBAL_SEED", 0)),
             start=self._step,
         )

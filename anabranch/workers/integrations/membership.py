@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
+from dataclasses import KW_ONLY, dataclass
 from numbers import Real
 from types import TracebackType
 from typing import Any, Self
@@ -24,68 +25,65 @@ from anabranch.workers.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
 
+_JOIN_OPTIONS = ("name", "label", "duty", "warm_start", "on_adopt", "offload_base", "also_sync", "allow_differences")
 
+
+@dataclass(eq=False, repr=False)  # The URL contains a password.
 class Membership:
     """Owns the session while a trainer trains.
 
     As a context manager, it leaves without contributing if training fails, since a half-finished step is
     inconsistent. Otherwise a failed worker stays in the run until its process exits or the callback trains again.
+    The fields are the arguments that all callbacks share, and each callback documents them.
     """
 
-    def __init__(
-        self,
-        url: str | RunUrl | None,
-        *,
-        name: str | None,
-        label: str,
-        duty: float,
-        warm_start: bool,
-        on_adopt: OnAdopt | None,
-        offload_base: bool = False,
-        reseed: bool = True,
-        final_s: float = FINAL_S,
-        share_job: bool = False,
-        own_data: bool = False,
-        also_sync: AlsoSync | None = None,
-        processor: object = None,
-        allow_differences: bool = False,
-    ) -> None:
-        if own_data and not share_job:
+    url: str | RunUrl | None
+    _: KW_ONLY
+    name: str | None = None
+    label: str = ""
+    duty: float = 1.0
+    offload_base: bool = False
+    warm_start: bool = False
+    on_adopt: OnAdopt | None = None
+    reseed: bool = True
+    final_s: float = FINAL_S
+    share_job: bool = False
+    own_data: bool = False
+    also_sync: AlsoSync | None = None
+    processor: object = None
+    allow_differences: bool = False
+
+    def __post_init__(self) -> None:
+        if self.own_data and not self.share_job:
             raise UsageError("own_data=True needs share_job=True: without a shared job, a worker uses its own data")
-        self._share_job, self._own_data = share_job, own_data
-        self._warned = False
-        self._may_reseed = reseed
-        self._final_s = real("final_s", final_s, least=0)
+        self.final_s = real("final_s", self.final_s, least=0)
+        self.duty = real("duty", self.duty, above=0, most=1)
         self.session: Participation | None = None
-        self._url, self._processor = url, processor
+        self._options: dict[str, Any] = {name: getattr(self, name) for name in _JOIN_OPTIONS}
+        self._warned = False
         self._unshown: set[str] = set()
-        duty = real("duty", duty, above=0, most=1)
-        self._options: dict[str, Any] = {
-            "name": name, "label": label, "duty": duty, "warm_start": warm_start, "on_adopt": on_adopt,
-            "offload_base": offload_base, "also_sync": also_sync, "allow_differences": allow_differences,
-        }  # fmt: skip
         self._heeding = ExitStack()  # holds the signal handlers during training
 
     def _launch(self, options: Mapping[str, Any], *, own_data: bool) -> None:
         """Share the job of the run that `anabranch launch` names, with the options that were given to it."""
-        self._share_job, self._own_data = True, self._own_data or own_data
-        self._url, self._options = None, {**self._options, **options}
+        self.share_job, self.own_data = True, self.own_data or own_data
+        self.url, self._options = None, {**self._options, **options}
 
     @property
     def _reseed(self) -> bool:
         """Whether to reseed the loader. The workers of a shared job need one order."""
-        return self._may_reseed and not self._share_job
+        return self.reseed and not self.share_job
 
     def _join(
         self, model: torch.nn.Module, optimizer: Optimizers, processors: Iterable[Any] = (), **options: Any
     ) -> Participation:
         """Join with these `options` of `join`, and the first usable of the script's `processors`."""
-        usable = (one for one in (self._processor, *processors) if hasattr(one, "save_pretrained"))
+        usable = (one for one in (self.processor, *processors) if hasattr(one, "save_pretrained"))
         options = {**self._options, **options, "processor": next(usable, None)}
-        session = self.session = join(self._url, model, optimizer, **options)
+        session = self.session = join(self.url, model, optimizer, **options)
         self._heeding.enter_context(session.notice.heeded())
         _announce(session)
-        if not self._share_job and not self._warned and is_rank_0():
+        if not self.share_job and not self._warned and is_rank_0():
             self._warned = True
             log.warning(
                 "epochs and the learning-rate schedule are per worker, so more machines do not finish sooner. To "
@@ -134,7 +132,7 @@ class Membership:
 
     def _leave(self, reason: str, *, contribute: bool) -> None:
         if (session := self._let_go()) is not None:
-            session.close(reason, contribute=contribute, final_s=self._final_s)
+            session.close(reason, contribute=contribute, final_s=self.final_s)
 
     def _let_go(self) -> Participation | None:
         """Detach and return the session, for the caller to close."""
