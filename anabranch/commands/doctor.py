@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redis.exceptions import RedisError
+from redis.utils import str_if_bytes
 
 from anabranch._util import values
 from anabranch._util.values import duration_text, rate_text, size_text
@@ -137,7 +138,7 @@ def _eviction(info: dict[str, Any]) -> Check:
 async def _saves_on_exit(redis: Redis) -> bool:
     with suppress(CommandRefused, RedisError):
         found: Any = await redis.config_get("shutdown-on-sigterm")
-        return any("save" in _text(value).split() for value in found.values())
+        return any("save" in str_if_bytes(value).split() for value in found.values())
     return False
 
 
@@ -172,7 +173,7 @@ async def _cluster(redis: Redis, info: dict[str, Any]) -> Check:
         found: Any = await redis.config_get(*names)
     except (CommandRefused, RedisError):
         found = {}
-    config = {_text(name): _text(value) for name, value in found.items()}
+    config = {str_if_bytes(name): str_if_bytes(value) for name, value in found.items()}
     if set(names) - set(config):
         return Check(
             "cluster", None, "the failover settings cannot be read (CONFIG is not permitted)",
@@ -328,7 +329,9 @@ async def _may_be_behind(redis: Redis) -> int | None:
         found: Any = await redis.config_get("client-output-buffer-limit", "repl-backlog-size")
     except (CommandRefused, RedisError):
         return None
-    config = {_text(name): _text(value).replace("slave", "replica").split() for name, value in found.items()}
+    config = {
+        str_if_bytes(name): str_if_bytes(value).replace("slave", "replica").split() for name, value in found.items()
+    }
     words = config.get("client-output-buffer-limit", [])
     if "replica" not in words:
         return None
@@ -356,10 +359,6 @@ def _replica(info: dict[str, Any], allowed: int | None, needed: int) -> Check:
         f"{has}; one that is {size_text(allowed)} behind needs a full resync, and payloads come in bursts",
         f"CONFIG SET {setting} repl-backlog-size 256mb, and in its configuration",
     )  # fmt: skip
-
-
-def _text(word: bytes | str) -> str:
-    return word.decode() if isinstance(word, bytes) else word
 
 
 def _merging(spec: RunSpec, size: int, workers: int, machine: int = 0) -> Check:

@@ -28,10 +28,10 @@ from anabranch.commands.run_directory import RunDirectory
 from anabranch.commands.up import bring_up, reachable_url
 from anabranch.errors import ServerError, UsageError
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
-from anabranch.orchestrator.storage.checkpoints import complete_checkpoints
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.server import aof
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
+from tests.support.checkpoints import complete_checkpoints
 from tests.support.faults.lives import at_work, stored_run
 from tests.support.harness import make_spec, process
 from tests.support.up import Running, up

@@ -23,7 +23,7 @@ from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.inbox import InboxReader
 from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.reporting.tape import FILE_NAME
-from anabranch.orchestrator.storage.checkpoints import FOLDER, complete_checkpoints
+from anabranch.orchestrator.storage.checkpoints import FOLDER
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.web.answers import current_status
 from anabranch.queue.client.connection import connect
@@ -34,7 +34,7 @@ from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.keys import Keys
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.conftest import ServerFactory
-from tests.support.checkpoints import LAYOUT, save_model
+from tests.support.checkpoints import LAYOUT, complete_checkpoints, save_model
 from tests.support.harness import Bench, bench, make_spec
 from tests.support.wait import wait_until
 

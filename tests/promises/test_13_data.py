@@ -24,11 +24,11 @@ import pytest
 from anabranch._util.shuffle import Indices, item_order
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.state import DataQueue
-from anabranch.orchestrator.storage.checkpoints import complete_checkpoints
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.records import read_tape
 from anabranch.spec import RunSpec
 from anabranch.workers.member.synthetic import Pace, SharedItems, SyntheticWorker
+from tests.support.checkpoints import complete_checkpoints
 from tests.support.faults.lives import ROOT, Stored, stored_run
 from tests.support.harness import Bench, bench, forget_run, make_spec, process
 from tests.support.wait import PATIENCE_S, wait_until

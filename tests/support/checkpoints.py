@@ -12,7 +12,8 @@ import fsspec
 import numpy as np
 from numpy.typing import NDArray
 
-from anabranch.checkpoints.location import MANIFEST, open_place
+from anabranch.checkpoints.location import FOLDER, MANIFEST, Folder, open_place
+from anabranch.checkpoints.reading import is_complete
 from anabranch.merge.fragments import Layout
 from anabranch.merge.names import Kind
 from anabranch.model import Float32, flatten, layout_for
@@ -71,6 +72,13 @@ async def save_model(
     made = [version_of(flatten([tensors[t.name] for t in f.tensors]), None) for f in layout.fragments]
     moment = take_snapshot(state(1, spec, layout=layout), layout, made, description=description)
     return await Checkpoints(where, 3).write(moment)
+
+
+def complete_checkpoints(directory: Path) -> list[Path]:
+    """Checkpoints in a run directory whose manifest is there and whose files have the right sizes, oldest first."""
+    folder = (directory / FOLDER).absolute()
+    place = Folder(folder)
+    return [folder / name for name in place.names() if is_complete(place, name)]
 
 
 def memory_url() -> str:

@@ -21,7 +21,7 @@ from anabranch._util.faults import fail_at
 from anabranch._util.loops import in_daemon_thread
 from anabranch._version import VERSION
 from anabranch.checkpoints import listing, reading
-from anabranch.checkpoints.location import FOLDER, MANIFEST, Create, Folder, Place, log, number_of, open_place
+from anabranch.checkpoints.location import FOLDER, MANIFEST, Create, Place, log, number_of, open_place
 from anabranch.checkpoints.reading import FORMAT, MOMENTUM, STATE, THETA, Restored
 from anabranch.checkpoints.tensors import HashedSink, begin_fragments, write_array
 from anabranch.errors import CheckpointError, PayloadError, ServerError
@@ -29,7 +29,7 @@ from anabranch.merge.fragments import Layout
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.model.version import Version
 
-__all__ = ["FOLDER", "Checkpoints", "Restored", "Snapshot", "complete_checkpoints", "take_snapshot"]
+__all__ = ["FOLDER", "Checkpoints", "Restored", "Snapshot", "take_snapshot"]
 
 #: Equal in two snapshots: nothing was merged between them, and no operator changed anything.
 _SAME = ("format", "run", "timeline", "versions", "layout", "spec", "dropped", "paused")
@@ -99,13 +99,6 @@ def take_snapshot(
         **({"paused": True} if state.paused else {}),
     }
     return Snapshot(manifest, layout, tuple(versions), stored, bring)
-
-
-def complete_checkpoints(directory: Path) -> list[Path]:
-    """Checkpoints in a run directory whose manifest is there and whose files have the right sizes, oldest first."""
-    folder = (directory / FOLDER).absolute()
-    place = Folder(folder)
-    return [folder / name for name in place.names() if reading.is_complete(place, name)]
 
 
 class Checkpoints:

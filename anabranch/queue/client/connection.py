@@ -17,6 +17,7 @@ from redis.backoff import ExponentialWithJitterBackoff
 from redis.exceptions import AuthenticationError, NoPermissionError, NoScriptError, RedisError, ResponseError
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import TimeoutError as RedisTimeoutError
+from redis.utils import str_if_bytes
 
 from anabranch.errors import CommandRefused, InvitationOver, ServerChanged, ServerUnreachable, WrongCertificate
 from anabranch.queue.client.cluster import Slot, following, following_plainly, slot_of
@@ -262,17 +263,13 @@ async def value_limit(redis: Redis) -> Limit | None:
             found: Any = await redis.config_get("proto-max-bulk-len", "client-query-buffer-limit")
     except (CommandRefused, RedisError, OSError):
         return None
-    config = {_plain(name): int(_plain(value)) for name, value in found.items()}
+    config = {str_if_bytes(name): int(str_if_bytes(value)) for name, value in found.items()}
     limits = [
         Limit(size - (_AROUND_BYTES if name == "client-query-buffer-limit" else 0), name)
         for name, size in config.items()
         if size > 0
     ]
     return min(limits, default=None)
-
-
-def _plain(word: bytes | str) -> str:
-    return word.decode() if isinstance(word, bytes) else word
 
 
 @contextmanager

@@ -258,12 +258,6 @@ class EmbeddedServer:
             os.kill(self._pid if self._pid is not None else self.watchdog_pid, signal.SIGKILL)
         self._dead.result(STOP_TIMEOUT_S)
 
-    async def wait_dead(self) -> int:
-        """Wait until the server has ended, however; its exit status (negative: the signal that killed it)."""
-        if self._process is None:
-            raise ServerError("the server was never started")
-        return await asyncio.shield(asyncio.wrap_future(self._dead))
-
     def expect(self, parameters: int) -> None:
         """Set the append-only file's rewrite threshold for this model size. Blocks."""
         if self.options.appendfsync != "off":

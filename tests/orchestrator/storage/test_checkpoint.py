@@ -28,7 +28,7 @@ from anabranch.merge.fragments import Layout
 from anabranch.model import unflatten
 from anabranch.orchestrator.core.events import Event, Saved
 from anabranch.orchestrator.storage.checkpoint_schedule import NO_PLACE, CheckpointSchedule
-from anabranch.orchestrator.storage.checkpoints import Checkpoints, Snapshot, complete_checkpoints, take_snapshot
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, Snapshot, take_snapshot
 from anabranch.orchestrator.web.answers import current_status
 from anabranch.queue.client.streams import send_command
 from anabranch.spec import parse_spec
@@ -36,6 +36,7 @@ from anabranch.workers.member.synthetic import Pace
 from tests.support.checkpoints import (
     LAYOUT,
     SPEC,
+    complete_checkpoints,
     delete,
     entries,
     flip,

@@ -105,7 +105,7 @@ async def test_it_answers_and_stops_with_its_context(tmp_path: Path) -> None:
         with client_of(server) as client:
             assert client.info("server")["process_id"] == server.pid
     assert not alive(server.pid)
-    assert await server.wait_dead() == 0
+    assert server._dead.result(10) == 0
     server.stop()  # once more does no harm
 
 
@@ -161,13 +161,12 @@ def test_a_restart_keeps_data_port_and_password(server_factory: ServerFactory) -
         assert client.get("kept") == "yes"
 
 
-async def test_kill_is_a_crash_that_can_be_awaited_and_survived(server_factory: ServerFactory) -> None:
+async def test_kill_is_a_crash_that_can_be_survived(server_factory: ServerFactory) -> None:
     server = server_factory(appendfsync="always")
     with client_of(server) as client:
         client.set("kept", "yes")
-    waiting = asyncio.create_task(server.wait_dead())
     await asyncio.to_thread(server.kill)
-    assert await waiting == -signal.SIGKILL
+    assert server._dead.result(0) == -signal.SIGKILL
     assert not server.running
     await asyncio.to_thread(server.start)
     with client_of(server) as client:
@@ -244,7 +243,7 @@ async def test_it_dies_with_a_killed_watchdog(server_factory: ServerFactory) -> 
     server = server_factory()
     os.kill(server.watchdog_pid, signal.SIGKILL)
     await wait_until(lambda: not alive(server.pid), "the server is gone with its watchdog")
-    assert await server.wait_dead() == -signal.SIGKILL
+    assert server._dead.result(10) == -signal.SIGKILL
 
 
 def test_ctrl_c_reaches_the_owner_only(tmp_path: Path) -> None:
@@ -377,8 +376,6 @@ async def test_before_its_start_nothing_can_be_said_of_a_server(tmp_path: Path) 
             getattr(server, name)
     with pytest.raises(ServerError, match="no socket before it is started"):
         _ = EmbeddedServer(ServerOptions(tmp_path, unix_socket=True)).url
-    with pytest.raises(ServerError, match="never started"):
-        await server.wait_dead()
     server.kill()
     server.stop()
     assert (server.running, server.log_tail()) == (False, "(no log)")

@@ -15,12 +15,12 @@ from numpy.typing import NDArray
 from safetensors.numpy import load_file, save_file
 from safetensors.torch import load_file as load_torch_file
 
-from anabranch.orchestrator.storage.checkpoints import complete_checkpoints
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.evaluator import evaluate, heldout_loss
 from anabranch.workers.export.model_folder import ExportOptions, export_checkpoint
 from anabranch.workers.export.sample import load_checkpoint_model
 from anabranch.workers.session import Session
+from tests.support.checkpoints import complete_checkpoints
 from tests.support.harness import Bench, bench, make_spec
 from tests.support.training.sessions import joined, parameters, run_model, spec_of
 from tests.support.training.tiny_task import TinyBatch, TinyTask
