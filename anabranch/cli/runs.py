@@ -45,6 +45,32 @@ if TYPE_CHECKING:
 
 PrintConfig = Annotated[bool, typer.Option("--print-config", help="Print the effective settings as TOML and exit.")]
 Directory = Annotated[Path, typer.Option("--dir", help="Run directory (mode 0700).")]
+RunName = Annotated[
+    str | None,
+    typer.Option(help="Run name. Default: the existing run in --dir, the name in run.toml, or the folder's name."),
+]
+Host = Annotated[
+    str | None,
+    typer.Option(
+        help="Address that the server listens on (initially 127.0.0.1). Remote workers need a non-loopback "
+        "address. Remembered across restarts."
+    ),
+]
+Port = Annotated[int | None, typer.Option(help="Server port. Remembered across restarts.", min=1, max=65535)]
+Tls = Annotated[
+    bool | None,
+    typer.Option(
+        "--tls/--no-tls", help="Encrypt connections. Default: on for a new --dir if --host is not loopback."
+    ),
+]
+WriteBudget = Annotated[
+    float | None,
+    typer.Option(
+        help="Disk writes in GB per day (300 for a new --dir). Above it, a power failure costs the work since "
+        "the last checkpoint. 0 writes every merge to disk. Remembered across restarts.",
+        min=0.0,
+    ),
+]
 PublicUrl = Annotated[
     str | None,
     typer.Option(
@@ -114,42 +140,16 @@ def demo(
 def up(
     flags: LeadFlags,
     directory: Directory = RUN_DIR,
-    name: Annotated[
-        str | None,
-        typer.Option(
-            help="Run name. Default: the existing run in --dir, the name in run.toml, or the folder's name."
-        ),
-    ] = None,
+    name: RunName = None,
     spec: SpecPath = None,
     overrides: Overrides = None,
-    host: Annotated[
-        str | None,
-        typer.Option(
-            help="Address that the server listens on (initially 127.0.0.1). Remote workers need a non-loopback "
-            "address. Remembered across restarts."
-        ),
-    ] = None,
-    port: Annotated[
-        int | None, typer.Option(help="Server port. Remembered across restarts.", min=1, max=65535)
-    ] = None,
-    tls: Annotated[
-        bool | None,
-        typer.Option(
-            "--tls/--no-tls",
-            help="Encrypt connections. Default: on for a new --dir if --host is not loopback.",
-        ),
-    ] = None,
+    host: Host = None,
+    port: Port = None,
+    tls: Tls = None,
     public_url: PublicUrl = None,
     share_data: ShareData = False,
     stay: Stay = False,
-    write_budget_gb: Annotated[
-        float | None,
-        typer.Option(
-            help="Disk writes in GB per day (300 for a new --dir). Above it, a power failure costs the work since "
-            "the last checkpoint. 0 writes every merge to disk. Remembered across restarts.",
-            min=0.0,
-        ),
-    ] = None,
+    write_budget_gb: WriteBudget = None,
     print_config: PrintConfig = False,
     model: job_flags.Model = None,
     data: job_flags.Data = None,
