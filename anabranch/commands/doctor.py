@@ -329,9 +329,7 @@ async def _may_be_behind(redis: Redis) -> int | None:
         found: Any = await redis.config_get("client-output-buffer-limit", "repl-backlog-size")
     except (CommandRefused, RedisError):
         return None
-    config = {
-        str_if_bytes(name): str_if_bytes(value).replace("slave", "replica").split() for name, value in found.items()
-    }
+    config = {str_if_bytes(k): str_if_bytes(v).replace("slave", "replica").split() for k, v in found.items()}
     words = config.get("client-output-buffer-limit", [])
     if "replica" not in words:
         return None

@@ -11,9 +11,12 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.merge.fragments import Layout
+from anabranch.workers.arguments import real, whole
 from anabranch.workers.controls import Controls
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.member.adoption import ParameterStore
+from anabranch.workers.member.client import LEAVE_S
+from anabranch.workers.member.final_model import FINAL_S
 from anabranch.workers.member.warm_start import StateStore
 from anabranch.workers.model.optimizer_copies import Adopter
 from anabranch.workers.model.tensors import Selection
@@ -43,7 +46,6 @@ class Participation(ABC):
     def start(self) -> Self:
         """Join, wait for the global model and return the session. `join` calls this, and lists its errors."""
 
-    @abstractmethod
     def batches(self, source: Shards[T] | Iterable[T], batch: int = 1) -> Iterator[T]:
         """Iterate over training batches until the data ends or the session is `stopped`.
 
@@ -60,6 +62,10 @@ class Participation(ABC):
         Raises:
             UsageError: The dataset differs from the run's, or `batch` is not a positive integer.
         """
+        return self._batches(source, whole("batch", batch))
+
+    @abstractmethod
+    def _batches(self, source: Shards[T] | Iterable[T], batch: int) -> Iterator[T]: ...
 
     @abstractmethod
     def step(self, tokens: SupportsInt, loss: torch.Tensor | float | None = None) -> None:
@@ -90,7 +96,6 @@ class Participation(ABC):
             UsageError: A value is not a number, a name exceeds 200 characters, or there are more than 16 names.
         """
 
-    @abstractmethod
     def close(
         self,
         reason: str = "done",
@@ -114,6 +119,13 @@ class Participation(ABC):
         Raises:
             AnabranchError: The background thread failed while closing.
         """
+        if final_s is None:
+            final_s = FINAL_S if drain_s is None else 0.0
+        drain_s = real("drain_s", LEAVE_S if drain_s is None else drain_s, least=0)
+        self._close(reason, drain_s, real("final_s", final_s, least=0), contribute=contribute)
+
+    @abstractmethod
+    def _close(self, reason: str, drain_s: float, final_s: float, *, contribute: bool) -> None: ...
 
     @abstractmethod
     def abandon(self, reason: str, drain_s: float) -> bool:

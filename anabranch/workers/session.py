@@ -1,7 +1,7 @@
 """The session of a single process. The training thread never blocks on the network.
 
 A background thread owns all connections. Snapshots and adoption happen only at step boundaries: in `Session.step`,
-and while the worker idles.
+and while the worker idles. `Session` orders the work of `local_model.py`, `batches.py` and `leaving.py`.
 """
 
 from __future__ import annotations
@@ -12,10 +12,9 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Any, Literal, Self, SupportsInt, TypeVar, cast
+from typing import Literal, Self, SupportsInt, TypeVar, cast
 
 import torch
 
@@ -29,30 +28,29 @@ from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec
 from anabranch.workers.arguments import STEP_TOKENS, one_value, real, whole
 from anabranch.workers.background import EXTRA_S, Background
+from anabranch.workers.batches import feed_for, own_batches, shared_batches
 from anabranch.workers.checkpoint_evaluation import Measures, answer_request, quantization_of
 from anabranch.workers.controls import Controls
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data_order import derive_seed
-from anabranch.workers.export.adapter_checks import check_exportable
 from anabranch.workers.export.adapters import check_adapters
+from anabranch.workers.leaving import send_last_contributions
+from anabranch.workers.local_model import LocalModel
 from anabranch.workers.member.adoption import ParameterStore
-from anabranch.workers.member.client import LEAVE_S, Client, farewell_s
+from anabranch.workers.member.client import Client, farewell_s
 from anabranch.workers.member.data_ranges import DataFeed
-from anabranch.workers.member.final_model import FINAL_S, final_fragments, report_local_model
+from anabranch.workers.member.final_model import FINAL_S, report_local_model
 from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.member.log_lines import part_of
 from anabranch.workers.member.outgoing import DeclinedCall, Outgoing
 from anabranch.workers.member.packed import PackedParameters
 from anabranch.workers.member.registration import Identity, name_for
-from anabranch.workers.member.warm_start import WAIT_S, StateStore, WarmStart
-from anabranch.workers.model.comparison import allowed, compare
-from anabranch.workers.model.description import full_description
+from anabranch.workers.member.warm_start import WAIT_S
+from anabranch.workers.model.comparison import allowed
 from anabranch.workers.model.loaded_weights import LoadedWeights
-from anabranch.workers.model.optimizer_copies import Adopter, OnAdopt, Optimizers, adopter_for, as_one, optimizers_of
-from anabranch.workers.model.selection import AlsoSync, follow, report, select
-from anabranch.workers.model.store_choice import store_class
-from anabranch.workers.model.tensors import Buffer, buffers_of, layout_of, names_in, trainable, unwrapped
-from anabranch.workers.model.torch_store import TorchStore
+from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers, adopter_for, as_one, optimizers_of
+from anabranch.workers.model.selection import AlsoSync, report, select
+from anabranch.workers.model.tensors import trainable
 from anabranch.workers.model.unsynchronized import Watch
 from anabranch.workers.notice import Notice
 from anabranch.workers.participation import Companion, Participation
@@ -64,7 +62,6 @@ log = logging.getLogger("anabranch.worker")
 LOSS_EVERY_S = 0.5  # reading a loss from a GPU waits for it
 JOIN_POLL_S = 0.05
 DESCRIPTION_S = 30.0  # time limit for reading the description of a run that has just received its model
-DATA_POLL_S = 0.05  # interval between checks for calls and versions while waiting for data
 
 T = TypeVar("T")
 
@@ -88,6 +85,16 @@ class Session(Participation):
     """
 
     cold: bool = False
+    layout: Layout | None = None  # set on joining
+    _first_record: RunRecord | None = None  # the run's record once it has a model, if it had none at joining
+    _watch: Watch | None = None
+    _loaded: LoadedWeights | None = None
+    _noted: Incarnation | None = None  # the last one in the diary
+    _data_seed: int | None = None
+    _feed: DataFeed | None = None
+    _began = _last = _loss_at = 0.0
+    _trained_s = 0.0  # the last step
+    _is_final = False  # The model holds a job's result, which nothing may replace or contribute.
 
     def __init__(
         self,
@@ -114,22 +121,16 @@ class Session(Participation):
         processor: object = None,
         allow_differences: bool = False,
     ) -> None:
-        self._optimizers = optimizers_of(optimizer)
-        if warm_start and len(self._optimizers) != 1:
+        optimizers = optimizers_of(optimizer)
+        if warm_start and len(optimizers) != 1:
             raise UsageError("warm_start=True requires the optimizer argument, with a single optimizer")
-        self._timeout_s = timeout_s
         duty = real("duty", duty, above=0, most=1)
-        self._offload_base = offload_base
-        self._model = model
-        self.optimizer = as_one(self._optimizers)
-        self._companion = companion or Companion()
+        self._model, self.optimizer = model, as_one(optimizers)
+        self._companion = companion = companion or Companion()
         # A task's model is rebuilt for samples and replays, which know only its trainable parameters.
-        self._selection = self._companion.selection or select(model, self._optimizers, also_sync, shares=not task)
-        self._processor, self._allow_differences = processor, allowed(allow_differences)
-        self._description: dict[str, Any] = {"extra": []}  # `_prepare` fills it before the client reads it.
-        self._early = False  # whether the run had no model yet when the tensors were selected
-        self._first_record: RunRecord | None = None
-        self._loaded: LoadedWeights | None = None
+        selection = companion.selection or select(model, optimizers, also_sync, shares=not task)
+        lenient = allowed(allow_differences)
+        self._local = LocalModel(selection, optimizers, companion, offload_base, processor, lenient)
         self._wake = threading.Event()
         where = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
         name = name_for(where, name, role)
@@ -140,7 +141,7 @@ class Session(Participation):
             on_change=self._wake.set,
             warm_start=warm_start,
             serving=serving,
-            description=self._description if can_init else None,
+            description=self._local.description if can_init else None,
             on_initialized=partial(setattr, self, "_first_record"),
             awaits_server=timeout_s < math.inf,
         )
@@ -148,25 +149,10 @@ class Session(Participation):
         self._new_rests = partial(Rests, duty, yields=yields)
         self._make_client()
         self._idles = duty < 1 or yields
-        self._store: TorchStore | None = None
-        self._diary = diary
-        self._measures = measures
-        self._noted: Incarnation | None = None
-        self._on_adopt = on_adopt
-        self._adopter = Adopter()
-        self._buffers: dict[str, Buffer] = {}  # synchronized buffers
-        self.layout: Layout | None = None  # set on joining
-        self._watch: Watch | None = None
-        self._state: StateStore | None = None  # created at the first warm-start exchange
+        self._timeout_s, self._on_adopt = timeout_s, on_adopt
+        self._diary, self._measures = diary, measures
         self.notice = Notice(self.hurry)
         self._leaving = threading.Lock()  # `close` and `abandon` come from two threads
-        self._began = self._last = 0.0
-        self._trained_s = 0.0  # the last step
-        self._loss_at = 0.0
-        self._data_seed: int | None = None
-        self._feed: DataFeed | None = None
-        self._prepared: tuple[RunRecord, ParameterStore] | None = None
-        self._is_final = False  # The model holds a job's result, which nothing may replace or contribute.
 
     def _make_client(self) -> None:
         self._client = self._new_client()
@@ -184,24 +170,24 @@ class Session(Participation):
         return self
 
     def _join(self) -> None:
-        until = time.monotonic() + self._timeout_s
+        until, local = time.monotonic() + self._timeout_s, self._local
         if self.optimizer is None and self._on_adopt is None and self._client.identity.role == "worker":
             log.info("no optimizer was given: any parameter copies that it keeps will not receive global updates")
-        parameters = {name: p for name, p in trainable(self._selection) if p.requires_grad}
-        self._adopter = self._companion.adopter or adopter_for(parameters, self._optimizers, self._on_adopt)
+        parameters = {name: p for name, p in trainable(local.selection) if p.requires_grad}
+        local.adopter = self._companion.adopter or adopter_for(parameters, local.optimizers, self._on_adopt)
         check_adapters(self._model)
         self.cold = True  # reset below if the run has not trained yet
         try:
             self._await_admission(until)
         except LayoutMismatch:
-            if not self._early or self._companion.has_shares:
+            if not local.early or self._companion.has_shares:
                 raise
             # Another member has supplied the model meanwhile, and may have selected other frozen tensors.
             self._background.end("joining again with the run's tensors", EXTRA_S)
             self._make_client()
             self._await_admission(until)
         self._compare_with_first()
-        report(self._selection)
+        report(local.selection)
         self._client.waiting.over()
         if self._client.current is None and self._client.job is not None:  # The run has stopped after its job.
             self._load_final(FINAL_S)
@@ -213,9 +199,9 @@ class Session(Participation):
         )
         self._await_warmth()
         identity = self._client.identity
-        self._watch = Watch(self._selection, self._buffers, trains=identity.role == "worker")
+        self._watch = Watch(local.selection, local.buffers, trains=identity.role == "worker")
         if identity.role == "worker" and not identity.task:  # Only a user's script loads weights.
-            self._loaded = LoadedWeights([p for _, p in trainable(self._selection)], self._optimizers)
+            self._loaded = LoadedWeights([p for _, p in trainable(local.selection)], local.optimizers)
         self._began = self._last = time.monotonic()
 
     def _await_admission(self, until: float) -> None:
@@ -230,9 +216,12 @@ class Session(Participation):
                 what = self._client.waiting.what or "the server's first answer"
                 raise MemberRefused(f"not joined within timeout_s = {self._timeout_s:g} s: {what}")
 
+    def _adopted(self) -> bool:
+        return self._client.joined.is_set() and all(v >= 0 for v in self.versions())
+
     def _compare_with_first(self) -> None:
         """Compare a model that joined before the run had one, so that a differing worker never contributes."""
-        if not self._early or (incarnation := self._client.current) is None:
+        if not self._local.early or (incarnation := self._client.current) is None:
             return
         until = time.monotonic() + DESCRIPTION_S
         while (record := incarnation.record if incarnation.record.layout is not None else self._first_record) is None:
@@ -242,7 +231,7 @@ class Session(Participation):
                 log.warning("the run's model description could not be read, so this model is not compared with it")
                 return
             self.poll(JOIN_POLL_S)
-        compare(self._selection, self._description, record.description, allow=self._allow_differences)
+        self._local.compare(record)
 
     def _await_model(self) -> None:
         there, waiting = [version >= 0 for version in self.versions()], self._client.waiting
@@ -258,15 +247,7 @@ class Session(Participation):
         while self.cold and not self.stopped and not self._incarnation().warm_start.over and time.monotonic() < until:
             self.poll(JOIN_POLL_S)
 
-    def close(
-        self,
-        reason: str = "done",
-        *,
-        drain_s: float | None = None,
-        contribute: bool = True,
-        final_s: float | None = None,
-    ) -> None:
-        drain_s, final_s = closing_limits(drain_s, final_s)
+    def _close(self, reason: str, drain_s: float, final_s: float, *, contribute: bool) -> None:
         known = self._background.error
         identity, stopped = self._client.identity, self._client.stopped is not None
         contribute = contribute and not self._is_final
@@ -292,7 +273,10 @@ class Session(Participation):
             )
         with self._leaving:
             if contribute and self._background.is_there:
-                drain_s -= self._hand_over_the_rest(drain_s - farewell_s(drain_s))
+                within_s, sharded = drain_s - farewell_s(drain_s), self._companion.has_shares
+                drain_s -= send_last_contributions(
+                    self._client, self._background, self._boundary, within_s, sharded=sharded
+                )
             self._background.end(reason, drain_s)
         self.notice.let_go()  # the `batches` generator may still hold the signal handlers
 
@@ -307,24 +291,15 @@ class Session(Participation):
         else:
             log.info("waiting at most %g s for the latest global model (final_s=0 skips this)", within_s)
             try:
-                self._load(within_s, left=incarnation if left else None)
+                self._local.load(self._client.connection, within_s, left=incarnation if left else None)
             except AnabranchError as error:
                 report_local_model(str(error))
             else:
                 log.info("the local model now holds the latest global version")
 
-    def _load(self, within_s: float, *, left: Incarnation | None = None, published: Claim | None = None) -> None:
-        assert self._prepared is not None
-        assert self.layout is not None
-        (record, store), connection = self._prepared, self._client.connection
-        fragments = final_fragments(connection, record, self.layout, within_s, left=left, published=published)
-        for fragment, theta in fragments:
-            store.load(fragment, theta)
-            self._companion.adopted([fragment])
-
     def _load_final(self, within_s: float, published: Claim | None = None) -> None:
         self._is_final = True
-        self._load(within_s, published=published)
+        self._local.load(self._client.connection, within_s, published=published)
 
     def abandon(self, reason: str, drain_s: float) -> bool:
         with self._leaving:
@@ -332,28 +307,6 @@ class Session(Participation):
 
     def hurry(self) -> None:
         self._rests.hurry()
-
-    def _hand_over_the_rest(self, within_s: float) -> float:
-        """Queue the last contributions, one at a time for a sharded model. Returns the seconds spent."""
-        incarnation = self._client.current
-        if incarnation is None or self._client.stopped is not None or not self._client.joined.is_set():
-            return 0.0
-        if incarnation.is_deferred:
-            self._background.wait_for(incarnation.fetch_deferred(within_s / 2), within_s / 2 + EXTRA_S)
-            self._boundary()
-        began = time.monotonic()
-        for last in incarnation.learner.farewell():
-            if not self._companion.has_shares:
-                self._background.call_soon(partial(incarnation.outbox.submit, last))
-                continue
-            self._background.call_soon(
-                partial(incarnation.outbox.submit, replace(last, kept=False, needed_again=False))
-            )
-            self._background.wait_for(incarnation.outbox.flush(), began + within_s - time.monotonic())
-            if time.monotonic() - began >= within_s or not self._background.goes_on:
-                log.warning("leaving without some of the last contributions: they could not be sent in time")
-                break
-        return time.monotonic() - began
 
     def __enter__(self) -> Self:
         return self if self._background.is_there else self.start()
@@ -371,42 +324,14 @@ class Session(Participation):
 
     # --- training -----------------------------------------------------------------------------------------
 
-    def batches(self, source: Shards[T] | Iterable[T], batch: int = 1) -> Iterator[T]:
-        batch = whole("batch", batch)
-        if isinstance(source, Iterable) and not hasattr(source, "fingerprint"):
-            return self._heeding(self._own(source))
-        return self._heeding(self._shared(cast("Shards[T]", source), batch))
-
-    def _heeding(self, batches: Iterator[T]) -> Iterator[T]:
+    def _batches(self, source: Shards[T] | Iterable[T], batch: int) -> Iterator[T]:
         with self.notice.heeded():
-            yield from batches
-
-    def _own(self, source: Iterable[T]) -> Iterator[T]:
-        self._client.vitals.idle = self._client.vitals.waiting_for_data = False  # It may have waited for ranges.
-        for item in source:
-            if self.stopped:
-                return
-            yield item
-
-    def _shared(self, shards: Shards[T], batch: int) -> Iterator[T]:
-        client = self._client
-        if (incarnation := client.current) is None:
-            raise UsageError("batches() of a shared dataset: join the run first (`start`, or `with session:`)")
-        feed = self._feed
-        if feed is None or (feed.items, feed.fingerprint) != (len(shards), shards.fingerprint):
-            wake = partial(self._background.call_soon, client.range_requests.wake)
-            feed = self._feed = DataFeed(
-                len(shards), shards.fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake
-            )
-            self._background.call_soon(partial(client.feed, feed))
-        while not self.stopped:
-            items = feed.next(batch, DATA_POLL_S)
-            self._background.check()
-            if items is not None:
-                client.vitals.idle = client.vitals.waiting_for_data = False
-                yield shards.batch(items.indices, items.epoch)
-            elif not self._await_data(feed.idle):
-                return
+            if isinstance(source, Iterable) and not hasattr(source, "fingerprint"):
+                yield from own_batches(self._controls(), source)
+            else:
+                shards, controls = cast("Shards[T]", source), self._controls()
+                self._feed = feed_for(controls, shards, self._feed)
+                yield from shared_batches(controls, shards, self._feed, batch)
 
     def _await_data(self, idle: bool) -> bool:
         """Run a step boundary without a step. Returns False if shutdown was requested or no data can arrive."""
@@ -424,12 +349,12 @@ class Session(Participation):
         self._last = time.monotonic()
 
     def _on_rank_0(self, work: Callable[[Controls], T]) -> T:
-        client, background = self._client, self._background
-        return work(
-            Controls(
-                client, background, lambda: self.stopped, self._await_data, self._restart_clock, self._load_final,
-                self._store,
-            )
+        return work(self._controls())
+
+    def _controls(self) -> Controls:
+        return Controls(
+            self._client, self._background, lambda: self.stopped, self._await_data, self._restart_clock,
+            self._load_final, self._local.store,
         )  # fmt: skip
 
     def step(self, tokens: SupportsInt, loss: torch.Tensor | float | None = None) -> None:
@@ -461,20 +386,26 @@ class Session(Participation):
         self._evaluate()
 
     def _discard_loaded(self) -> None:
-        assert self._store is not None
+        assert self._local.store is not None
         assert self._loaded is not None
         log.warning(
             "the model's weights were replaced between two steps, which is not a contribution: continuing from the "
             "global model without the unsent work. Load initial weights before joining"
         )
-        with self._store.distrusted():
+        with self._local.store.distrusted():
             self._companion.adopted(self._incarnation().learner.recover())
         self._loaded.adopted()
 
     def _evaluate(self) -> None:
-        if self._measures is None or self._store is None or self.stopped or self._rests.hurried or not self._began:
+        if (
+            self._measures is None
+            or self._local.store is None
+            or self.stopped
+            or self._rests.hurried
+            or not self._began
+        ):
             return
-        if answer_request(self._measures, self._client, self._background, self._store):
+        if answer_request(self._measures, self._client, self._background, self._local.store):
             self._last = time.monotonic()
 
     def _await_device(self, loss: torch.Tensor | float | None) -> torch.Tensor | float | None:
@@ -482,12 +413,12 @@ class Session(Participation):
 
         The wait is training time, so it must come before the clock is read.
         """
-        if self._store is None or not self._store.accelerators:
+        if self._local.store is None or not self._local.store.accelerators:
             return loss
         unread = loss if isinstance(loss, torch.Tensor) and self.wants_loss else None
         learner = self._incarnation().learner
         needed = self._idles or unread is not None or learner.has_versions
-        read = self._store.wait(learner.awaited(), unread) if needed else None
+        read = self._local.store.wait(learner.awaited(), unread) if needed else None
         return read if isinstance(loss, torch.Tensor) else loss
 
     def skip(self) -> None:
@@ -550,7 +481,7 @@ class Session(Participation):
     @property
     def packed(self) -> bool:
         """Whether updates are quantized and applied on the model's device, with a bfloat16 base."""
-        return isinstance(self._store, PackedParameters)
+        return isinstance(self._local.store, PackedParameters)
 
     @property
     def wants_loss(self) -> bool:
@@ -599,36 +530,8 @@ class Session(Participation):
     # --- internals ----------------------------------------------------------------------------------------
 
     def _prepare(self, record: RunRecord) -> tuple[ParameterStore, Layout]:
-        """Select the tensors to synchronize. Runs in the background thread while the training thread waits."""
-        selection, self._early = self._selection, record.layout is None
-        if record.layout is not None:
-            follow(selection, record.layout, record.description)
-        self._buffers = buffers_of(selection, record.spec.merge)
-        layout = layout_of(record.spec, selection, self._buffers)
-        if record.layout is not None and (difference := layout.first_difference(record.layout)) is not None:
-            raise LayoutMismatch(f"this model differs from the run's: {difference}")
-        check_exportable(unwrapped(selection), new_run=record.layout is None)
-        self.layout = layout
-        self._description.clear()
-        self._description |= full_description(selection, self._processor, self._buffers)
-        compare(selection, self._description, record.description, allow=self._allow_differences)
-        if self._buffers:
-            size_mb = sum(4 * buffer.shape.numel() for buffer in self._buffers.values()) / 1e6
-            log.info("%d buffers are synchronized (%.3g MB; merge.buffers)", len(self._buffers), size_mb)
-        if (wished := record.spec.rounds.fragments) > (count := len(layout.fragments)):
-            log.info("the model has only %d tensors, each a fragment, although rounds.fragments = %d", count, wished)
-        own = self._store = store_class(selection, layout, record.spec.workers)(
-            selection,
-            layout,
-            self._buffers,
-            offload_base=self._offload_base,
-            adopter=self._adopter,
-        )
-        self._prepared = record, self._companion.store(own, layout)
-        return self._prepared[1], layout
-
-    def _adopted(self) -> bool:
-        return self._client.joined.is_set() and all(v >= 0 for v in self.versions())
+        store, self.layout = self._local.prepare(record)
+        return store, self.layout
 
     def _incarnation(self) -> Incarnation:
         if (incarnation := self._client.current) is None:
@@ -639,7 +542,9 @@ class Session(Participation):
         """Run the work that requires a step boundary. The next boundary is expected in `step_s`."""
         if (incarnation := self._client.current) is None or self._is_final:
             return []
-        self._exchange_state(incarnation.warm_start)
+        if self._local.exchange_state(incarnation.warm_start, self._background, warming_up=self.warmup_factor < 1.0):
+            self.cold = False
+            self._companion.took_over()
         if self._diary is not None and incarnation is not self._noted:
             self._diary.note("life", incarnation.number)
             incarnation.learner.note, self._noted = self._diary.note, incarnation
@@ -648,47 +553,17 @@ class Session(Participation):
             self._background.call_soon(partial(incarnation.outbox.submit, item))
 
         adopted = incarnation.learner.boundary(self._client.vitals.loss, send, step_s)
-        if self._store is not None:
-            self._store.known_finite.clear()
+        if self._local.store is not None:
+            self._local.store.known_finite.clear()
         self._companion.adopted(adopted)
         if adopted:
             self._background.call_soon(self._client.progressed)
             if self._loaded is not None:
                 self._loaded.adopted()
         if incarnation.learner.non_finite:
-            self._reset_non_finite(incarnation)
+            incarnation.learner.non_finite = False
+            self._local.reset_non_finite()
         return adopted
-
-    def _reset_non_finite(self, incarnation: Incarnation) -> None:
-        from anabranch.workers.model.optimizer_state import reset_non_finite
-
-        incarnation.learner.non_finite = False
-        self._companion.recovered()
-        if count := reset_non_finite(self._optimizers, self._adopter.copies.keys, self._companion.agree):
-            log.warning(
-                "training diverged (NaN or infinity): continuing from the global model, and resetting the "
-                "optimizer state of %d parameters. If this recurs, lower the learning rate or check the data",
-                count,
-            )  # fmt: skip
-
-    def _exchange_state(self, warm: WarmStart) -> None:
-        """Send the optimizer state to a joining worker, or load a peer's."""
-        if warm.discard_parts and self._state is not None:
-            warm.discard_parts = False
-            self._state.drop()
-        if not warm.wanted and warm.arrived is None:
-            return
-        from anabranch.workers.model.optimizer_state import OptimizerState, exchange
-
-        if self._state is None:
-            assert self.layout is not None
-            only = self._optimizers[0] if len(self._optimizers) == 1 else None
-            own = OptimizerState(self._selection, only, names_in(self.layout), self._adopter.copies.keys)
-            self._state = self._companion.state_store(own)
-        cold = self.warmup_factor < 1.0 and self._companion.may_take_over()  # otherwise warm-up is complete
-        if exchange(warm, self._state, self._background.call_soon, wanted=cold):
-            self.cold = False
-            self._companion.took_over()
 
     def _answer(self) -> bool:
         """Run a step boundary while idle. Returns whether training continues."""
@@ -700,13 +575,6 @@ class Session(Participation):
         if loss is not None and self.wants_loss:
             self._loss_at = now
             self._client.vitals.loss = float(loss if isinstance(loss, (int, float)) else loss.detach())
-
-
-def closing_limits(drain_s: float | None, final_s: float | None) -> tuple[float, float]:
-    """The time limits of `Session.close`, validated and with their defaults."""
-    if final_s is None:
-        final_s = FINAL_S if drain_s is None else 0.0
-    return real("drain_s", LEAVE_S if drain_s is None else drain_s, least=0), real("final_s", final_s, least=0)
 
 
 def _figure(name: str, value: torch.Tensor | float) -> float | None:

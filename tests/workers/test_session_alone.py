@@ -15,6 +15,7 @@ import torch
 from anabranch.errors import MemberRefused, UsageError
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.spec import parse_spec
+from anabranch.workers import leaving
 from anabranch.workers import session as session_module
 from anabranch.workers.data.datasets import TokenWindows
 from anabranch.workers.member.heartbeat import Vitals
@@ -31,7 +32,8 @@ class Alone:
     def __init__(self, url, monkeypatch, *, model=None, **options):
         self.now, self.calls, self.takes = 100.0, [], {}
         record = RunRecord(parse_spec({}), None)
-        monkeypatch.setattr(session_module, "time", SimpleNamespace(monotonic=lambda: self.now))
+        for module in (session_module, leaving):
+            monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now))
         session = self.session = Session(url, model or tiny(), name="w", **options)
         call, self.vitals, self.ledger = self.call, Vitals(), Ledger(2)
         for fragment in range(2):

@@ -46,7 +46,7 @@ from anabranch.workers.model.tensors import Buffer, buffers_of, is_sharded, name
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.notice import Notice
 from anabranch.workers.participation import Companion, Participation
-from anabranch.workers.session import Session, closing_limits
+from anabranch.workers.session import Session
 
 log = logging.getLogger("anabranch.worker")
 
@@ -205,20 +205,12 @@ class Island(Participation):
             self._spread(fragment)
         return self
 
-    def close(
-        self,
-        reason: str = "done",
-        *,
-        drain_s: float | None = None,
-        contribute: bool = True,
-        final_s: float | None = None,
-    ) -> None:
+    def _close(self, reason: str, drain_s: float, final_s: float, *, contribute: bool) -> None:
         """Rank 0 leaves the run as `Session.close` does, and all ranks receive the global model that it loads.
 
         Call it on all ranks at the same step boundary. If a rank is missing after half of `drain_s`, every rank keeps
         its local model, and a sharded model leaves without its last contributions. With `contribute` False it waits
         for no other rank, so that an error on one rank can close what it has."""
-        drain_s, final_s = closing_limits(drain_s, final_s)
         sharded, began = self._others.sharded is not None, time.monotonic()
         loads = final_s > 0 and not self._signalled and self.notice.reason is None
         closed, self._closed = self._closed, True
@@ -273,15 +265,12 @@ class Island(Participation):
 
     # --- training -----------------------------------------------------------------------------------------
 
-    def batches(self, source: Shards[T] | Iterable[T], batch: int = 1) -> Iterator[T]:
+    def _batches(self, source: Shards[T] | Iterable[T], batch: int) -> Iterator[T]:
         """Iterate over this rank's batches. The loop ends on all ranks when one runs out of data or gets a signal.
 
         A data error is raised on its rank, and as `IslandBroken` on the others. Batches of `Shards` are split by
         `share_of`.
         """
-        return self._until_the_end(source, whole("batch", batch))
-
-    def _until_the_end(self, source: Shards[T] | Iterable[T], batch: int) -> Iterator[T]:
         with self.notice.heeded():
             if isinstance(source, Iterable) and not hasattr(source, "fingerprint"):
                 yield from self._own(source)

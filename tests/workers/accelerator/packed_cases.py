@@ -64,7 +64,7 @@ LIMITS = {"default": (0.55, 0.55, 2), "offloaded": (0.55, 8, 0), "float32": (4, 
 async def test_transfers_waits_and_memory_in_a_run(standin, run_url, run_name, monkeypatch, path):
     (most_down, most_up, most_held), offload = LIMITS[path], path == "offloaded"
     if path == "float32":
-        monkeypatch.setattr("anabranch.workers.session.store_class", lambda *_: TorchStore)
+        monkeypatch.setattr("anabranch.workers.local_model.store_class", lambda *_: TorchStore)
     monkeypatch.setattr("anabranch.workers.session.LOSS_EVERY_S", 0)
     monkeypatch.setattr("anabranch.workers.model.packed_store.CHUNK", 8192)
     monkeypatch.setattr("anabranch.workers.member.call_forecast.LONG_STEP", 0 if path == "default" else np.inf)

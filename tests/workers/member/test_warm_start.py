@@ -19,11 +19,11 @@ from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs, make_claim
 from anabranch.queue.protocol import messages
+from anabranch.workers.local_model import LocalModel
 from anabranch.workers.member import warm_start
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.warm_start import PART, PARTS, TRIES, Part, WarmStart
 from anabranch.workers.muon import Muon
-from anabranch.workers.session import Session
 from tests.support.harness import bench
 from tests.support.training.sessions import joined, spec_of, tiny
 from tests.support.training.warm_start import adamw, optimize, stepping, warm_up
@@ -367,7 +367,7 @@ async def test_parts_without_a_last_one_do_not_stay_in_memory() -> None:
     await desk.asked(2)
     desk.receive(messages.PeerState(to=OURS, incarnation=0, reason="nobody"))
     await seeking
-    session: Any = SimpleNamespace(_state=SimpleNamespace(drop=lambda: dropped.append("dropped")))
+    local: Any = SimpleNamespace(_state=SimpleNamespace(drop=lambda: dropped.append("dropped")))
     for _ in range(2):
-        Session._exchange_state(session, desk.warm)
+        LocalModel.exchange_state(local, desk.warm, None, warming_up=True)
     assert dropped == ["dropped"]
