@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -22,85 +23,80 @@ log = logging.getLogger("anabranch.synchronizer")
 FETCHES = 8  # payloads fetched at the same time
 
 
+@dataclass(eq=False, repr=False)
 class Jobs:
-    def __init__(
-        self, context: Context, events: asyncio.Queue[Event], global_model: GlobalModel, state: State
-    ) -> None:
-        """`state` is only read, to skip obsolete work."""
-        self._context = context
-        self._events = events
-        self._global_model = global_model
-        self._state = state
-        self._slots = asyncio.Semaphore(FETCHES)
+    context: Context
+    events: asyncio.Queue[Event]
+    global_model: GlobalModel
+    state: State  # only read, to skip obsolete work
+    _slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FETCHES))
 
     def begin(self, work: Instruction) -> None:
         match work:
             case Fetch(offer=offer):
-                self._context.spawn(self._fetch(offer), "fetch")
+                self.context.spawn(self._fetch(offer), "fetch")
             case Merge():
-                self._context.spawn(self._merge(work), "merge")
+                self.context.spawn(self._merge(work), "merge")
             case FetchInit():
-                self._context.spawn(self._initialize_from_worker(work), "fetch version 0")
+                self.context.spawn(self._initialize_from_worker(work), "fetch version 0")
 
     def initialize_from_file(self, path: Path) -> None:
-        self._context.spawn(self._initialize_from_file(path), "read --init")
+        self.context.spawn(self._initialize_from_file(path), "read --init")
 
     async def _fetch(self, offer: Offer) -> None:
         where = offer.message.incarnation, offer.sender, offer.entry
         async with self._slots:
-            member = self._state.members.get(offer.message.incarnation)
+            member = self.state.members.get(offer.message.incarnation)
             if member is None or offer.entry not in member.fetching:  # replaced while it waited for its turn
                 return
             try:
-                fetched = await self._context.persist(
-                    lambda: self._global_model.fetch(offer), "fetch a contribution", bounded=False
+                fetched = await self.context.persist(
+                    lambda: self.global_model.fetch(offer), "fetch a contribution", bounded=False
                 )
             except BlobMissing as error:
-                self._events.put_nowait(FetchFailed(*where, str(error), gone=True))
+                self.events.put_nowait(FetchFailed(*where, str(error), gone=True))
             except PayloadError as error:
-                self._events.put_nowait(FetchFailed(*where, str(error)))
+                self.events.put_nowait(FetchFailed(*where, str(error)))
             else:
-                self._events.put_nowait(fetched)
+                self.events.put_nowait(fetched)
 
     async def _merge(self, order: Merge) -> None:
-        merge = partial(self._global_model.merge, order)
+        merge = partial(self.global_model.merge, order)
         try:
-            claim, reason = await self._context.persist(merge, "merge", bounded=False)
+            claim, reason = await self.context.persist(merge, "merge", bounded=False)
         except PartsUnread as error:
-            self._events.put_nowait(MergeFinished(order.round, None, str(error), error.parts))
+            self.events.put_nowait(MergeFinished(order.round, None, str(error), error.parts))
             return
-        if (version := self._global_model.prepared.get(order.round)) is not None:
-            await persist_in_other_slots(self._context, self._global_model, version)
-        if order.round not in self._state.rounds:  # a new timeline began meanwhile
-            self._global_model.prepared.pop(order.round, None)
-        self._events.put_nowait(MergeFinished(order.round, claim, reason))
+        if (version := self.global_model.prepared.get(order.round)) is not None:
+            await persist_in_other_slots(self.context, self.global_model, version)
+        if order.round not in self.state.rounds:  # a new timeline began meanwhile
+            self.global_model.prepared.pop(order.round, None)
+        self.events.put_nowait(MergeFinished(order.round, claim, reason))
 
     async def _initialize_from_worker(self, order: FetchInit) -> None:
         try:
-            initial = await self._context.persist(
-                lambda: self._global_model.take_init(order.message), "fetch version 0", bounded=False
+            initial = await self.context.persist(
+                lambda: self.global_model.take_init(order.message), "fetch version 0", bounded=False
             )
         except (LeadershipLost, ServerError):
             raise
         except Exception as error:  # A member's input must never end the run.
             log.debug("version 0 refused", exc_info=True)
             reason = str(error) or type(error).__name__
-            self._events.put_nowait(
-                InitFailed(order.incarnation, reason, order.entry, isinstance(error, BlobMissing))
-            )
+            self.events.put_nowait(InitFailed(order.incarnation, reason, order.entry, isinstance(error, BlobMissing)))
             return
         self._prepare_initial(initial, order.incarnation, order.entry)
 
     async def _initialize_from_file(self, path: Path) -> None:
-        initial = await self._context.persist(
-            lambda: self._global_model.take_file(path), "upload version 0", bounded=False
+        initial = await self.context.persist(
+            lambda: self.global_model.take_file(path), "upload version 0", bounded=False
         )
         self._prepare_initial(initial, 0, None)
 
     def _prepare_initial(self, initial: ModelVersions, incarnation: int, entry: bytes | None) -> None:
-        self._global_model.uncommitted = initial
+        self.global_model.uncommitted = initial
         layout, versions, _ = initial
-        self._events.put_nowait(
+        self.events.put_nowait(
             InitReady(
                 incarnation,
                 layout.hash,

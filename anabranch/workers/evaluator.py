@@ -109,25 +109,14 @@ def evaluator(
     """
     models = partial(new_models, every_s=real("every_s", every_s, least=0))
     options: dict[str, Any] = {"name": name, "label": label, "role": "evaluator", "timeout_s": timeout_s}
+    session: Session | Island
     if any(is_sharded(parameter) for _, parameter in trainable(model)) and dist.get_world_size() > 1:
-        island = Island(url, model, **options)
-        with island, island.notice.heeded():
-            _measure(island, island.follow(models), model, loss)
+        session = Island(url, model, **options)
     else:
-        session = Session(
-            url, model, measures=Measures(torch.no_grad()(lambda: float(loss(model.eval())))), **options
-        )
-        with session, session.notice.heeded():
-            _measure(session, models(session), model, loss)
-
-
-def _measure(
-    session: Session | Island,
-    models: Iterator[int],
-    model: torch.nn.Module,
-    loss: Callable[[torch.nn.Module], torch.Tensor | float],
-) -> None:
-    for tokens in models:
-        model.eval()
-        with torch.no_grad():
-            session.report_heldout(cast("float", loss(model)), tokens)
+        measures = Measures(torch.no_grad()(lambda: float(loss(model.eval()))))
+        session = Session(url, model, measures=measures, **options)
+    with session, session.notice.heeded():
+        for tokens in session.follow(models) if isinstance(session, Island) else models(session):
+            model.eval()
+            with torch.no_grad():
+                session.report_heldout(cast("float", loss(model)), tokens)
