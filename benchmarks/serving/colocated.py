@@ -28,7 +28,7 @@ from benchmarks.common.live import PATIENCE_S, Live, end, run_with, start, until
 SERVED, OTHERS = 0, 1  # cores
 DUTY = 0.1  # of the worker, which also yields: beside one that always trains, synchronizing would hardly be noticed
 EVERY_S = 20.0  # a synchronization
-MEETS_S = 3.0  # about as long as a synchronization takes
+LASTS_S = 5.0  # A synchronization takes less time than this.
 SETTLE_S = 3.0  # after a change of policy
 NEVER_S = 1e9
 LAST_S = 60.0  # for answers after the last request

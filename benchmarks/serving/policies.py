@@ -1,7 +1,7 @@
 """Compares serving policies at equal synchronization rates: `make serving-bench`.
 
 Tier 1 simulates an hour of each Azure trace, and tier 2 uses real processes. Policies are compared on the same
-blocks. Recorded rows are kept, so the benchmark can be resumed.
+blocks. Rows from today's merge and scheduling code are kept, so the benchmark can be resumed.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import json
 import random
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
 from statistics import fmean
@@ -30,8 +30,9 @@ from anabranch.simulate.inference_server import Request, Server, Speed
 from anabranch.spec import ServingSpec, parse_spec
 from benchmarks.common import machine
 from benchmarks.common.plots import drawing, svg
+from benchmarks.common.provenance import code_digest
 from benchmarks.common.tables import interval, rewrite, spread
-from benchmarks.serving.colocated import EVERY_S, MEETS_S, NEVER_S, SETTLE_S, WIDTH, Beside, Seen
+from benchmarks.serving.colocated import EVERY_S, LASTS_S, SETTLE_S, WIDTH, Beside, Seen
 
 TRACES = Path(__file__).parent / "traces"
 DOCS = Path(__file__).parents[2] / "docs"
@@ -39,8 +40,7 @@ RESULTS = DOCS / "results" / "serving.json"
 NOTES = Path(__file__).with_name("README.md")
 SAID = ("tier", "trace", "policy", "seed", "block", "violations_pct", "sync_violations_pct", "syncs_per_min")
 POLICIES = ("no training", "no sync", "always", "fixed", "gate", "random", "workload-aware", "schedule")
-QUICK = ("no training", "no sync", "workload-aware")
-MAIN = ("no sync", "random", "workload-aware")  # what later blocks of tier 2 compare
+MAIN = ("no sync", "random", "workload-aware")  # what tier 2 compares
 
 SPEEDS = {"code": Speed(0.010, 0.0015, chunk=1024), "conv": Speed(0.015, 0.0003)}
 LATE = 95  # per cent of the requests are in time where nobody trains
@@ -51,9 +51,9 @@ LINE = 125e6  # bytes/s
 
 KIND = {1: "simulated", 2: "real processes"}
 FELT_S = 1.0  # after a synchronization there may still be more waiting than without
-BLOCK_2_S = 60.0
-BLOCKS_2 = 12  # over a trace's hour; later ones are the minutes after these
-APART_S = 250.0  # between their beginnings
+BLOCK_2_S = 40.0
+BLOCKS_2 = 9  # over a trace's hour; later ones follow these directly
+APART_S = 280.0  # between their beginnings
 ALONE = 3  # blocks without training, at every start: machines differ, and one burst decides a block's percentiles
 FIRST_2_S = 300.0  # where the first block begins: the trace has begun by then
 
@@ -210,55 +210,58 @@ def tier_1(trace: str, seeds: Sequence[int], policies: Sequence[str], done: Call
 
 
 def tier_2(
-    trace: str, plan: Mapping[int, Sequence[str]], block_s: float, alone: int = ALONE, width: int = WIDTH
-) -> Iterator[Row]:
-    """`plan`: which policies each block of the trace is to meet, in an order of its own. "no sync" comes with any of
-    them: what is late there as well is not late because of synchronizing. `alone`: how many blocks are played without
-    training first; they say what is late. `width`: of the worker's model."""
+    trace: str, blocks: Sequence[int], block_s: float, alone: int = ALONE, width: int = WIDTH
+) -> Iterator[list[Row]]:
+    """Yield the rows of each block. `alone` blocks are played without training first, and set the latency objective.
+    `width` is that of the worker's model."""
     hour = load(trace)
 
     def requests_of(block: int) -> list[Request]:
         later, place = divmod(block, BLOCKS_2)
         begins = FIRST_2_S + place * APART_S + later * block_s
+        begins = next(r.at for r in hour if r.at >= begins)  # The bursty trace has minutes without a request.
         return [r._replace(at=r.at - begins) for r in hour if begins <= r.at < begins + block_s]
 
-    if not any(plan.values()):
+    if not blocks:
         return
     beside = Beside(trace, width)
     with beside.served():
         calm = {block: beside.play(requests_of(block), block_s) for block in range(alone)}
-        objective_s = float(np.median([np.percentile(seen.first_s, LATE) for seen in calm.values()]))
-        for block, seen in calm.items():
-            if "no training" in plan.get(block, ()):
-                yield _row_of(trace, "no training", block, seen, seen, objective_s, requests_of(block))
-        beside.objective_s = objective_s
+        objective_s = beside.objective_s = float(np.median([np.percentile(s.first_s, LATE) for s in calm.values()]))
         with beside.trained():
-            for block, policies in plan.items():
-                wanted = [policy for policy in policies if policy not in ("no training", "no sync")]
-                order = random.Random(block).sample(["no sync", *wanted], len(wanted) + 1) if wanted else []
-                played = {policy: _try(beside, policy, requests_of(block), block_s) for policy in order}
-                for policy, found in played.items():
-                    if policy in policies:
-                        yield _row_of(trace, policy, block, found, played["no sync"], objective_s, requests_of(block))
+            for block in blocks:
+                played = _play_all(beside, requests_of(block), block_s, random.Random(block))
+                played |= {"no training": calm[block]} if block in calm else {}
+                yield [
+                    _row_of(trace, policy, block, seen, played["no sync"], objective_s, requests_of(block))
+                    for policy, seen in played.items()
+                ]
 
 
-def _try(beside: Beside, policy: str, requests: Sequence[Request], block_s: float) -> Seen:
-    if policy == "schedule":
-        starts = best_times(lambda start: _met(requests, start), int(block_s / EVERY_S), block_s, apart_s=EVERY_S / 4)
-        from_s = beside.watched_s + SETTLE_S
-        beside.set(every_s=EVERY_S, schedule=[from_s + start for start in starts], schedule_period_s=NEVER_S)
-    if policy == "no sync":
+def _play_all(beside: Beside, requests: Sequence[Request], block_s: float, rng: random.Random) -> dict[str, Seen]:
+    """Play one block with each policy. In so short a block, the credits of two policies buy unequal numbers of
+    synchronizations. So `random` follows `workload-aware`, and schedules as many as that made, at random times."""
+    order, played = ["workload-aware", "random"], dict[str, Seen]()
+    order.insert(rng.randrange(3), "no sync")
+    for policy in order:
         beside.rest()
-    else:
-        beside.set(every_s=EVERY_S, policy=policy)
-    time.sleep(SETTLE_S)
-    sys.stderr.write(f"playing policy={policy} requests={len(requests)} seconds={block_s:g}\n")
-    return beside.play(requests, block_s)
+        if policy == "workload-aware":
+            beside.set(every_s=EVERY_S, policy=policy)
+        elif policy == "random" and (count := round(played["workload-aware"].synchronizations)):
+            from_s = beside.watched_s + SETTLE_S
+            times = [from_s + at for at in random_times(count, block_s, rng)]
+            beside.set(schedule=times, every_s=EVERY_S)
+        time.sleep(SETTLE_S)
+        sys.stderr.write(f"playing policy={policy} requests={len(requests)} seconds={block_s:g}\n")
+        played[policy] = beside.play(requests, block_s)
+    return played
 
 
-def _met(requests: Sequence[Request], start: float) -> float:
-    """Tokens of requests that a synchronization would meet."""
-    return float(sum(r.prompt + r.output for r in requests if start - 1 <= r.at < start + MEETS_S))
+def random_times(count: int, block_s: float, rng: random.Random) -> list[float]:
+    """Return uniformly random starts of synchronizations that overlap neither each other nor the block's end."""
+    lasts_s = min(LASTS_S, block_s / count)
+    starts = sorted(rng.uniform(0, block_s - count * lasts_s) for _ in range(count))
+    return [start + number * lasts_s for number, start in enumerate(starts)]
 
 
 def _row_of(
@@ -348,7 +351,8 @@ def summary(rows: Sequence[Row]) -> str:
         rates = " / ".join(f"{fmean(by_block(paired, policy, 'syncs_per_min').values()):.2f}" for policy in MAIN[1:])
         lines.append(f"| {KIND[tier]} | `{trace}` | {len(blocks)} | {late} | {rates} | {found.p:.3f} |")
     note = "p is from a paired sign-flip test of the late requests per synchronization under the two policies."
-    return "\n".join([*lines, "", note])
+    commits = ", ".join(sorted({each["commit"] for each in rows}))
+    return "\n".join([*lines, "", f"{note} Measured at {commits}."])
 
 
 def table(rows: Sequence[Row]) -> str:
@@ -432,38 +436,39 @@ def write(rows: Sequence[Row], results: Path) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=int, default=16, help="of tier 1")
-    parser.add_argument("--blocks", type=int, default=BLOCKS_2, help="of tier 2 and each trace, of a minute")
+    parser.add_argument("--seeds", type=int, default=8, help="of tier 1")
+    parser.add_argument("--blocks", type=int, default=BLOCKS_2, help="of tier 2 and each trace")
     parser.add_argument("--short", action="store_true", help="20 minutes: a few more blocks of one trace")
     parser.add_argument("--quick", action="store_true", help="a minute, to see that it works")
     parser.add_argument("--out", type=Path, default=RESULTS)
-    given = parser.parse_args(arguments)
-    rows: list[Row] = json.loads(given.out.read_text()) if given.out.exists() else []
+    options = parser.parse_args(arguments)
+    stored: list[Row] = json.loads(options.out.read_text()) if options.out.exists() else []
+    rows = [each for each in stored if each.get("code") == code_digest()]
+    labels = {"processor": machine.processor(), "cores": machine.cores(), "commit": machine.commit()}
 
     def done(**wanted: object) -> bool:
         return any(all(each[key] == value for key, value in wanted.items()) for each in rows)
 
-    def take(found: Iterator[Row]) -> None:
-        for each in found:
-            rows.append(each | {"processor": machine.processor(), "cores": machine.cores()})
+    def take(batch: Iterable[Row]) -> None:
+        for each in batch:
+            rows.append(each | labels | {"code": code_digest()})
             sys.stderr.write(" ".join(f"{key}={each[key]}" for key in SAID) + "\n")
-            write(rows, given.out)
+        write(rows, options.out)
 
-    def missing(trace: str, blocks: int, first: Sequence[str], later: Sequence[str]) -> dict[int, list[str]]:
-        wanted = {block: later if block else first for block in range(blocks)}
-        wanted |= {block: ("no training", *wanted[block]) for block in range(1, min(ALONE, blocks))}
-        return {b: [p for p in ps if not done(tier=2, trace=trace, policy=p, block=b)] for b, ps in wanted.items()}
+    def play_missing(trace: str, blocks: int, block_s: float, **sizes: int) -> None:
+        missing = [block for block in range(blocks) if not done(tier=2, trace=trace, block=block)]
+        for batch in tier_2(trace, missing, block_s, **sizes):
+            take(batch)
 
-    if given.quick:
-        take(tier_1("code", [0], ("no sync", "random", "workload-aware"), done))
-        take(tier_2("code", missing("code", 1, QUICK, ()), 8.0, alone=1, width=128))  # many steps in so short a time
+    if options.quick:
+        take(tier_1("code", [0], MAIN, done))
+        play_missing("code", 1, 8.0, alone=1, width=128)  # many steps in so short a time
         return
     for trace in SPEEDS:
-        take(tier_1(trace, range(given.seeds), POLICIES, done))
-    for trace in ("code",) if given.short else SPEEDS:
-        known = {r["block"] for r in rows if (r["tier"], r["trace"], r["policy"]) == (2, trace, "random")}
-        blocks = len(known) + 4 if given.short else given.blocks
-        take(tier_2(trace, missing(trace, blocks, POLICIES, MAIN), BLOCK_2_S))
+        take(tier_1(trace, range(options.seeds), POLICIES, done))
+    for trace in ("code",) if options.short else SPEEDS:
+        known = {r["block"] for r in rows if (r["tier"], r["trace"]) == (2, trace)}
+        play_missing(trace, len(known) + 8 if options.short else options.blocks, BLOCK_2_S)
     foreseen = [forecast(trace) for trace in SPEEDS]
     (DOCS / "results" / "forecasts.json").write_text(json.dumps(foreseen, indent=1) + "\n")
     rewrite(NOTES, forecasts(foreseen), "forecasts")

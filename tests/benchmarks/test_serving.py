@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import random
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -28,6 +30,7 @@ def test_both_tiers_give_their_rows(tmp_path: Path) -> None:
         (1, "workload-aware"): True,  # the first does not train, either
         (2, "no training"): False,
         (2, "no sync"): True,
+        (2, "random"): True,
         (2, "workload-aware"): True,
     }
     for row in rows:
@@ -43,6 +46,15 @@ def test_the_results_in_the_repository_are_those_of_the_document() -> None:
     rows = json.loads(serving.RESULTS.read_text())
     assert serving.summary(rows) in (serving.DOCS / "serving.md").read_text()
     assert serving.table(rows) in serving.NOTES.read_text()
+
+
+@pytest.mark.parametrize("count", [1, 3, 8])
+def test_random_synchronizations_have_the_wanted_number_and_do_not_overlap(count: int) -> None:
+    draws = [serving.random_times(count, 40.0, random.Random(seed)) for seed in range(200)]
+    for times in draws:
+        assert len(times) == count
+        assert all(later - earlier > 4.999 for earlier, later in pairwise([-5.0, *times, 40.0]))
+    assert sum(map(sum, draws)) / (200 * count) == pytest.approx(17.5, abs=2)
 
 
 def test_resampling_and_sign_flips() -> None:
