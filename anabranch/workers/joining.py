@@ -11,6 +11,7 @@ import torch.distributed as dist
 from anabranch.queue.client.url import RunUrl
 from anabranch.serving.readings import Hook, Source
 from anabranch.workers.distributed.island import Island
+from anabranch.workers.launch.options import with_launch_options
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
 from anabranch.workers.model.selection import AlsoSync
 from anabranch.workers.participation import Participation
@@ -87,12 +88,8 @@ def join(
         url,
         model,
         optimizer,
-        name=name,
-        label=label,
+        **with_launch_options(name=name, label=label, duty=duty, offload_base=offload_base, warm_start=warm_start),
         device=device,
-        duty=duty,
-        offload_base=offload_base,
-        warm_start=warm_start,
         timeout_s=timeout_s,
         on_adopt=on_adopt,
         also_sync=also_sync,

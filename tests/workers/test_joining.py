@@ -13,6 +13,7 @@ from anabranch.errors import UsageError
 from anabranch.serving.readings import Source
 from anabranch.workers import evaluator as evaluator_module
 from anabranch.workers import joining
+from anabranch.workers.launch.options import VARIABLE, LaunchOptions
 from anabranch.workers.member.registration import Identity
 from anabranch.workers.participation import Companion
 from anabranch.workers.session import Session
@@ -58,6 +59,13 @@ def test_a_session_is_made_as_join_was_told(made):
     for serving, source in ((address, Source(address)), (yields, yields), (None, None)):
         assert isinstance(anabranch.join("url", MODEL, "optimizer", serving=serving, **options), Recorded)
         assert made.pop() == (("url", MODEL, "optimizer"), {**options, "device": "cpu", "serving": source})
+
+
+def test_only_the_options_that_were_passed_to_launch_override_the_script(made, monkeypatch):
+    typed = {"label": "A100", "duty": 0.5, "offload_base": True}
+    monkeypatch.setenv(VARIABLE, LaunchOptions("started", **typed).environment("url")[VARIABLE])
+    anabranch.join("url", MODEL, name="w", duty=0.25, warm_start=True)
+    assert made.pop()[1].items() >= {**typed, "name": "w", "warm_start": True}.items()
 
 
 @pytest.mark.parametrize(("begun", "ranks", "device"), [(True, 4, "4 × cpu"), (True, 1, "cpu"), (False, 4, "cpu")])

@@ -64,11 +64,6 @@ class Membership:
         self._unshown: set[str] = set()
         self._heeding = ExitStack()  # holds the signal handlers during training
 
-    def _launch(self, options: Mapping[str, Any], *, own_data: bool) -> None:
-        """Share the job of the run that `anabranch launch` names, with the options that were given to it."""
-        self.share_job, self.own_data = True, self.own_data or own_data
-        self.url, self._options = None, {**self._options, **options}
-
     @property
     def _reseed(self) -> bool:
         """Whether to reseed the loader. The workers of a shared job need one order."""

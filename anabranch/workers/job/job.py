@@ -19,7 +19,7 @@ from anabranch.workers.job.notes import is_rank_0, rank_and_size, show
 from anabranch.workers.job.order import BatchOrder, is_stream, plain_loader
 from anabranch.workers.job.sources import DatasetSource, Plan, Source, StreamSource
 from anabranch.workers.job.splitting import Splitting, choose, rate_factor
-from anabranch.workers.launch.options import note_start
+from anabranch.workers.launch.options import note_start, with_launch_options
 from anabranch.workers.member.outgoing import finite
 from anabranch.workers.participation import Participation
 
@@ -75,6 +75,7 @@ class Job:
         start: int = 0,
     ) -> None:
         note_start()
+        own_data = with_launch_options(own_data=own_data)["own_data"]
         self._session, self._scheduler = session, scheduler
         self._accumulation = whole("accumulation", accumulation)
         self.epoch_steps = _epoch_steps(loader, self._accumulation)

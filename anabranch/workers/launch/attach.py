@@ -6,14 +6,13 @@ This module is imported while the trainer's library still is, so it imports the 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import asdict
 from importlib import import_module
 from types import ModuleType
 from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.workers.integrations.patching import wrap_class
-from anabranch.workers.launch.options import LaunchOptions, launched, note_start
+from anabranch.workers.launch.options import launched, note_start
 
 _trained: list[bool] = []  # not empty once a trainer of this process has finished
 
@@ -50,14 +49,10 @@ def _add_callback(callbacks: list[Any], integration: str) -> Any:
 
     if _trained:
         raise UsageError("the program trains a second time, but a run has one job: launch each stage in its own run")
-    options = launched()
-    assert options is not None
     note_start()
-    defaults = asdict(LaunchOptions(options.started, own_data=options.own_data))
-    explicit = {key: value for key, value in asdict(options).items() if value != defaults[key]}
     callback = next((one for one in callbacks if isinstance(one, Membership)), None)
     if callback is None:
         callback = import_module(f"anabranch.workers.integrations.{integration}").AnabranchCallback(None)
         callbacks.insert(0, callback)
-    callback._launch(explicit, own_data=options.own_data)
+    callback.url, callback.share_job = None, True
     return callback

@@ -6,6 +6,7 @@ import json
 import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Any
 
 from anabranch.queue.client.url import URL_VARIABLE
 
@@ -32,6 +33,13 @@ class LaunchOptions:
 def launched() -> LaunchOptions | None:
     text = os.environ.get(VARIABLE)
     return LaunchOptions(**json.loads(text)) if text else None
+
+
+def with_launch_options(**arguments: Any) -> dict[str, Any]:
+    """Return the arguments, each replaced by the option of its name if that was passed to `anabranch launch`."""
+    defaults = asdict(LaunchOptions(""))
+    passed = {key: value for key, value in asdict(launched() or LaunchOptions("")).items() if value != defaults[key]}
+    return {key: passed.get(key, value) for key, value in arguments.items()}
 
 
 def note_start() -> None:
