@@ -98,7 +98,7 @@ chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, compared with barrie
 simulate: $(STAMP)  ## goodput, bandwidth and uneven fleets compared with the paper; writes benchmarks/resilience/README.md
 	$(BIN)/python -m benchmarks.resilience.goodput
 
-serving-bench: $(STAMP)  ## compare serving policies (hours, resumable; SHORT=1: 20 minutes)
+serving-bench: $(STAMP)  ## compare serving policies (an hour, resumable; SHORT=1: 20 minutes)
 	$(BIN)/python -m benchmarks.serving.policies $(if $(SHORT),--short)
 
 bench-peers: $(STAMP)  ## whole rounds compared with torchft's and hivemind's, each installed into .peers/ first; writes docs/speed.md
