@@ -30,7 +30,9 @@ class Comparison:
     by_accuracy: bool = False  # the difference is in points of accuracy, not in percent of loss
 
     def trials(self) -> list[Trial]:
-        return [replace(row.trial, seed=seed) for row in self.rows.values() for seed in row.seeds or self.seeds]
+        rows = self.rows.values()
+        seeded = (replace(row.trial, seed=seed) for row in rows for seed in row.seeds or self.seeds)
+        return sorted(seeded, key=lambda trial: trial.seed)
 
     def table(self, records: Records) -> str:
         found = {label: _seeded(row.trial, row.seeds or self.seeds, records) for label, row in self.rows.items()}
