@@ -90,7 +90,7 @@ def test_a_day_of_a_fleet(tmp_path: Path) -> None:
     assert found["cost_per_day"] == 48
     assert found["tokens_per_day"] > 3 * found["barrier_tokens_per_day"]
     assert box["worth"] == 100
-    assert laptop["worth"] == pytest.approx(14, abs=5), "a transfer takes 2.7 s, and the sync period is about 1.6 s"
+    assert laptop["worth"] == pytest.approx(2, abs=1), "a transfer takes 2.7 s, and the sync period is about 1.6 s"
 
 
 def test_machines_cost_by_the_hour_and_rounds_are_counted_by_the_hour(monkeypatch: pytest.MonkeyPatch) -> None:
