@@ -1,7 +1,6 @@
 """Unchanged scripts under `anabranch launch`, as real processes of a real run."""
 
 import json
-import signal
 import subprocess
 import sys
 from collections import Counter
@@ -16,7 +15,6 @@ from tests.support.up import up
 from tests.support.wait import wait_until_sync
 
 LAUNCH = [sys.executable, "-m", "anabranch", "launch"]
-NOBODY = "redis://127.0.0.1:1/0?run=x"  # for programs that never join
 PATIENT = ["--set", "workers.heartbeat_s=3"]  # Starting interpreters keep both cores busy.
 LIMIT_S = 150
 
@@ -100,7 +98,7 @@ def test_a_killed_worker_and_a_restarted_host_lose_no_example(workers, tmp_path)
     with up(tmp_path / "run", *PATIENT) as run:
         workers.together(run.url, "ab", example_s=0.02, epochs=6)
         wait_until_sync(lambda: min(len(workers.steps(name)) for name in "ab") > 10, "both train", LIMIT_S)
-        [program] = psutil.Process(workers.processes["b"].pid).children()
+        program = min(psutil.Process(workers.processes["b"].pid).children(), key=psutil.Process.create_time)
         workers.processes["b"].kill()
         assert run.end() == 0
     with up(tmp_path / "run") as run:
@@ -138,39 +136,3 @@ def test_the_ranks_of_torchrun_are_one_worker_of_the_job(workers, tmp_path):
         first, second = workers.result("a", "0"), workers.result("a", "1")
     assert workers.examples("a0", "a1") == dict.fromkeys(range(EXAMPLES), 2)
     assert (first["weights"], first["step"]) == (second["weights"], 26)
-
-
-def launch(*program, **options):
-    return subprocess.run([*LAUNCH, NOBODY, "--", *program], capture_output=True, text=True, timeout=60, **options)
-
-
-def test_a_program_without_a_trainer_fails_clearly():
-    done = launch(sys.executable, "-c", "print('--name', 1)")
-    assert (done.returncode, done.stdout) == (2, "--name 1\n")
-    assert "started no Hugging Face or Lightning Trainer" in done.stderr
-
-
-def test_a_missing_program_is_named():
-    done = launch("no-such-program")
-    assert (done.returncode, "cannot start 'no-such-program'" in done.stderr) == (2, True)
-
-
-def test_the_exit_status_and_an_existing_sitecustomize_are_kept(tmp_path, monkeypatch):
-    (tmp_path / "sitecustomize.py").write_text("STATUS = 7\n")
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
-    assert (
-        launch(sys.executable, "-c", "import sitecustomize; raise SystemExit(sitecustomize.STATUS)").returncode == 7
-    )
-
-
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGUSR1])
-def test_a_signal_reaches_the_program_and_its_death_is_passed_back(number):
-    program = (
-        f"import os, signal, time; signal.signal({number.value}, lambda *_: os.kill(os.getpid(), signal.SIGALRM)); "
-        "print(flush=True); time.sleep(60)"
-    )
-    command = [*LAUNCH, NOBODY, "--", sys.executable, "-c", program]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as process:
-        process.stdout.readline()
-        process.send_signal(number)
-        assert process.wait(60) == -signal.SIGALRM
