@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ STARTUP = Path(__file__).parent / "startup"
 
 @dataclass(frozen=True)
 class LaunchOptions:
-    started: str  # the file that a trainer creates when it starts
+    started: str  # the file to which each trainer adds a line when it starts
     name: str | None = None
     label: str = ""
     duty: float = 1.0
@@ -43,6 +44,17 @@ def with_launch_options(**arguments: Any) -> dict[str, Any]:
 
 
 def note_start() -> None:
-    """Tell `anabranch launch`, if it started this program, that the program trains in the run."""
+    """Tell `anabranch launch`, if it started this program, that this process trains and takes the signals."""
     if (options := launched()) is not None and (started := Path(options.started)).parent.is_dir():
-        started.touch()
+        ignored = [int(number) for number in signal.Signals if signal.getsignal(number) == signal.SIG_IGN]
+        with started.open("a") as file:
+            file.write(" ".join(map(str, [os.getpid(), *ignored])) + "\n")
+
+
+def started_trainers(started: Path) -> dict[int, list[int]]:
+    """Return the pids of the processes that have called `note_start`, each with the signals that it ignores."""
+    try:
+        lines = started.read_text().split("\n")[:-1]
+    except FileNotFoundError:
+        return {}
+    return {pid: ignored for pid, *ignored in (map(int, line.split()) for line in lines)}

@@ -1,0 +1,107 @@
+"""Finds the processes of a launched program, including those whose parents have ended.
+
+As a script, this is the guard that kills them once `anabranch launch` is gone. It needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+PROC = Path("/proc")
+_SHELLS = frozenset({"sh", "ash", "bash", "dash", "ksh", "zsh", "csh", "tcsh", "fish", "busybox"})
+
+
+@dataclass(frozen=True)
+class Process:
+    pid: int
+    parent: int
+    group: int
+    name: str
+    marked: bool  # Its environment shows that it belongs to the program.
+    caught: int = 0  # bit n - 1: it has a handler for signal n; known on Linux only
+
+    @property
+    def is_shell(self) -> bool:
+        return self.name in _SHELLS
+
+    def catches(self, number: int) -> bool:
+        return bool(self.caught >> (number - 1) & 1)
+
+
+class Family(dict[int, Process]):
+    """A snapshot of live processes, by pid."""
+
+    def ancestors(self, process: Process) -> Iterator[Process]:
+        while process.parent in self:
+            yield (process := self[process.parent])
+
+    def is_orphan(self, process: Process) -> bool:
+        return process.parent not in self
+
+
+def find(mark: str, parent: int | None = None) -> Family:
+    """Return the processes with `mark` in their environment, the children of `parent`, and all their descendants."""
+    everyone = list(_from_proc(mark) if (PROC / "self/stat").exists() else _from_ps(mark))
+    family, new = Family(), [one for one in everyone if one.marked or one.parent == parent]
+    while new:
+        family.update((one.pid, one) for one in new)
+        new = [one for one in everyone if one.parent in family and one.pid not in family]
+    family.pop(os.getpid(), None)
+    return family
+
+
+def send(pids: Iterable[int], number: int) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)
+
+
+def _from_proc(mark: str) -> Iterator[Process]:
+    for folder in PROC.glob("[0-9]*"):
+        try:
+            head, _, tail = (folder / "stat").read_text(errors="replace").rpartition(")")
+        except OSError:
+            continue
+        if not (fields := tail.split()) or fields[0] in "ZX":
+            continue
+        name, marked = head.partition("(")[2], False
+        with suppress(OSError):  # Other users' processes are private.
+            name = (folder / "exe").readlink().name  # `stat` has the script's name instead of the shell's.
+            marked = os.fsencode(mark) in (folder / "environ").read_bytes()
+        yield Process(int(folder.name), int(fields[1]), int(fields[2]), name, marked, int(fields[31]))
+
+
+def _from_ps(mark: str) -> Iterator[Process]:
+    command = ["ps", "axeww", "-o", "pid=", "-o", "ppid=", "-o", "pgid=", "-o", "stat=", "-o", "command="]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, errors="replace") as ps:
+        lines = ps.communicate()[0].splitlines()
+    for words in map(str.split, lines):
+        if len(words) > 4 and "".join(words[:3]).isdecimal() and int(words[0]) != ps.pid and words[3][0] != "Z":
+            pid, parent, group = map(int, words[:3])
+            yield Process(pid, parent, group, Path(words[4]).name, any(mark in word for word in words[4:]))
+
+
+def _guard() -> None:
+    """Read the launcher's folder from a pipe, whose end means that the launcher has exited."""
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
+    if not (name := os.fsdecode(sys.stdin.buffer.read())):
+        return
+    folder, killed = Path(name), set[int]()
+    while new := find(folder.name).keys() - killed:
+        send(new, signal.SIGSTOP)  # Otherwise a shell may start its next command when the current one dies.
+        send(new, signal.SIGKILL)
+        killed |= new
+    shutil.rmtree(folder, ignore_errors=True)
+
+
+if __name__ == "__main__":
+    _guard()
