@@ -14,17 +14,19 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
+from numbers import Number
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 log = logging.getLogger("anabranch.worker")
 
 SEEDS = 2**31  # numpy takes 32 bits, and callers add an epoch or a rank
 _TRIALS = 3  # seeds whose orders are compared; two may agree by chance on a tiny dataset
 _BATCHES = 32  # compared per seed
+_DEPTH = 3  # of nested containers that are searched for samplers
 
 
 def derive_seed(*parts: object) -> int:
@@ -87,7 +89,7 @@ def reseed_loader(loader: object, data_seed: int) -> bool:
 def _depends_on_seed(sampler: Any, dataset: object) -> bool:
     """Reseed copies of a sampler with several seeds, and compare the first batches that they yield."""
     owned = [value for part in _samplers(sampler) for value in getattr(part, "__dict__", {}).values()]
-    data = [dataset, *(value for value in owned if isinstance(value, Dataset))]
+    data = [dataset, *(part for value in owned for part in _contents(value) if isinstance(part, Dataset))]
     orders = set()
     try:
         for seed in range(_TRIALS):
@@ -119,7 +121,28 @@ def restored_globals() -> Iterator[None]:
 
 
 def _samplers(outer: object) -> Iterator[Any]:
-    return _nested(outer, "batch_sampler", "sampler", "_sampler")  # Lightning's wrapper has `_sampler`.
+    """Yield a sampler and all samplers inside it, each once, also those in lists, tuples and dictionaries."""
+    found, seen = [outer], {id(outer)}
+    for sampler in found:
+        yield sampler
+        for name, value in getattr(sampler, "__dict__", {}).items():
+            named = "sampler" in name.lower()  # Batch samplers need not inherit from `Sampler`.
+            for part in _contents(value):
+                is_sampler = isinstance(part, Sampler) or "Sampler" in type(part).__name__
+                if (is_sampler or (named and hasattr(part, "__iter__"))) and id(part) not in seen:
+                    seen.add(id(part))
+                    found.append(part)
+
+
+def _contents(value: object, depth: int = _DEPTH) -> Iterator[Any]:
+    """Yield the value, or what a container holds."""
+    if not isinstance(value, list | tuple | dict):
+        yield value
+        return
+    items = value.values() if isinstance(value, dict) else value
+    if depth and not all(isinstance(item, Number | str) for item in islice(items, _BATCHES)):  # not indices
+        for item in items:
+            yield from _contents(item, depth - 1)
 
 
 def _reseed_samplers(outer: object, data_seed: int) -> None:
@@ -135,14 +158,20 @@ def _reseed_sampler(sampler: Any, data_seed: int) -> None:
         # DistributedSampler has `seed`; Accelerate's SeedableRandomSampler has `initial_seed`.
         if type(value) is int and (name.rpartition("_")[2] == "seed" or name == "random_state"):
             fields[name] = derive_seed(value, data_seed)
-        elif isinstance(value, np.random.Generator):
-            seed = derive_seed(value.random(), data_seed)
-            value.bit_generator.state = type(value.bit_generator)(seed).state
-        elif isinstance(value, np.random.RandomState | random.Random):
-            value.seed(derive_seed(value.random(), data_seed))
-        elif isinstance(value, torch.Generator) and name != "generator":
-            value.manual_seed(_next_seed(value, data_seed))
+        elif name != "generator" or not isinstance(value, torch.Generator):
+            for part in _contents(value):
+                _reseed_if_generator(part, data_seed)
     _reseed_generator(sampler, data_seed)
+
+
+def _reseed_if_generator(value: object, data_seed: int) -> None:
+    if isinstance(value, np.random.Generator):
+        seed = derive_seed(value.random(), data_seed)
+        value.bit_generator.state = type(value.bit_generator)(seed).state
+    elif isinstance(value, np.random.RandomState | random.Random):
+        value.seed(derive_seed(value.random(), data_seed))
+    elif isinstance(value, torch.Generator):
+        value.manual_seed(_next_seed(value, data_seed))
 
 
 def _reseed_generator(owner: Any, data_seed: int) -> None:

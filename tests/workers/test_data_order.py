@@ -55,6 +55,7 @@ OWN = {
     "old numpy": lambda rank: own(lambda self: self.rng.permutation(64), rng=np.random.RandomState(0)),
     "python": lambda rank: own(lambda self: self.rng.sample(ROWS, 64), rng=random.Random(0)),
     "torch": lambda rank: own(lambda self: torch.randperm(64, generator=self.g), g=torch.Generator()),
+    "in a list": lambda rank: own(lambda self: self.rngs[0].permutation(64), rngs=[np.random.default_rng(0)]),
     "global": lambda rank: own(lambda self: np.random.permutation(64)),
 }
 SHUFFLED = {
@@ -92,6 +93,30 @@ def test_a_sampler_with_its_own_generator_is_reseeded(make, caplog):
 def test_a_fixed_order_is_kept_with_a_warning(make, caplog):
     assert order(make, 1) == order(make, None)
     assert "identical batches. Use a random sampler" in caplog.text
+
+
+CONTAINERS = {
+    "list": (list, list),
+    "tuple": (tuple, list),
+    "dictionary": (lambda parts: dict(enumerate(parts)), dict.values),
+    "weighted pairs": (lambda parts: [(0.5, part) for part in parts], lambda pairs: [part for _, part in pairs]),
+}
+
+
+@pytest.mark.parametrize(("pack", "unpack"), CONTAINERS.values(), ids=CONTAINERS)
+def test_samplers_in_a_container_are_reseeded(pack, unpack):
+    def rows(self):
+        """The choice of a source is random, which must not pass for a new order within the sources."""
+        parts = [iter(part) for part in unpack(self.parts)]
+        return [next(parts[source]) for source in np.random.permutation([0, 1] * 32)]
+
+    def make(rank):
+        halves = ROWS[:32], ROWS[32:]
+        return own(rows, parts=pack(SubsetRandomSampler(half, torch.Generator().manual_seed(0)) for half in halves))
+
+    first, second = ([row for row in order(make, data_seed) if row < 32] for data_seed in (1, 2))
+    assert first != second
+    assert order(make, 1) == order(make, 1)
 
 
 def test_a_reseeded_stream_can_be_sent_to_a_subprocess():
