@@ -3,6 +3,7 @@
 Installing is best effort: as root on a Debian-like system it asks apt-get, elsewhere it says what to install. What
 Debian may not have comes from conda-forge, if micromamba is there, into a folder of the virtual environment. A test
 that needs a missing program is skipped. With ANABRANCH_REQUIRE_TOOLS=1 it fails instead, and so does `--install`.
+The oldest supported trainers count as one such tool: pip puts them into a folder that a test puts first on the path.
 """
 
 from __future__ import annotations
@@ -20,6 +21,11 @@ import pytest
 
 REQUIRE_VARIABLE = "ANABRANCH_REQUIRE_TOOLS"
 PROGRAMS = Path(__file__).parents[2] / ".venv" / "programs"  # the Makefile puts its `bin` last on PATH
+OLDEST_TRAINERS = PROGRAMS.with_name("oldest-trainers")
+# The trainers, and the packages of which this transformers cannot use the versions in constraints.txt.
+_OLDEST_PINS = (
+    "transformers==4.56.2 pytorch-lightning==2.5.0 huggingface_hub==0.35.3 tokenizers==0.22.1 datasets==4.1.1"
+)
 _POLICY = Path("/usr/sbin/policy-rc.d")
 _BROWSERS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 _PLAYWRIGHT_BROWSERS = (
@@ -69,6 +75,12 @@ def etcd_path() -> str | None:
     return _program("etcd")
 
 
+def oldest_trainers_path() -> str | None:
+    """The folder with the oldest transformers and Lightning that `launch` supports."""
+    pins = OLDEST_TRAINERS / "pins.txt"
+    return str(OLDEST_TRAINERS) if pins.exists() and pins.read_text() == _OLDEST_PINS else None
+
+
 def _program(name: str) -> str | None:
     return shutil.which(name) or shutil.which(name, path=PROGRAMS / "bin")
 
@@ -97,6 +109,7 @@ TOOLS: dict[str, Callable[[], str | None]] = {
     "llama.cpp": llama_server_path,
     "kubernetes-server": kube_apiserver_path,
     "etcd": etcd_path,
+    "oldest-trainers": oldest_trainers_path,
 }
 # Its packages: the program in each.
 CONDA_FORGE = {
@@ -105,7 +118,8 @@ CONDA_FORGE = {
     "kubernetes-server": "kube-apiserver",
     "etcd": "etcd",
 }
-SLOW = ("llama.cpp", "kubernetes-server", "etcd")  # only slow tests need them, and they take 1.7 GB of the disk
+# Only slow tests need these, and they take 1.9 GB of the disk.
+SLOW = ("llama.cpp", "kubernetes-server", "etcd", "oldest-trainers")
 
 
 @contextmanager
@@ -167,6 +181,23 @@ def _conda_install(package: str) -> None:
     link.symlink_to(Path("..", package, "bin", program))
 
 
+def _install_oldest_trainers() -> None:
+    """Without their dependencies, so that they use the environment's torch."""
+    shutil.rmtree(OLDEST_TRAINERS, ignore_errors=True)  # other versions, or what an interrupted installation left
+    options = ["--quiet", "--disable-pip-version-check", "--no-deps", "--target", OLDEST_TRAINERS]
+    done = subprocess.run(
+        [sys.executable, "-m", "pip", "install", *options, *_OLDEST_PINS.split()],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
+    if done.returncode != 0:
+        _say(f"pip install {_OLDEST_PINS} failed with {done.returncode}:\n{done.stdout[-2000:]}")
+        return
+    (OLDEST_TRAINERS / "pins.txt").write_text(_OLDEST_PINS)
+
+
 def _say(line: str) -> None:
     sys.stderr.write(f"tests.support.tools: {line}\n")
 
@@ -181,6 +212,10 @@ def install(*, slow: bool) -> bool:
     packages = missing(slow=slow)
     if not packages:
         return True
+    if "oldest-trainers" in packages:
+        packages.remove("oldest-trainers")
+        _say("installing the oldest trainers with pip")
+        _install_oldest_trainers()
     if debian := [name for name in packages if name not in CONDA_FORGE]:
         if shutil.which("apt-get") is None or os.geteuid() != 0:
             _say(f"please install {', '.join(debian)} (Debian: sudo apt-get install {' '.join(debian)})")
