@@ -46,6 +46,7 @@ TRAINS = {
 }
 LIGHT = "anabranch.commands.operate anabranch.commands.up"  # for synchronizers and operators' commands: without torch
 HEAVY = "torch._dynamo anabranch.workers.evaluator anabranch.workers.process.run anabranch.workers.export.sample"
+TRAINERS = "transformers.trainer pytorch_lightning anabranch.workers.launch.attach"
 
 
 # --- in the test's process ------------------------------------------------------------------------------------
@@ -53,6 +54,10 @@ HEAVY = "torch._dynamo anabranch.workers.evaluator anabranch.workers.process.run
 
 class Forked(subprocess.Popen[Any]):
     """`[sys.executable, "-m", MODULE, ...]` or `[sys.executable, SCRIPT, ...]` as a fork of the zygote."""
+
+    def _parent(self, words: list[str]) -> tuple[socket.socket, str]:
+        """The zygote to fork, and the modules that it imports first."""
+        return _zygote(), HEAVY if words[0] != "-m" or TRAINS & set(words[1:3]) else LIGHT
 
     def _execute_child(
         self, args: Any, executable: Any, preexec_fn: Any, close_fds: Any, pass_fds: Any, cwd: Any, env: Any,
@@ -74,8 +79,8 @@ class Forked(subprocess.Popen[Any]):
         self._hearing = threading.Lock()
         self._line, its = socket.socketpair()
         streams = [own if given == -1 else given for own, given in enumerate((p2cread, c2pwrite, errwrite))]
-        modules = HEAVY if words[0] != "-m" or TRAINS & set(words[1:3]) else LIGHT
-        socket.send_fds(_zygote(), [modules.encode()], [*streams, its.fileno()])
+        zygote, modules = self._parent(words)
+        socket.send_fds(zygote, [modules.encode()], [*streams, its.fileno()])
         its.close()
         self._line.sendall(json.dumps(order).encode() + b"\n")
         self._child_created = True
@@ -131,6 +136,20 @@ class Forked(subprocess.Popen[Any]):
         return self.returncode
 
 
+class ForkedTrainer(Forked):
+    """A fork of a second zygote, which has imported transformers and Lightning. No other program finds those there.
+
+    `packages` is a folder that comes first on the path, for other versions of them. Each has a zygote of its own.
+    """
+
+    def __init__(self, command: list[str], *, env: dict[str, str], packages: str = "", **options: Any) -> None:
+        self._path = os.pathsep.join(filter(None, [packages, str(ROOT)]))
+        super().__init__(command, env={**env, "PYTHONPATH": self._path}, **options)
+
+    def _parent(self, words: list[str]) -> tuple[socket.socket, str]:
+        return _zygote(PYTHONPATH=self._path), f"{HEAVY} {TRAINERS}"
+
+
 def run(command: list[str], *, timeout: float, **options: Any) -> subprocess.CompletedProcess[Any]:
     """`subprocess.run(command, capture_output=True, check=False, ...)`."""
     with Forked(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options) as child:
@@ -142,13 +161,13 @@ def run(command: list[str], *, timeout: float, **options: Any) -> subprocess.Com
 
 
 @functools.cache
-def _zygote() -> socket.socket:
+def _zygote(**variables: str) -> socket.socket:
     """Our end of its socket. It ends with us: a closed socket ends it, and its children with it."""
     ours, its = socket.socketpair()
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.support.zygote", str(its.fileno())],
         cwd=ROOT,
-        env={**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},  # a fork copies no threads
+        env={**os.environ, **variables, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},  # forks copy no threads
         pass_fds=[its.fileno()],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
