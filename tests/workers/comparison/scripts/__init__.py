@@ -1,0 +1,1 @@
+"""Ordinary training scripts. Nothing in this package knows of Anabranch."""

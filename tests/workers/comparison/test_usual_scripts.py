@@ -1,0 +1,11 @@
+"""The comparison's quick part: one worker, with the options that most scripts have."""
+
+import pytest
+
+from tests.workers.comparison import comparing
+from tests.workers.comparison.scripts.options import Options
+
+
+@pytest.mark.parametrize("trainer", ["transformers"])
+def test_one_worker_does_what_the_script_does_alone(trainer, tmp_path):
+    comparing.with_one_worker(Options(trainer, evaluation="epoch", save="epoch"), tmp_path)
