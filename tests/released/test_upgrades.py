@@ -38,6 +38,7 @@ RELEASES = [
     Release("2068a87", "0.1.0", 2),
     Release("3badb5e", "0.3.0", 3),
     Release("4597efd", "0.4.0", 4),
+    Release("6a51937", "0.5.1", 5),
 ]
 
 

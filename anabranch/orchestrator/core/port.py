@@ -43,7 +43,7 @@ from anabranch.orchestrator.core.events import (
     Unreadable,
 )
 from anabranch.orchestrator.core.instructions import AT_ONCE, Consume, Instruction, Note, SetTimer
-from anabranch.orchestrator.core.job import lifecycle, scores
+from anabranch.orchestrator.core.job import facts, lifecycle, scores
 from anabranch.orchestrator.core.members import (
     agreement,
     deferral,
@@ -187,6 +187,8 @@ class Core:
                 yield from evaluations.answered(state, event, message)
             case messages.JobReport():
                 yield from lifecycle.reported(state, event, message)
+            case messages.Proposal() | messages.FactsRequest():
+                yield from facts.asked(state, event, message)
             case messages.Init():
                 yield from initial_model.offered(state, event, message)
             case messages.Command() if not event.sender:

@@ -38,8 +38,8 @@ COMMANDS_KEPT = 64
 DROPPED_KEPT = 1000
 
 #: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
-#: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, and 4 is 0.5.0.
-REVISION = 5
+#: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, 4 is 0.5.0 and 5 is 0.5.1.
+REVISION = 6
 
 Closed = Literal["all arrived", "grace expired"]
 Huge = Annotated[int, PlainSerializer(str)]  # may pass msgpack's 64 bits
@@ -105,6 +105,7 @@ class Job:
     reason: str = ""  # why it ends
     closed: bool = False  # The run has stopped for this job once. Started again, it serves the model.
     evaluated_step: int = -1  # the newest step at which the scripts evaluate
+    facts: list[dict[str, bytes]] = field(default_factory=list)  # in pages (`job/facts.py`)
 
 
 @dataclass

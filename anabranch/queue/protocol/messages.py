@@ -24,7 +24,7 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 5
+SCHEMA = 6
 OLDEST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -257,6 +257,31 @@ class JobReport(Message):
     loss: Loss = None
     score: Loss = None  # the script's metric for the best model, with a sign that makes lower better
     reason: Text = ""
+
+
+FACT_LIMIT = 32 * 1024  # bytes of one value
+FactKey = Annotated[str, Field(min_length=1, max_length=LABEL_LIMIT)]
+FactValue = Annotated[bytes, Field(max_length=FACT_LIMIT)]
+
+
+class Proposal(Message):
+    """Proposes a fact of the job. The run keeps the first value of each key, and answers with `Facts`."""
+
+    introduced = 6
+
+    incarnation: Count
+    key: FactKey
+    value: FactValue
+    comparable_only: bool = False  # an evaluation's result, which a worker with the job's held-out data should give
+
+
+class FactsRequest(Message):
+    """Requests one page of the job's facts."""
+
+    introduced = 6
+
+    incarnation: Count
+    page: Count
 
 
 class StateRequest(Message):
@@ -528,6 +553,16 @@ class JobStatus(Message):
     gains: list[float] = []  # by how much `done` grows while the worker trains one item
     best: Claim | None = None  # after a request: a msgpack list with the best model's claim for each fragment
     no_best: Text = ""  # or why there is none
+
+
+class Facts(Message):
+    """Facts of the job: the one that was proposed, or a requested `page` of `pages`."""
+
+    introduced = 6
+
+    facts: dict[FactKey, FactValue]
+    page: Count | None = None
+    pages: Count = 0
 
 
 class Setting(Message):

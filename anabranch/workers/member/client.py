@@ -82,6 +82,7 @@ class Client:
         self._process = Process(on_change, warm_start, description=description or {}, on_initialized=on_initialized)
         self.joined = self._process.joined
         self.range_requests = self._process.range_requests
+        self.facts, self.fact_pages = self._process.facts, self._process.fact_pages
         self._begin = partial(Incarnation, self.connection, self._process)
         self._heartbeats = Heartbeats(self.connection, self._progress, lambda: self.paused, self._round_spacing_s)
 

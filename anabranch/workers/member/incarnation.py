@@ -60,6 +60,8 @@ class Process:
     range_requests: RangeRequests = field(default_factory=RangeRequests)
     tokens: int = 0  # global tokens applied
     job: messages.JobStatus | None = None  # the last announcement
+    facts: dict[str, bytes] = field(default_factory=dict)  # of the job, as far as they were heard
+    fact_pages: dict[int, int] = field(default_factory=dict)  # by page that was heard: how many pages there were
     paused: bool = False
     stopped: str | None = None  # reason, once the run is over
     dismissed: str | None = None  # reason, once an operator wants this process to leave
@@ -143,9 +145,10 @@ class Incarnation:
     async def post(self, message: messages.Message) -> None:
         await self._connection.post(message, self.record.schema)
 
-    def send_result(self, result: messages.Evaluated | messages.JobReport) -> None:
+    def send_result(self, result: messages.Message) -> None:
         if not self._sending.done() and not self._sending.cancelling():  # otherwise the incarnation has ended
-            self._spawn("send an evaluation", self.post(result))
+            self._background = [task for task in self._background if not task.done()]
+            self._spawn("send a result", self.post(result))
 
     # --- following the broadcast --------------------------------------------------------------------------
 
@@ -218,6 +221,10 @@ class Incarnation:
                 process.on_change()
             case messages.JobStatus():
                 process.job = message
+            case messages.Facts():
+                process.facts |= message.facts
+                if message.page is not None:
+                    process.fact_pages[message.page] = message.pages
             case messages.Setting() if message.key in JOB:
                 self.settings = self.settings.changed(message.key, message.value)
             case messages.SendState() | messages.PeerState():

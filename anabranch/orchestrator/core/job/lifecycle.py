@@ -65,8 +65,11 @@ def review(state: State, now: float) -> Iterator[Instruction]:
 
 
 def _is_stuck(member: Member, state: State, now: float) -> bool:
-    """Whether a worker still sends heartbeats, but holds back ranges that others wait for."""
-    if not member.live or member.idle or member.evaluating:
+    """Whether a worker still sends heartbeats, but holds back ranges that others wait for.
+
+    An evaluation is no excuse: it may hang, and a worker has sent its updates before it evaluates.
+    """
+    if not member.live or member.idle or (member.evaluating and state.revision < 6):
         return False
     if member.stepped_at is None:
         return now - member.joined_at > FIRST_STEP_S

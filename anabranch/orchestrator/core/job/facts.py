@@ -1,0 +1,53 @@
+"""Stores what all workers of a job must agree on, such as an evaluation's result. The first value of a key wins.
+
+The run does not interpret facts (`workers/job/facts.py` lists them). It keeps them in pages, so that a new fact
+changes little of the stored state, and a page fits into one message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from anabranch.orchestrator.core import evaluations
+from anabranch.orchestrator.core.events import Heard
+from anabranch.orchestrator.core.instructions import Consume, Instruction, Tell
+from anabranch.orchestrator.core.job import progress
+from anabranch.orchestrator.core.rounds import outcomes
+from anabranch.orchestrator.core.state import Job, Member, State
+from anabranch.queue.protocol.messages import Facts, FactsRequest, Proposal
+
+PAGE_BYTES = 16 * 1024  # A page takes no further fact beyond this size.
+ENTRY_BYTES = 8  # msgpack's own, at most
+MOST_PAGES = 256  # The first page has the job's settings and stays; the second is dropped to make room.
+
+
+def asked(state: State, event: Heard, message: Proposal | FactsRequest) -> Iterator[Instruction]:
+    yield Consume("request about facts read", event.sender, (event.entry,))
+    member = yield from outcomes.speaker(state, message.incarnation, event.sender)
+    if member is None or member.capacity is None or (job := state.job) is None:
+        return
+    if isinstance(message, FactsRequest):
+        page = dict(job.facts[message.page]) if message.page < len(job.facts) else {}
+        answer = Facts(facts=page, page=message.page, pages=len(job.facts))
+        yield Tell(f"{member.name} asked for the job's facts", answer)
+        return
+    value = next((page[message.key] for page in job.facts if message.key in page), None)
+    if value is None:
+        if message.comparable_only and _should_leave_it_to_others(state, member):
+            return
+        _store(job, message.key, value := message.value)
+    yield Tell(f"{member.name} proposed a fact of the job", Facts(facts={message.key: value}))
+
+
+def _should_leave_it_to_others(state: State, member: Member) -> bool:
+    comparable = [n for n in progress.workers(state) if evaluations.is_comparable(state, state.members[n])]
+    return bool(comparable) and member.incarnation not in comparable
+
+
+def _store(job: Job, key: str, value: bytes) -> None:
+    last = job.facts[-1] if job.facts else {}
+    if not last or sum(len(name.encode()) + len(data) + ENTRY_BYTES for name, data in last.items()) >= PAGE_BYTES:
+        job.facts.append({})
+    job.facts[-1][key] = value
+    if len(job.facts) > MOST_PAGES:
+        del job.facts[1]
