@@ -1,6 +1,6 @@
-"""Lists checkpoints with their held-out losses.
+"""Lists checkpoints with their held-out losses or scores.
 
-A loss is known only after its checkpoint is complete, so it is stored in a file that the manifest does not cover.
+A result is known only after its checkpoint is complete, so it is stored in a file that the manifest does not cover.
 """
 
 from __future__ import annotations
@@ -23,8 +23,19 @@ class Listed(NamedTuple):
     name: str
     location: str
     tokens: int
-    loss: float | None  # None: not evaluated
+    loss: float | None  # None: not evaluated, or only scored
     best: bool = False
+    score: float | None = None  # a script's metric, which ranks instead of the loss; lower is better
+
+    @property
+    def rank(self) -> float | None:
+        """The value that chooses the best checkpoint, or None before the evaluation."""
+        return self.loss if self.score is None else self.score
+
+    @property
+    def result(self) -> str:
+        """Describe the evaluation of an evaluated checkpoint."""
+        return f"score {self.score:.4f} (lower is better)" if self.loss is None else f"held-out loss {self.loss:.4f}"
 
 
 def listed(place: Place, directory: str | Path | None = None) -> list[Listed]:
@@ -39,12 +50,12 @@ def listed(place: Place, directory: str | Path | None = None) -> list[Listed]:
     if found and directory is not None:
         earlier = reading.earlier(directory, place, found[-1][2]["run"])
         found[:0] = sorted(earlier, key=lambda item: reading.rank(item[1], item[2]))
-    results = [_evaluation(at, name) for at, name, _ in found]
-    best = min(((result[1], number) for number, result in enumerate(results) if result), default=(0.0, -1))[1]
-    return [
-        Listed(name, at.location(name), manifest["tokens"], result and result[0], number == best)
-        for number, ((at, name, manifest), result) in enumerate(zip(found, results, strict=True))
-    ]
+    rows = []
+    for at, name, manifest in found:
+        loss, score = _evaluation(at, name)
+        rows.append(Listed(name, at.location(name), manifest["tokens"], loss, score=score))
+    best = min(((one.rank, n) for n, one in enumerate(rows) if one.rank is not None), default=(0.0, -1))[1]
+    return [one._replace(best=number == best) for number, one in enumerate(rows)]
 
 
 def list_checkpoints(where: str | Path) -> list[Listed]:
@@ -71,22 +82,23 @@ def best_of(checkpoints: list[Listed], where: str) -> Listed:
     return best
 
 
-def write_loss(place: Place, name: str, loss: float, score: float | None = None) -> None:
+def write_loss(place: Place, name: str, loss: float | None, score: float | None = None) -> None:
     """A `score` ranks the checkpoint instead of its loss. Lower is better."""
     evaluation = {"heldout_loss": loss} | ({} if score is None else {"score": score})
     place.attach(name, EVALUATION, json.dumps(evaluation).encode())
 
 
-def _evaluation(place: Place, name: str) -> tuple[float, float] | None:
-    """Return the loss and the score."""
+def _evaluation(place: Place, name: str) -> tuple[float | None, float | None]:
+    """Return the loss and the score, each if it is stored."""
     try:
         with place.open(name, EVALUATION) as file:
             data = file.read()
     except FileNotFoundError:
-        return None
+        return None, None
     with suppress(ValueError, TypeError, LookupError, OverflowError, RecursionError):
         stored = json.loads(data)
-        if math.isfinite(loss := stored["heldout_loss"]) and math.isfinite(score := stored.get("score", loss)):
-            return float(loss), float(score)
+        loss, score = stored["heldout_loss"], stored.get("score")
+        if (given := [value for value in (loss, score) if value is not None]) and all(map(math.isfinite, given)):
+            return None if loss is None else float(loss), None if score is None else float(score)
     log.warning("%s: %s is ignored, because it has no finite heldout_loss or score", place.location(name), EVALUATION)
-    return None
+    return None, None

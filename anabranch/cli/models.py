@@ -48,10 +48,11 @@ def checkpoints(
     if as_json:
         typer.echo(json.dumps([one._asdict() for one in found]))
         return
-    typer.echo(f"{'checkpoint':<22}{'tokens':>18}{'held-out loss':>16}")
+    scored = any(one.score is not None for one in found)
+    typer.echo(f"{'checkpoint':<22}{'tokens':>18}{'held-out loss':>16}" + f"{'score (lower is better)':>26}" * scored)
     for one in found:
-        loss = "-" if one.loss is None else f"{one.loss:.4f}"
-        typer.echo(f"{one.name:<22}{one.tokens:>18,}{loss:>16}{'  best' * one.best}")
+        loss, score = ("-" if value is None else f"{value:.4f}" for value in (one.loss, one.score))
+        typer.echo(f"{one.name:<22}{one.tokens:>18,}{loss:>16}{f'{score:>26}' * scored}{'  best' * one.best}")
 
 
 def _is_run_url(where: str) -> bool:

@@ -148,6 +148,6 @@ def closing_lines(synchronizer: Synchronizer) -> Iterator[str]:
     """Say how to get the model of a stopped run."""
     checkpoints = synchronizer.checkpoints.listed if synchronizer.checkpoints is not None else []
     if best := next((one for one in checkpoints if one.best), None):
-        yield f"best checkpoint: {best.name}, held-out loss {best.loss:.4f} at {best.tokens:,} tokens"
+        yield f"best checkpoint: {best.name}, {best.result} at {best.tokens:,} tokens"
     if checkpoints:
         yield f"export with:   {export_command(synchronizer)}"

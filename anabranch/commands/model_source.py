@@ -35,8 +35,9 @@ _TAIL_BYTES = 1 << 20
 
 
 def announce_best(found: Listed) -> str:
-    """Log the loss of the best checkpoint, and return its location."""
-    log.info("the best checkpoint has a held-out loss of %.4f, at %s tokens", found.loss, f"{found.tokens:,}")
+    """Log the result of the best checkpoint, and return its location."""
+    result = ("score", found.score) if found.loss is None else ("held-out loss", found.loss)
+    log.info("the best checkpoint has a %s of %.4f, at %s tokens", *result, f"{found.tokens:,}")
     return found.location
 
 

@@ -198,6 +198,7 @@ class Term:
         core.step(Started(context.fresh, init_given=context.init is not None), self._clock.now)
         async with self._deciding:
             await self._carry_out(everything=True, begun=opening, unlogged=loaded.unlogged)
+        await self._checkpoints.resume(core.state)
         if core.state.stopped:  # A stop during our standby applies to us too.
             self._checkpoints.begin(last=True)
         if context.init is not None and not core.state.initialized:
@@ -211,6 +212,7 @@ class Term:
                     core.step(event, now)
                     if isinstance(event, Heard) and isinstance(event.message, messages.Progress):
                         context.metrics.receive(event.message, now)
+                self._checkpoints.hold(core.state)
                 last = any(isinstance(event, Saved) and event.last for event in events)  # nothing is stored after it
                 due = last or now - stored_at >= store_every(len(core.state.members))
                 stored_at = now if due else stored_at

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, nullcontext
 from dataclasses import fields
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -283,7 +284,7 @@ class Acting:
         )  # fmt: skip
         self._clock = SimpleNamespace(now=10.0, tick=self.tick)
         self._batch_writer = SimpleNamespace(opening=lambda *given: given)
-        self._checkpoints = SimpleNamespace(begin=self.note("checkpoint"))
+        self._checkpoints = SimpleNamespace(begin=self.note("checkpoint"), resume=AsyncMock(), hold=Mock())
         self._jobs = SimpleNamespace(initialize_from_file=self.note("read"))
         self._deciding, self._drained = asyncio.Lock(), asyncio.Event()
 

@@ -79,18 +79,17 @@ def answered(state: State, event: Heard, result: Evaluated) -> Iterator[Instruct
         yield from ending.stop(state, reason)
 
 
-def record(state: State, by: Register, tokens: int, loss: float, score: float) -> Note:
+def record(state: State, by: Register, tokens: int, loss: float | None, score: float) -> Note:
     """Rank the checkpoint at `tokens` by its `score`, which is its loss unless a script names another metric."""
     scores = state.scores
     improved = scores.best is None or score < scores.best
     scores.best, scores.since_best = (score, 0) if improved else (scores.best, scores.since_best + 1)
     scores.tokens, scores.by, scores.quantization = tokens, by.name, by.quantization
-    if by.role == "worker":  # An evaluator's heartbeats already draw the curve.
+    if by.role == "worker" and loss is not None:  # An evaluator's heartbeats already draw the curve.
         add_to_curve(state, loss, tokens)
     details = {"name": by.name, "tokens": tokens, "loss": loss} | ({} if score == loss else {"score": score})
-    return Note(
-        f"held-out loss {loss:.4f} at {tokens:,} tokens{', the best so far' * improved}", "evaluated", details
-    )
+    result = f"score {score:.4f} (lower is better)" if loss is None else f"held-out loss {loss:.4f}"
+    return Note(f"{result} at {tokens:,} tokens{', the best so far' * improved}", "evaluated", details)
 
 
 def out_of_patience(state: State) -> str:
@@ -98,7 +97,8 @@ def out_of_patience(state: State) -> str:
     if not (patience := state.spec.evaluation.patience) or state.scores.since_best < patience or state.stopped:
         return ""
     state.scores.since_best = 0  # A resumed run gets its full patience again.
-    return f"stopped early: no better held-out loss (evaluation.patience = {patience})"
+    scored = state.job is not None and state.job.evaluated_step >= 0 and not state.heldout
+    return f"stopped early: no better {'score' if scored else 'held-out loss'} (evaluation.patience = {patience})"
 
 
 def _give_up(state: State, member: Member, reason: str) -> Note:

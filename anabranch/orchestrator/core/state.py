@@ -114,12 +114,13 @@ class ScriptEvaluation:
 
     step: int
     tokens: int | None = None
-    result: tuple[Register, float, float] | None = None  # worker, loss, score
+    result: tuple[Register, float | None, float] | None = None  # worker, loss, score
+    ranked: bool = False
 
 
 @dataclass
 class JobEnd:
-    """The parts of a job's end that a new leader begins again."""
+    """The parts of a job's end that a new leader begins again, and the latest `evaluations`, which are stored."""
 
     trained_at: float | None = None
     evaluations: list[ScriptEvaluation] = field(default_factory=list)

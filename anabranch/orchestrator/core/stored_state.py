@@ -41,12 +41,15 @@ STATE_NOT_STORED = {
     "failure": "set by the next failed round",
     "unsaved": "set by the next failed checkpoint",
     "evaluating": "the next checkpoint is evaluated",
-    "job_end": "workers ask for the best model again, and the timeout restarts",
     "draining": "a new leader is not shutting down",
     "changed": "everything is stored at its start",
     "removed": "everything is stored at its start",
     "unmarked": "their batch is stored with this record",
     "committing": "relative to the old leader's clock",
+}
+JOB_END_NOT_STORED = {
+    **dict.fromkeys(("trained_at", "unmerged"), "the timeout restarts with the new leader"),
+    **dict.fromkeys(("best", "best_claim", "no_best"), "workers ask for the best model again"),
 }
 FRAGMENT_NOT_STORED = {"in_hand": "its inbox entries are read again"}
 ROUND_NOT_STORED = {
@@ -74,6 +77,7 @@ MEMBER_NOT_STORED = {
 
 _STORED: Any = {
     **dict.fromkeys(STATE_NOT_STORED, True),
+    "job_end": set(JOB_END_NOT_STORED),
     "fragments": {"__all__": set(FRAGMENT_NOT_STORED)},
     "rounds": {"__all__": set(ROUND_NOT_STORED)},
 }

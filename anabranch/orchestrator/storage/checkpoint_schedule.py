@@ -11,6 +11,8 @@ from functools import partial
 
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core.events import Event, Saved
+from anabranch.orchestrator.core.job import scores
+from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.model.global_model import GlobalModel
 from anabranch.orchestrator.storage.best_model import publish_best
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, Snapshot
@@ -44,6 +46,7 @@ class CheckpointSchedule:
     global_model: GlobalModel
     _running: set[asyncio.Task[None]] = field(default_factory=set)
     _last_location: str | None = None  # the last result; None: none yet
+    _stand_ins: dict[int, int] = field(default_factory=dict, init=False)  # tokens, by those of a lost checkpoint
 
     def begin(self, command: str = "", *, last: bool = False) -> None:
         """Begin a checkpoint of this moment, if there is a model and a place for it. The core is told (`Saved`)."""
@@ -53,9 +56,35 @@ class CheckpointSchedule:
             needed = self.global_model.store.reading(snapshot.versions)
         self._track(self.context.spawn(self._save(snapshot, needed, command, last), "checkpoint"))
 
-    def score(self, tokens: int, loss: float, score: float | None) -> None:
+    def score(self, tokens: int, loss: float | None, score: float | None) -> None:
         if (checkpoints := self.context.checkpoints) is not None:
-            self._afterwards(partial(checkpoints.score, tokens, loss, score), "store a checkpoint's loss")
+            write = partial(checkpoints.score, self._stand_ins.get(tokens, tokens), loss, score)
+            self._afterwards(write, "store a checkpoint's loss")
+
+    def hold(self, state: State) -> None:
+        """Keep the checkpoints that the scripts are evaluating from being pruned."""
+        if (checkpoints := self.context.checkpoints) is not None:
+            checkpoints.awaited = frozenset(self._stand_ins.get(one, one) for one in scores.awaited(state))
+
+    async def resume(self, state: State) -> None:
+        """Finish the previous leader's part in the scripts' evaluations. Call it before any event is handled.
+
+        If it died before the last checkpoint was complete, the current model is the closest one that is left.
+        """
+        if (checkpoints := self.context.checkpoints) is None or not (evaluations := state.job_end.evaluations):
+            return
+        await checkpoints.refresh()
+        written, newest = [one.tokens for one in checkpoints.listed], evaluations[-1].tokens
+        moved = not written and len(evaluations) > 1  # The checkpoints are in a former location.
+        if newest is not None and newest > max(written, default=-1) and not moved:
+            self._stand_ins[newest] = state.tokens
+        self.hold(state)
+        for _ in range(max(bool(self._stand_ins), sum(one.tokens is None for one in evaluations))):
+            self.begin()
+        for one in evaluations:
+            if one.ranked and one.tokens is not None and one.result is not None:
+                _, loss, score = one.result
+                self.score(one.tokens, loss, None if score == loss else score)
 
     def publish_best(self) -> None:
         publish = partial(publish_best, self.context, self.global_model.store.blobs, self.events.put_nowait)

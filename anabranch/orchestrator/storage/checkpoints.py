@@ -104,9 +104,10 @@ def take_snapshot(
 class Checkpoints:
     """The checkpoints of one run in a folder or an object store: written off the event loop, the last few kept.
 
-    Pruning after each save keeps the newest `keep` complete checkpoints, and the one with the lowest held-out loss.
-    It removes older complete ones and older abandoned ones, and never touches anything newer. It checks only the
-    manifest and file sizes, because reading all digests would cost more than the save.
+    Pruning after each save keeps the newest `keep` complete checkpoints, the one with the best evaluation, and
+    those whose evaluation is `awaited`. It removes older complete ones and older abandoned ones, and never touches
+    anything newer. It checks only the manifest and file sizes, because reading all digests would cost more than the
+    save.
     """
 
     def __init__(self, where: str | Path, keep: int, directory: Path | None = None, run: str = "") -> None:
@@ -118,6 +119,7 @@ class Checkpoints:
         self._idle.set()
         self.failure: str | None = None  # why the latest attempt wrote nothing
         self.keep = keep
+        self.awaited: frozenset[int] = frozenset()  # tokens
         self._lock = asyncio.Lock()
         self._known: str | None = None  # complete: written or verified by us
         self.latest: str | None = None
@@ -181,8 +183,8 @@ class Checkpoints:
             found += [(place, name) for place, name, _ in reading.earlier(self._directory, self._place, self._run)]
         return next(((place, name) for place, name in found if place.location(name) == location), None)
 
-    async def score(self, tokens: int, loss: float, score: float | None = None) -> None:
-        """Store the held-out loss of the newest checkpoint with these tokens, once that is written."""
+    async def score(self, tokens: int, loss: float | None, score: float | None = None) -> None:
+        """Store the result of the newest checkpoint with these tokens once that is written. A better one stays."""
         async with self._lock:
             await in_daemon_thread(lambda: self._score(tokens, loss, score))
 
@@ -191,10 +193,13 @@ class Checkpoints:
             with suppress(OSError):  # The next checkpoint reports it.
                 self.listed = await in_daemon_thread(lambda: listing.listed(self._place))
 
-    def _score(self, tokens: int, loss: float, score: float | None) -> None:
+    def _score(self, tokens: int, loss: float | None, score: float | None) -> None:
         try:
-            if names := [one.name for one in listing.listed(self._place) if one.tokens == tokens]:
-                listing.write_loss(self._place, names[-1], loss, score)
+            if not (found := [one for one in listing.listed(self._place) if one.tokens == tokens]):
+                return
+            before, rank = found[-1].rank, loss if score is None else score
+            if before is None or (rank is not None and rank < before):
+                listing.write_loss(self._place, found[-1].name, loss, score)
                 self._prune()
         except OSError as error:
             log.warning("a held-out loss could not be stored in %s: %s", self._place.where, error)
@@ -253,7 +258,8 @@ class Checkpoints:
             if not complete:  # another process removed even ours
                 return
             listed, newest = listing.listed(place), complete[-1]
-            kept = {*self._latest(complete), *(one.name for one in listed if one.best)}
+            needed = [one for one in listed if one.best or (one.rank is None and one.tokens in self.awaited)]
+            kept = {*self._latest(complete), *(one.name for one in needed)}
             self.listed = [one for one in listed if one.name in kept]
             for name in names:
                 if name in kept or number_of(name) >= number_of(newest):

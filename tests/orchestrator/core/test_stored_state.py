@@ -51,7 +51,7 @@ from anabranch.orchestrator.core.stored_state import core_record, from_image, im
 from anabranch.orchestrator.reporting.history import History
 from anabranch.orchestrator.storage.loading import state_of
 from anabranch.queue.protocol import messages as msg
-from tests.support.core.bench import Bench, make_spec
+from tests.support.core.bench import Bench, claim, make_spec
 from tests.support.core.scenarios import START, below_its_quorum_when_the_window_ends, past_its_deadline, random_plan
 from tests.support.core.world import World
 
@@ -72,6 +72,7 @@ BLANK: dict[type, Any] = {  # what each field has if nobody says anything
     Serving: Serving(),
     Standing: Standing(),
     Job: Job(msg.Recipe(steps=0, batch=1), 0),
+    JobEnd: JobEnd(),
 }
 
 
@@ -93,6 +94,11 @@ def a_job() -> Job:
         msg.Recipe(steps=5, batch=5, epoch_steps=3, start=1, seed=9), dataset_items=14, settled=7.0, done=9.0,
         discount=0.5, batches={7: 4}, stage="stopping", reason="early", closed=True, evaluated_step=3,
     )  # fmt: skip
+
+
+def a_job_end() -> JobEnd:
+    evaluation = ScriptEvaluation(3, 300, (a_register(), None, -0.5), ranked=True)
+    return JobEnd(NOW - 1.0, [evaluation], "answered", claim("a"), "none", (4, NOW - 2.0))
 
 
 def a_report() -> msg.Progress:
@@ -337,7 +343,7 @@ def a_state() -> State:
         commands=["c1c1c1c1"],
         data=a_queue(),
         job=a_job(),
-        job_end=JobEnd(NOW - 1.0, [ScriptEvaluation(3, 300, (a_register(), 2.0, -0.5))], "answered", None, "none"),
+        job_end=a_job_end(),
         changed={7},
         removed={6},
         unmarked=[(7, 1)],
@@ -405,7 +411,7 @@ def survived(before: Any, after: Any) -> set[str]:
 def test_of_the_state_exactly_what_is_named_does_not_survive() -> None:
     before = a_state()
     after = successor(before)
-    inside = {"fragments", "rounds"}  # what is named there does not survive
+    inside = {"fragments", "rounds", "job_end"}  # what is named there does not survive
     assert survived(before, after) == fields(before).keys() - stored_state.STATE_NOT_STORED.keys() - inside
     assert (after.spec, after.nonce) == (make_spec(quorum=3), "new")
     assert list(after.members) == [7]
@@ -421,8 +427,9 @@ def test_of_the_state_exactly_what_is_named_does_not_survive() -> None:
     [
         (lambda state: state.fragments[1], stored_state.FRAGMENT_NOT_STORED),
         (lambda state: state.rounds[12], stored_state.ROUND_NOT_STORED),
+        (lambda state: state.job_end, stored_state.JOB_END_NOT_STORED),
     ],
-    ids=["fragment", "round"],
+    ids=["fragment", "round", "job's end"],
 )
 def test_of_its_parts_exactly_what_is_named_does_not_survive(
     find: Callable[[State], Any], not_stored: dict[str, str]
@@ -451,7 +458,7 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
         (
             stored_state.STATE_NOT_STORED,
             "spec nonce revision members init_given init_reading orphaned due_at memory full unsaved draining "
-            "init_requests job_end "
+            "init_requests "
             "evaluating "
             "changed removed unmarked committing unmerged_since failure joiners",
         ),

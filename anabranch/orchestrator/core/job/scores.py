@@ -1,7 +1,7 @@
 """Lets the scripts' own evaluations choose the run's best checkpoint, and hands that model to the workers.
 
 Every worker evaluates at the same steps of the job. The first to reach such a step starts a checkpoint, and the first
-comparable result ranks it.
+comparable result ranks it. The latest evaluations are stored, so that a new leader can finish their ranking.
 """
 
 from __future__ import annotations
@@ -12,16 +12,19 @@ from anabranch.orchestrator.core import evaluations
 from anabranch.orchestrator.core.events import BestPublished
 from anabranch.orchestrator.core.instructions import Checkpoint, Instruction, PublishBest
 from anabranch.orchestrator.core.job import progress
-from anabranch.orchestrator.core.state import Job, Member, ScriptEvaluation, State, keep
+from anabranch.orchestrator.core.state import Job, Member, ScriptEvaluation, State
 from anabranch.queue.protocol.messages import REASON_LIMIT, JobReport
 
-OPEN_KEPT = 4  # evaluations without a result, whose workers may have died
+OPEN_KEPT = 8  # evaluations without a result, whose workers may have died; each holds back a checkpoint
+OPEN_KEPT_BEFORE_6 = 4
+RANKED_KEPT = 8  # whose results may not have reached their checkpoints yet
 
 
 def begun(state: State, job: Job, member: Member, step: int) -> Iterator[Instruction]:
     if step > job.evaluated_step and evaluations.is_comparable(state, member) and not state.stopped:
         job.evaluated_step = step
-        keep(state.job_end.evaluations, ScriptEvaluation(step), OPEN_KEPT)
+        state.job_end.evaluations.append(ScriptEvaluation(step))
+        _forget(state, OPEN_KEPT if state.revision >= 6 else OPEN_KEPT_BEFORE_6, ranked=False)
         yield Checkpoint(f"the scripts evaluate at step {step:,}")
 
 
@@ -33,18 +36,35 @@ def snapshotted(state: State, tokens: int) -> Iterator[Instruction]:
 
 def measured(state: State, member: Member, report: JobReport) -> Iterator[Instruction]:
     waiting = next((one for one in state.job_end.evaluations if one.step == report.step and not one.result), None)
-    if waiting is not None and report.loss is not None and evaluations.is_comparable(state, member):
-        waiting.result = member.register, report.loss, report.loss if report.score is None else report.score
+    score = report.loss if report.score is None else report.score
+    usable = report.loss is not None or state.revision >= 6
+    if waiting is not None and score is not None and usable and evaluations.is_comparable(state, member):
+        waiting.result = member.register, report.loss, score
         yield from _record(state)
 
 
 def _record(state: State) -> Iterator[Instruction]:
-    for one in list(state.job_end.evaluations):
-        if one.tokens is not None and one.result is not None:
-            state.job_end.evaluations.remove(one)
+    for one in state.job_end.evaluations:
+        if one.tokens is not None and one.result is not None and not one.ranked:
+            one.ranked = True
             by, loss, score = one.result
             yield evaluations.record(state, by, one.tokens, loss, score)
+    _forget(state, RANKED_KEPT if state.revision >= 6 else 0, ranked=True)
     yield from _publish(state)
+
+
+def _forget(state: State, kept: int, *, ranked: bool) -> None:
+    """Keep only the newest of the ranked evaluations, or of the others."""
+    alike = [one for one in state.job_end.evaluations if one.ranked == ranked]
+    for one in alike[: max(0, len(alike) - kept)]:
+        state.job_end.evaluations.remove(one)
+
+
+def awaited(state: State) -> frozenset[int]:
+    """Return the tokens of the checkpoints that must be kept until their results are written."""
+    closed = state.job is not None and state.job.closed
+    expected = (one for one in state.job_end.evaluations if one.result or not closed)
+    return frozenset(one.tokens for one in expected if one.tokens is not None)
 
 
 def best_wanted(state: State) -> Iterator[Instruction]:
@@ -56,8 +76,9 @@ def best_wanted(state: State) -> Iterator[Instruction]:
 def _publish(state: State) -> Iterator[Instruction]:
     """Choose the best model once, so that all workers get the same."""
     end = state.job_end
-    if end.best == "wanted" and not any(one.result for one in end.evaluations):
-        end.best, end.evaluations = "publishing", []
+    if end.best == "wanted" and not any(one.result and not one.ranked for one in end.evaluations):
+        end.best = "publishing"
+        _forget(state, 0, ranked=False)
         yield PublishBest("a worker asked for the best model")
 
 

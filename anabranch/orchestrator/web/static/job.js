@@ -45,8 +45,10 @@ function drawCheckpoints(checkpoints, command) {
   $("checkpoints-empty").hidden = checkpoints.length > 0;
   $("checkpoints").parentNode.hidden = $("export").hidden = !checkpoints.length;
   text($("export"), command ?? "");
+  const scored = checkpoints.some((one) => one.score != null);
+  text($("checkpoints-result"), scored ? "Score (lower is better)" : "Held-out loss");
   const rows = [...checkpoints].reverse().map((one) =>
-    [`${parseInt(one.name, 10)}${one.best ? " (best)" : ""}`, count(one.tokens), loss(one.loss)]);
+    [`${parseInt(one.name, 10)}${one.best ? " (best)" : ""}`, count(one.tokens), loss(scored ? one.score ?? one.loss : one.loss)]);
   keyed($("checkpoints"), rows, (_, index) => index,
     () => make("tr", {}, make("td"), make("td", { class: "number" }), make("td", { class: "number" })), fill);
 }
