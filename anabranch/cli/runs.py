@@ -83,7 +83,7 @@ ShareData = Annotated[
     bool, typer.Option("--share-data", help="Let members download the run's dataset, as `anabranch share` does.")
 ]
 Stay = Annotated[
-    bool, typer.Option("--stay", help="Keep running after the run stops, for its page and `anabranch export URL`.")
+    bool, typer.Option("--stay", help="Keep running after the run stops, for its page, late scripts and `export`.")
 ]
 
 
@@ -186,9 +186,10 @@ def up(
     implied = JOB.intersection(settings.explicit()).difference(typed.explicit())  # ignored without a warning
     applied = frozenset({*changes(directory, typed), *implied})
     options = replace(flags.options_of_up(directory, public_url), write_budget_gb=write_budget_gb, applied=applied)
+    options = replace(options, stay=stay)
     wanted = None if goes_on else settings
     keep_freed_memory()
-    run_async(_keep_up(_Start(directory, wanted, typed, settings.name, options, (host, port, tls), share_data, stay)))
+    run_async(_keep_up(_Start(directory, wanted, typed, settings.name, options, (host, port, tls), share_data)))
 
 
 @dataclass(frozen=True)
@@ -202,32 +203,38 @@ class _Start:
     options: LeadOptions
     address: tuple[str | None, int | None, bool | None]  # host, port and TLS
     share_data: bool
-    stay: bool
 
 
 async def _keep_up(start: _Start) -> None:
     """Run until a signal arrives or the run stops, and the model is on disk. Raises `ServerError` if the embedded
     server exits."""
-    from anabranch.commands.job import closing_lines
     from anabranch.commands.local_socket import answering
     from anabranch.commands.safekeeping import Safekeeping
     from anabranch.commands.up import bring_up
 
-    ending = asyncio.Event()
+    ending, printed = asyncio.Event(), list[str]()
     with set_on_signals(ending):
         async with bring_up(start.directory, start.settings, start.name, start.options, *start.address) as running:
             safekeeping = Safekeeping(start.directory, running)
             async with answering(start.directory, safekeeping.move):
                 try:
-                    await _lead(start, running, ending)
+                    await _lead(start, running, ending, printed)
                 finally:
                     await safekeeping.finish(start.options.drain_s, ending)
-            if running.synchronizer.stopped.is_set():
-                for line in closing_lines(running.synchronizer):
-                    typer.echo(line)
+            _print_closing(running, printed)
 
 
-async def _lead(start: _Start, running: Up, ending: asyncio.Event) -> None:
+def _print_closing(running: Up, printed: list[str]) -> None:
+    """Say how to get the model of a stopped run, unless the same lines are already `printed`."""
+    from anabranch.commands.job import closing_lines
+
+    if running.synchronizer.stopped.is_set() and (lines := list(closing_lines(running.synchronizer))) != printed:
+        printed[:] = lines
+        for line in lines:
+            typer.echo(line)
+
+
+async def _lead(start: _Start, running: Up, ending: asyncio.Event, printed: list[str]) -> None:
     from anabranch.commands.job import applying
     from anabranch.commands.remembered import Remembered
     from anabranch.commands.up import members_left
@@ -244,8 +251,10 @@ async def _lead(start: _Start, running: Up, ending: asyncio.Event) -> None:
     async with applying(start.directory, synchronizer, running.url, start.typed if start.settings else None):
         await _first_of(ending, synchronizer.stopped, *works)
     if synchronizer.stopped.is_set():
-        await members_left(synchronizer)
-        if start.stay:
+        if not start.options.stay:
+            await members_left(synchronizer)
+        else:
+            _print_closing(running, printed)
             logging.getLogger("anabranch.run").info("the run has stopped; serving its checkpoints until Ctrl-C")
             await _first_of(ending, asyncio.Event(), *works)
     if running.supervisor.done() and not ending.is_set():

@@ -67,6 +67,7 @@ class Context:
     stack: AsyncExitStack  # closes the term's resources
     tasks: asyncio.TaskGroup
     applied: frozenset[str] = frozenset()  # see `LeadOptions.applied`
+    stay: bool = False  # see `LeadOptions.stay`
 
     @property
     def keys(self) -> Keys:

@@ -40,5 +40,6 @@ class LeadOptions:
     alert_url: str | None = None
     sinks: tuple[str, ...] = ()  # experiment trackers, as `trackers.parse_sink` takes them
     write_budget_gb: float | None = None  # disk writes per day; 0: unlimited; None: `up` uses the directory's
+    stay: bool = False  # go on serving a script's job after it has finished
     pinned: frozenset[str] = frozenset()  # `RunSpec.pinned` of the definition that an earlier start was given
     applied: frozenset[str] = frozenset()  # mutable settings that the caller applies to an existing run

@@ -114,7 +114,7 @@ class Synchronizer:
         self.replicas = Replicas()
         self.spec = spec
         self._write_budget = (options.write_budget_gb or 0.0) * GB
-        self._applied = options.applied
+        self._applied, self._stay = options.applied, options.stay
         self._pinned = options.pinned | (spec or RunSpec()).pinned()
         self.init = options.init
         keep = (spec or RunSpec()).checkpoint.keep
@@ -267,6 +267,7 @@ class Synchronizer:
                     write_budget=self._write_budget,
                     pinned=self._pinned,
                     applied=self._applied,
+                    stay=self._stay,
                     clock=self.clock,
                     tape=self.tape,
                     journal=self.journal,

@@ -24,6 +24,7 @@ from anabranch.orchestrator.core.events import (
     Event,
     Heard,
     Redefined,
+    Reopened,
     Returned,
     Saved,
     Snapshotted,
@@ -304,6 +305,8 @@ class Term:
                     self._inbox.inboxes.follow(name, self._members())
                 case do.Checkpoint(command=command, last=last):
                     self._checkpoints.begin(command, last=last)
+                    if last and not command and self._context.stay and (job := self.core.state.job) and job.closed:
+                        self._events.put_nowait(Reopened())
                 case do.Note(what="evaluated", details=details):
                     self._checkpoints.score(details["tokens"], details["loss"], details.get("score"))
                 case do.PublishBest():

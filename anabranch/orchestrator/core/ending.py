@@ -36,6 +36,13 @@ def stop(state: State, reason: str, command: str = "") -> Iterator[Instruction]:
     yield Checkpoint(reason, command, last=True)
 
 
+def reopen(state: State) -> Iterator[Instruction]:
+    """Admit workers again. They get the final model, the evaluations and the best checkpoint."""
+    if state.stopped:
+        state.stopped = False
+        yield Note("the finished job's model is served to scripts that join later", "continued")
+
+
 def saved(state: State, event: Saved) -> Iterator[Instruction]:
     details = {"where": event.where, "command": event.command}
     if event.where:

@@ -185,6 +185,11 @@ class Draining:
     """This synchronizer is about to end: finish merges, open nothing."""
 
 
+@dataclass(frozen=True)
+class Reopened:
+    """The run has stopped for its finished job, and this synchronizer stays to serve the result."""
+
+
 Event = (
     Heard
     | Unreadable
@@ -203,4 +208,5 @@ Event = (
     | Troubled
     | MemorySeen
     | Draining
+    | Reopened
 )

@@ -34,6 +34,7 @@ from anabranch.orchestrator.core.events import (
     MemorySeen,
     MergeFinished,
     Redefined,
+    Reopened,
     Returned,
     Saved,
     Snapshotted,
@@ -156,6 +157,8 @@ class Core:
                 yield Note(event.reason, "trouble")
             case Draining():
                 state.draining = True
+            case Reopened():
+                yield from ending.reopen(state)
             case Returned():
                 yield from timelines.begin(state, event.reason)
             case Redefined():
