@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
+from anabranch._util.loops import run_async
 from anabranch.cli.common import app, folder_of, running_url
-from anabranch.cli.workers import Duty, Label, Name, OffloadBase, WarmStart
+from anabranch.cli.help_text import GroupedCommand
+from anabranch.cli.workers import Duty, Label, MaxDownload, MaxUpload, Name, OffloadBase, Spot, WarmStart
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import URL_VARIABLE
 
@@ -19,9 +21,28 @@ Words = Annotated[
 OwnData = Annotated[
     bool, typer.Option("--own-data", help="Train on this machine's dataset although it is not the first worker's.")
 ]
+WaitS = Annotated[
+    float, typer.Option("--wait-s", help="Seconds to wait for the host before the program starts.", min=0.0)
+]
 
 
-@app.command()
+class _EndsAtTheProgram(GroupedCommand):
+    """Leaves everything after the program's name to the program, also without `--`."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        with_value = {name for one in self.get_params(ctx) if not getattr(one, "is_flag", True) for name in one.opts}
+        at, run_named = 0, False
+        while at < len(args) and args[at] != "--":
+            if args[at].startswith("-"):
+                at += 2 if args[at] in with_value else 1
+            elif not run_named and _names_a_run(args[at]):
+                at, run_named = at + 1, True
+            else:
+                args = [*args[:at], "--", *args[at:]]
+        return super().parse_args(ctx, args)
+
+
+@app.command(cls=_EndsAtTheProgram)
 def launch(
     words: Words,
     name: Name = None,
@@ -29,19 +50,27 @@ def launch(
     duty: Duty = 1.0,
     own_data: OwnData = False,
     warm_start: WarmStart = False,
+    wait_s: WaitS = 300.0,
     offload_base: OffloadBase = False,
+    max_upload: MaxUpload = None,
+    max_download: MaxDownload = None,
+    spot: Spot = None,
 ) -> None:
     """Run an unchanged Trainer, TRL or Lightning program as a worker that shares the run's job."""
     from anabranch.commands import launch as program
     from anabranch.workers.member.registration import Identity, name_for
+    from anabranch.workers.spot import watch
 
     where, command = (words[0], words[1:]) if _names_a_run(words[0]) else (os.environ.get(URL_VARIABLE, ""), words)
     if not command:
         raise UsageError("no program was given: write it after --, as in `anabranch launch -- python train.py`")
     if not 0 < duty <= 1:
         raise UsageError(f"--duty {duty}: expected a fraction above 0 and at most 1")
-    url = running_url(where)
+    url = running_url(where).limited(max_upload, max_download)
     Identity(name_for(url, name), label)  # A bad name is refused before the program loads its model.
+    if spot is not None:
+        watch(spot, program.leave)
+    run_async(program.await_run(url, wait_s))
     options = {"own_data": own_data, "warm_start": warm_start, "offload_base": offload_base}
     program.exit_like(program.launch(str(url), command, name=name, label=label, duty=duty, **options))
 

@@ -47,7 +47,7 @@ class Commands(typer.Typer):
     """Expands `Path` options, and accepts units for numeric options whose name has a unit suffix."""
 
     def command(self, name: str | None = None, **more: Any) -> Callable[[CommandFunctionType], CommandFunctionType]:
-        register = super().command(name, cls=GroupedCommand, **more)
+        register = super().command(name, cls=more.pop("cls", GroupedCommand), **more)
 
         def decorate(function: CommandFunctionType) -> CommandFunctionType:
             register(_reading(function))

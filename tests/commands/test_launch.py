@@ -1,46 +1,113 @@
 """`anabranch launch` with programs that do not train: arguments, signals and exit statuses."""
 
+import re
 import signal
 import subprocess
 import sys
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
+from tests.support import signalled
+from tests.support.up import up
+
 LAUNCH = [sys.executable, "-m", "anabranch", "launch"]
-NOBODY = "redis://127.0.0.1:1/0?run=x"  # for programs that never join
+ECHO = [sys.executable, "-c", "import os, sys; print(*sys.argv[1:], os.environ['ANABRANCH_URL']); sys.exit(7)"]
 
 
-def launch(*program, **options):
-    return subprocess.run([*LAUNCH, NOBODY, "--", *program], capture_output=True, text=True, timeout=60, **options)
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    with up(tmp_path_factory.mktemp("launch") / "run", "--tls") as run:
+        yield run.url
+        run.end()
 
 
-def test_a_program_without_a_trainer_fails_clearly():
-    done = launch(sys.executable, "-c", "print('--name', 1)")
+def launch(*words):
+    return subprocess.run([*LAUNCH, *words], capture_output=True, text=True, timeout=60)
+
+
+def test_a_program_without_a_trainer_fails_clearly(url):
+    done = launch(url, "--", sys.executable, "-c", "print('--name', 1)")
     assert (done.returncode, done.stdout) == (2, "--name 1\n")
     assert "started no Hugging Face or Lightning Trainer" in done.stderr
 
 
-def test_a_missing_program_is_named():
-    done = launch("no-such-program")
+def test_a_missing_program_is_named(url):
+    done = launch(url, "--", "no-such-program")
     assert (done.returncode, "cannot start 'no-such-program'" in done.stderr) == (2, True)
 
 
-def test_the_exit_status_and_an_existing_sitecustomize_are_kept(tmp_path, monkeypatch):
+def test_the_exit_status_and_an_existing_sitecustomize_are_kept(url, tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("STATUS = 7\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     assert (
-        launch(sys.executable, "-c", "import sitecustomize; raise SystemExit(sitecustomize.STATUS)").returncode == 7
+        launch(
+            url, "--", sys.executable, "-c", "import sitecustomize; raise SystemExit(sitecustomize.STATUS)"
+        ).returncode
+        == 7
     )
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGUSR1])
-def test_a_signal_reaches_the_program_and_its_death_is_passed_back(number):
+def test_a_signal_reaches_the_program_and_its_death_is_passed_back(url, number):
     program = (
         f"import os, signal, time; signal.signal({number.value}, lambda *_: os.kill(os.getpid(), signal.SIGALRM)); "
         "print(flush=True); time.sleep(60)"
     )
-    command = [*LAUNCH, NOBODY, "--", sys.executable, "-c", program]
+    command = [*LAUNCH, url, "--", sys.executable, "-c", program]
     with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as process:
         process.stdout.readline()
         process.send_signal(number)
         assert process.wait(60) == -signal.SIGALRM
+
+
+@pytest.mark.parametrize("dashes", [[], ["--"]])
+def test_everything_after_the_programs_name_is_the_programs(url, dashes):
+    own = ["--name", "python", url, "--own-data", "--label=x", "--max-upload", "20Mbit"]
+    done = launch(*own, *dashes, *ECHO, "--epochs", "1", "--name", "b", "--", "--help")
+    assert done.returncode == 7, done.stderr
+    assert done.stdout.startswith("--epochs 1 --name b -- --help rediss://")
+    assert "max_upload=20Mbit" in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("pattern", "wrong", "complaint"),
+    [("//:", "//:x", "password"), (r"cert=.{4}", "cert=0000", "certificate"), ("run=run", "run=x", "no run 'x'")],
+)
+def test_a_wrong_url_is_reported_in_one_line_before_the_program_starts(url, pattern, wrong, complaint):
+    wait = ["--wait-s=0"] if "run" in wrong else []  # The others are not worth waiting for.
+    done = launch(re.sub(pattern, wrong, url), *wait, *ECHO)
+    [line] = done.stderr.splitlines()
+    assert (done.returncode, done.stdout, complaint in line) == (2, "", True), line
+
+
+def test_a_host_that_is_down_is_awaited_for_a_limited_time(tmp_path):
+    with up(tmp_path / "run") as run:
+        run.end()
+    done = launch(run.url, "--wait-s=1", *ECHO)
+    waiting, failure = done.stderr.splitlines()
+    assert (done.returncode, "waiting up to 1 s" in waiting, "Gave up after 1 s" in failure) == (2, True, True)
+    with subprocess.Popen([*LAUNCH, run.url, *ECHO], stderr=subprocess.PIPE, text=True) as process:
+        assert "waiting up to" in process.stderr.readline()
+        with up(tmp_path / "run") as run:
+            assert process.wait(60) == 7
+            run.end()
+
+
+def test_a_preemption_notice_terminates_the_program(url, tmp_path):
+    class Metadata(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(b"TRUE" if (tmp_path / "ready.0").exists() else b"FALSE")
+
+    with HTTPServer(("127.0.0.1", 0), Metadata) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            cloud = f"gcp=http://127.0.0.1:{server.server_port}"
+            done = launch(url, "--spot", cloud, sys.executable, signalled.__file__, str(tmp_path))
+        finally:
+            server.shutdown()
+    assert (done.returncode, done.stdout) == (-signal.SIGTERM, "work sent\n")
+    assert "gcp is preempting this machine" in done.stderr
