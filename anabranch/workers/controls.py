@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from anabranch.merge.fragments import Layout
 from anabranch.queue.protocol.messages import Claim
 from anabranch.workers.background import Background
 from anabranch.workers.member.client import Client
@@ -20,3 +21,5 @@ class Controls:
     restart_clock: Callable[[], None]  # keeps the time since the last step out of the training time
     load_final: Callable[[float, Claim | None], None]  # loads the global or a published model within a time limit
     store: TorchStore | None
+    layout: Layout | None
+    initial_step: int | None  # of the run's initial model, if its worker has named one

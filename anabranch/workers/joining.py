@@ -10,8 +10,9 @@ import torch.distributed as dist
 
 from anabranch.queue.client.url import RunUrl
 from anabranch.serving.readings import Hook, Source
+from anabranch.workers.arguments import whole
 from anabranch.workers.distributed.island import Island
-from anabranch.workers.launch.options import with_launch_options
+from anabranch.workers.launch.options import note_start, with_launch_options
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
 from anabranch.workers.model.selection import AlsoSync
 from anabranch.workers.participation import Participation
@@ -34,6 +35,7 @@ def join(
     also_sync: AlsoSync | None = None,
     processor: object = None,
     allow_differences: bool = False,
+    step: int | None = None,
 ) -> Participation:
     """Join a run as a worker, and block until `model` holds the global weights.
 
@@ -67,6 +69,8 @@ def join(
         processor: The model's tokenizer or processor. It is compared with the first worker's, and exported.
         allow_differences: Warn instead of refusing if the base model, labels, vocabulary, adapter scale or
             configuration differs from the run's. `ANABRANCH_ALLOW_DIFFERENCES=1` does the same.
+        step: The optimizer steps of a checkpoint that the model has loaded, or 0 without one. If this model becomes
+            the run's initial model, a `Job` begins at this step, whichever worker declares it.
 
     Returns:
         The started session: a `Session`, or an `Island` under torchrun. Both implement `Participation`.
@@ -78,6 +82,7 @@ def join(
         ServerError: The server cannot be used.
         IslandBroken: Another rank failed or has a different model.
     """
+    note_start()
     device = next((str(parameter.device) for parameter in model.parameters()), "")
     if dist.is_available() and dist.is_initialized() and (ranks := dist.get_world_size()) > 1:
         device = f"{ranks} × {device}"
@@ -95,5 +100,6 @@ def join(
         also_sync=also_sync,
         processor=processor,
         allow_differences=allow_differences,
+        step=None if step is None else whole("step", step, 0),
         serving=serving if serving is None or isinstance(serving, Source) else Source(serving),
     ).start()

@@ -39,6 +39,8 @@ class LocalModel:
     offload_base: bool
     processor: object
     allow_differences: bool
+    step: int | None = None  # of the checkpoint that the script has loaded
+    initial_step: int | None = None  # likewise for the worker whose model became the run's
     adopter: Adopter = field(default_factory=Adopter)
     # `prepare` fills this in place before the client reads it.
     description: dict[str, Any] = field(default_factory=lambda: {"extra": []})
@@ -62,6 +64,8 @@ class LocalModel:
         self.layout = layout
         self.description.clear()
         self.description |= full_description(selection, self.processor, self.buffers)
+        if self.step is not None:
+            self.description["step"] = self.step
         self.compare(record)
         if self.buffers:
             size_mb = sum(4 * buffer.shape.numel() for buffer in self.buffers.values()) / 1e6
@@ -75,6 +79,8 @@ class LocalModel:
 
     def compare(self, record: RunRecord) -> None:
         compare(self.selection, self.description, record.description, allow=self.allow_differences)
+        step = record.description.get("step")  # Another member wrote it.
+        self.initial_step = step if isinstance(step, int) and step >= 0 else None
 
     def load(
         self,

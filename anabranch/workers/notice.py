@@ -9,7 +9,7 @@ import logging
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
@@ -36,6 +36,7 @@ class Notice:
     def __init__(self, on_notice: Callable[[], object]) -> None:
         """`on_notice` is called in a thread of its own."""
         self.reason: str | None = None
+        self.received: int | None = None  # the first that came, even if the script handles it itself
         self._on_notice = on_notice
         self._owner = 0  # pid of the process that installed the handlers
 
@@ -52,6 +53,34 @@ class Notice:
             if ours:
                 self.let_go()
 
+    @contextmanager
+    def watching(self, *, leave_on: Container[int] = ()) -> Iterator[None]:
+        """Note the signals for which the script has its own handlers. Those in `leave_on` also give notice."""
+        names = ("SIGTERM", "SIGHUP", "SIGINT", "SIGUSR1", "SIGUSR2") if self._signals() else ()
+        handlers = {number: signal.getsignal(number) for name in names if (number := getattr(signal, name, None))}
+        theirs = {
+            n: h for n, h in handlers.items() if callable(h) and h not in (self._take, signal.default_int_handler)
+        }
+
+        def note(number: int, frame: FrameType | None) -> None:
+            self.received = self.received or number
+            if number in leave_on:
+                self.give(signal.Signals(number).name)
+            theirs[number](number, frame)
+
+        for number in theirs:
+            signal.signal(number, note)
+        try:
+            yield
+        finally:
+            for number, handler in theirs.items():
+                if signal.getsignal(number) is note:
+                    signal.signal(number, handler)
+
+    @property
+    def signal_name(self) -> str | None:
+        return None if self.received is None else signal.Signals(self.received).name
+
     def give(self, reason: str) -> None:
         """Ask the training loop to stop after the current step. `reason` becomes the session's `stopped`."""
         if self.reason is None:
@@ -63,6 +92,7 @@ class Notice:
         if is_for_a_fork(number, self._owner):
             return
         self.let_go()
+        self.received = number
         self.give(signal.Signals(number).name)
 
     def _notify(self) -> None:

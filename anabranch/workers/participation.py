@@ -40,7 +40,9 @@ class Participation(ABC):
 
     notice: Notice
     _model: torch.nn.Module
+    _optimizers: list[torch.optim.Optimizer]
     _steps: int = 0
+    _has_job: bool = False
 
     @abstractmethod
     def start(self) -> Self:

@@ -34,6 +34,7 @@ from anabranch.workers.controls import Controls
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data_order import derive_seed
 from anabranch.workers.export.adapters import check_adapters
+from anabranch.workers.launch.options import launched
 from anabranch.workers.leaving import send_last_contributions
 from anabranch.workers.local_model import LocalModel
 from anabranch.workers.member.adoption import ParameterStore
@@ -120,17 +121,18 @@ class Session(Participation):
         also_sync: AlsoSync | None = None,
         processor: object = None,
         allow_differences: bool = False,
+        step: int | None = None,
     ) -> None:
         optimizers = optimizers_of(optimizer)
         if warm_start and len(optimizers) != 1:
             raise UsageError("warm_start=True requires the optimizer argument, with a single optimizer")
         duty = real("duty", duty, above=0, most=1)
-        self._model, self.optimizer = model, as_one(optimizers)
+        self._model, self._optimizers, self.optimizer = model, optimizers, as_one(optimizers)
         self._companion = companion = companion or Companion()
         # A task's model is rebuilt for samples and replays, which know only its trainable parameters.
         selection = companion.selection or select(model, optimizers, also_sync, shares=not task)
         lenient = allowed(allow_differences)
-        self._local = LocalModel(selection, optimizers, companion, offload_base, processor, lenient)
+        self._local = LocalModel(selection, optimizers, companion, offload_base, processor, lenient, step)
         self._wake = threading.Event()
         where = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
         name = name_for(where, name, role)
@@ -143,7 +145,7 @@ class Session(Participation):
             serving=serving,
             description=self._local.description if can_init else None,
             on_initialized=partial(setattr, self, "_first_record"),
-            awaits_server=timeout_s < math.inf,
+            awaits_server=timeout_s < math.inf or launched() is not None,  # `launch` has checked the URL.
         )
         yields = serving is not None and serving.yields
         self._new_rests = partial(Rests, duty, yields=yields)
@@ -354,7 +356,7 @@ class Session(Participation):
     def _controls(self) -> Controls:
         return Controls(
             self._client, self._background, lambda: self.stopped, self._await_data, self._restart_clock,
-            self._load_final, self._local.store,
+            self._load_final, self._local.store, self.layout, self._local.initial_step,
         )  # fmt: skip
 
     def step(self, tokens: SupportsInt, loss: torch.Tensor | float | None = None) -> None:

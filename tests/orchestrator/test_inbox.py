@@ -24,7 +24,7 @@ from tests.support.samples import FIELDS
 
 OF_MEMBERS = {
     "contribution", "decline", "farewell", "init", "range_request", "register", "state_offer", "state_request",
-    "evaluated", "job_report",
+    "evaluated", "job_report", "proposal", "facts_request",
 }  # fmt: skip
 SAID = {"inbox": OF_MEMBERS, "progress stream": {"progress"}, "control stream": {"command"}}
 

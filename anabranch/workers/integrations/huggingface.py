@@ -90,13 +90,15 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         """Join the run and adopt the global model."""
         self._leave("training restarted", contribute=False)  # even if the check below fails
         _check(args)
-        model = kwargs["model"]
         trainer, loader = _trainer_of(state), kwargs.get("train_dataloader")
+        # SetFit shows the callbacks a wrapper of the model that it trains.
+        model = kwargs["model"] if trainer is None or isinstance(kwargs["model"], torch.nn.Module) else trainer.model
         own_loss = trainer is None or type(trainer).compute_loss is not Trainer.compute_loss
         with nullcontext() if own_loss or trainer.compute_loss_func else predicted_problem_type(model, loader):
             collator = getattr(trainer, "data_collator", None)
             of_collator = [getattr(collator, name, None) for name in ("processor", "tokenizer")]
-            session = self._join(model, kwargs.get("optimizer"), [kwargs.get("processing_class"), *of_collator])
+            processors, step = [kwargs.get("processing_class"), *of_collator], state.global_step
+            session = self._join(model, kwargs.get("optimizer"), processors, step=step if self.share_job else None)
         self._factors = []
         self._counter = _Counter(model, self.tokens or predictions(model))
         if trainer is not None:
@@ -108,7 +110,7 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
             if self._reseed:
                 data_order.reseed(loader, session.data_seed)
                 self._reseed_again = state.global_step > 0
-        if session.stopped:
+        if session.stopped and not self.share_job:
             control.should_training_stop = True
 
     def on_step_begin(
@@ -129,16 +131,20 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Report the step, including all its micro-batches, and apply global updates."""
-        if self.session is None or self._counter is None:
-            return
+        if self.session is not None and not self.share_job:
+            self.count_step(kwargs.get("optimizer"))
+            if self.session.stopped:
+                control.should_training_stop = True
+
+    def count_step(self, optimizer: Any) -> None:
+        assert self.session is not None
+        assert self._counter is not None
         tokens, loss = self._counter.take()
-        if getattr(kwargs.get("optimizer"), "step_was_skipped", False):
+        if getattr(optimizer, "step_was_skipped", False):
             # Gradients overflowed under fp16, so no rank stepped. This may persist until new weights are adopted.
             self.session.skip()
         else:
             self.session.step(max(1, tokens), self._logged_loss if loss is None else loss)
-        if self.session.stopped:
-            control.should_training_stop = True
 
     def on_log(
         self,
@@ -157,7 +163,8 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Leave with a last contribution, and load the latest global model."""
-        self._end()
+        if not self.share_job:
+            self._end()
 
     def _load_best_model(self, load: Callable[[], None]) -> None:
         """Leave first, so that the last contribution is this worker's training and not an old checkpoint."""
@@ -230,7 +237,7 @@ class _Counter:
         batch = dict(inputs) if isinstance(inputs, Mapping) else {}  # A loss may remove the labels from it.
         self._called = False
         loss = step(model, inputs, *more, **named)
-        if not self._called and not isinstance(inputs, huggingface_job._Padding):
+        if not self._called:
             try:
                 self._add(batch)
             except UsageError as error:

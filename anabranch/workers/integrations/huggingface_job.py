@@ -1,29 +1,36 @@
 """Runs a Hugging Face `Trainer` as a worker of the run's job.
 
-The Trainer's own loop still makes the steps, but the job supplies its batches and its step count:
+The Trainer's own loop makes every step of the job, so its counters, its scheduler and its hooks are as they
+are alone. Only the content of a step changes, through `get_batch_samples` and `training_step`:
 
-- To the loop, an epoch never ends by itself. It is ended when the job crosses an epoch.
 - A step with fewer micro-batches than `gradient_accumulation_steps` is padded with entries that cost nothing.
-- Callbacks get one `on_step_end` for each step of the *job*, so every `global_step % n == 0` occurs on every worker.
+- A step that the other workers have done already has only padding, and no optimizer step.
+- A worker that is ahead of the job makes further optimizer steps before the Trainer's step ends.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
 
 from anabranch.errors import UsageError
 from anabranch.workers import data_order
+from anabranch.workers.integrations.huggingface_checkpoints import Checkpoints, resuming
+from anabranch.workers.integrations.huggingface_evaluation import Evaluations
 from anabranch.workers.integrations.independence import has_independent_examples
 from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.patching import replace, wrap, wrap_class
-from anabranch.workers.job.job import Job
+from anabranch.workers.integrations.supported import check_version
+from anabranch.workers.job.share import Script, Share
+from anabranch.workers.launch.options import with_launch_options
 
-ENDLESS = 2**40  # steps per epoch, as the Trainer's loop sees them
+Emit = Callable[[], Any]  # gives an event to the callbacks, and returns the `TrainerControl`
+
+_COMPARED = ("lr_scheduler_type", "max_grad_norm", "label_smoothing_factor", "neftune_noise_alpha")
 
 
 def install() -> None:
@@ -33,15 +40,21 @@ def install() -> None:
     wrap_class(Trainer, "train", share)
 
 
-def share(train: Callable[[], Any], trainer: Any) -> Any:
+def share(train: partial[Any], trainer: Any) -> Any:
     """Call the trainer's `train`, within the job if a callback asks for that."""
+    import transformers
+
     callback = next(
         (c for c in trainer.callback_handler.callbacks if isinstance(c, Membership) and c.share_job), None
     )
-    if callback is None or "_shared_loop" in vars(trainer):  # Both `launch` and the script may have asked.
+    if callback is None or callback.loop is not None:  # Both `launch` and the script may have asked.
         return train()
+    check_version("transformers", transformers.__version__)
+    _check(trainer.args)
     with ExitStack() as stack, callback:
-        replace(stack, trainer, "_shared_loop", _SharedLoop(trainer, callback, stack))
+        loading = stack.enter_context(ExitStack())
+        train = resuming(train, trainer, loading)
+        replace(stack, callback, "loop", _SharedLoop(trainer, callback, stack, loading.close))
         return train()
 
 
@@ -49,178 +62,281 @@ class _Padding(dict[str, Any]):
     """An empty micro-batch."""
 
 
-class _EndlessLoader:
-    """Stands in for the training loader, whose batches the job loads."""
-
-    def __init__(self, loader: Any, length: int) -> None:
-        self._loader, self._length = loader, length
-
-    def __len__(self) -> int:
-        return self._length
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(())
-
-    def __getattr__(self, name: str) -> Any:
-        if name in ("set_epoch", "batch_sampler"):  # The job sets the epochs of the samplers.
-            raise AttributeError(name)
-        return getattr(self._loader, name)
-
-
-class _HeldScheduler:
-    """Stands in for the scheduler, which the job steps."""
-
-    def __init__(self, scheduler: Any) -> None:
-        self._scheduler = scheduler
-
-    def step(self) -> None:
-        pass
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._scheduler, name)
-
-
 class _SharedLoop:
-    _job: Job
+    _share: Share
+    _evaluations: Evaluations
+    _checkpoints: Checkpoints
+    _totals: _Totals
 
-    def __init__(self, trainer: Any, callback: Any, stack: ExitStack) -> None:
-        self._trainer, self._callback, self._stack = trainer, callback, stack
-        self._loader: Any = None
-        self._batches: list[Any] | None = None  # of the next step
-        self._adjusting = stack.enter_context(ExitStack())
-        self._due: int | None = None  # the step at which the pending evaluation was scheduled
-        self._passed: int | None = None  # job steps that the last own step stands for
-        self._logged_loss: Any = 0.0
-        self._report: Callable[..., None] | None = None
-        self._loaded_best: bool | None = None
-        handler = trainer.callback_handler
-        for name in ("get_train_dataloader", "set_initial_training_values", "get_batch_samples", "training_step"):
-            wrap(stack, trainer, name, getattr(self, f"_{name}"))
-        for name in ("_maybe_log_save_evaluate", "_evaluate", "_load_best_model"):
-            wrap(stack, trainer, name, getattr(self, name))
-        for name in ("on_train_begin", "on_step_end", "on_train_end"):
-            wrap(stack, handler, name, getattr(self, f"_{name}"))
-        replace(stack, trainer.args, "ignore_data_skip", True)
+    def __init__(self, trainer: Any, callback: Any, stack: ExitStack, loaded: Callable[[], None]) -> None:
+        """`loaded` is called once the Trainer has read its checkpoint."""
+        self._trainer, self._callback, self._loaded = trainer, callback, loaded
+        self._training = stack.enter_context(ExitStack())  # `auto_find_batch_size` may begin it again
+        self._skipping = stack.enter_context(ExitStack())
+        self._is_training = False
+        wrap(stack, trainer.callback_handler, "call_event", self._call_event)
+
+    def _call_event(self, original: Callable[..., Any], event: str, *args: Any, **named: Any) -> Any:
+        emit = partial(original, event, *args, **named)
+        if event == "on_train_begin":
+            return self._on_train_begin(emit)
+        if not self._is_training:
+            return emit()
+        if self._share.must_leave:
+            self._leave()
+        if self._evaluations.defers(event, named):
+            return self._trainer.control
+        return getattr(self, f"_{event}", lambda emit: emit())(emit)
 
     # --- the start ----------------------------------------------------------------------------------------
 
-    def _get_train_dataloader(self, original: Callable[[], Any]) -> Any:
-        self._loader = original()
-        if not sys._getframe(1).f_code.co_name.endswith("_inner_training_loop"):
-            return self._loader  # A subclass asks for its own purposes.
-        return _EndlessLoader(self._loader, ENDLESS * self._trainer.args.gradient_accumulation_steps)
-
-    def _set_initial_training_values(self, original: Callable[..., Any], args: Any, loader: Any, *more: Any) -> Any:
-        values = list(original(args, self._loader, *more))
-        values[1], values[5] = ENDLESS, len(loader)  # steps and micro-batches per epoch
-        return tuple(values)
-
-    def _on_train_begin(self, original: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
-        trainer, callback = self._trainer, self._callback
-        trainer.callback_handler.train_dataloader = self._loader
-        control = original(args, state, control)
+    def _on_train_begin(self, emit: Emit) -> Any:
+        trainer, callback, stack = self._trainer, self._callback, self._training
+        self._is_training = False
+        stack.close()
+        self._loaded()
+        control, args, loader = emit(), trainer.args, trainer.callback_handler.train_dataloader
+        stack.enter_context(callback.session.notice.watching())
         if callback.reseed:
             data_order.reseed_globals(callback.session.data_seed)
-        scheduler = trainer.callback_handler.lr_scheduler
-        counts_steps = not any(kind.__name__ in ("ReduceLROnPlateau", "GreedyLR") for kind in type(scheduler).__mro__)
-        if counts_steps and not isinstance(scheduler, _HeldScheduler):
-            replace(self._stack, trainer, "lr_scheduler", _HeldScheduler(scheduler))
-        self._job = job = Job(
-            callback.session,
-            self._loader,
-            steps=state.max_steps,
-            scheduler=scheduler if counts_steps else None,
-            accumulation=args.gradient_accumulation_steps,
-            divisible=lambda: has_independent_examples(trainer, self._loader),
+        script = Script(
+            loader,
+            trainer.state.max_steps,
+            args.gradient_accumulation_steps,
+            divisible=lambda: has_independent_examples(trainer, loader),
             whole_steps=_shares_generations(args),
-            own_data=callback.own_data,
-            seed=args.seed if args.data_seed is None else args.data_seed,
-            start=state.global_step,
+            own_data=with_launch_options(own_data=callback.own_data)["own_data"],
+            seed=(args.seed if args.data_seed is None else args.data_seed) % 2**31,
+            start=trainer.state.global_step,
+            settings={name: str(getattr(value := getattr(args, name, None), "value", value)) for name in _COMPARED}
+            | {"weight_decay": f"{args.weight_decay:g}"},
+            strict=True,
         )
-        self._batches = job._next()
-        # A late joiner begins at the job's step, without the evaluations and saves before it.
-        state.global_step = trainer._globalstep_last_logged = trainer._initial_global_step = job.step
-        state.epoch = job.step / (job.epoch_steps or job.total_steps)
-        if self._batches is None:
-            control.should_training_stop = True
-            replace(self._stack, trainer.callback_handler, "on_epoch_end", lambda args, state, control: control)
+        self._share = Share(callback.session, script, stack)
+        self._step = script.start  # the job's steps that the Trainer has passed
+        self._evaluations = Evaluations(trainer, self._share, lambda: self._step, self._stop_if_asked, stack)
+        self._checkpoints = Checkpoints(trainer, self._share, lambda: self._step, stack)
+        self._totals = _Totals(trainer)
+        self._batches: list[Any] = []  # this worker's own in the current step
+        self._empty: _Padding | None = None
+        self._is_padding = self._epoch_is_over = self._has_loss = False
+        self._loss = self._last_loss = torch.zeros((), device=args.device)
+        self._unknown_losses = 0  # steps before this worker's first
+        self._padding = 0  # entries of the current step
+        self._norm: Any = None
+        wrap(stack, trainer, "get_batch_samples", self._get_batch_samples)
+        wrap(stack, trainer, "training_step", self._training_step)
+        wrap(stack, trainer.accelerator, "clip_grad_norm_", self._clip_grad_norm)
+        self._is_training = True
+        if self._share.must_leave:
+            self._leave()
+        return control
+
+    def _on_epoch_begin(self, emit: Emit) -> Any:
+        control, self._epoch_is_over = emit(), False
+        self._share.begin_epoch()
         return control
 
     # --- a step -------------------------------------------------------------------------------------------
 
     def _get_batch_samples(self, original: Callable[..., Any], _: Any, count: int, *more: Any) -> Any:
-        if self._batches is None:
+        share = self._share
+        if self._epoch_is_over or self._step >= share.total_steps:  # The Trainer then ends a stream's epoch.
             return [], None
-        batches, items = original(iter(self._batches), len(self._batches), *more)
-        self._adjusting.enter_context(self._job._adjusted_rates())
-        first = batches[0] if isinstance(batches[0], Mapping) else {}
-        empty = {name: value[:0] for name, value in first.items() if isinstance(value, torch.Tensor) and value.ndim}
-        return [*[_Padding(empty)] * (count - len(batches)), *batches], items
+        self._batches, items = [], None
+        self._totals.begin_step()
+        if share.has_turn(self._step, count):
+            batches = share.take()
+            self._batches, items = original(iter(batches), len(batches), *more)
+            self._empty = _emptied(self._batches[0])
+        elif share.must_leave:
+            self._leave()
+        else:
+            replace(self._skipping, self._trainer.optimizer, "step", lambda *_, **__: None)
+            self._trainer.optimizer._opt_called = True  # Otherwise the scheduler warns that it comes first.
+        if self._empty is None:
+            self._empty = _emptied(share.sample())
+        self._padding = count - len(self._batches)
+        return [*[self._empty] * self._padding, *self._batches], items
 
     def _training_step(self, original: Callable[..., Any], model: Any, inputs: Any, *more: Any, **named: Any) -> Any:
-        if isinstance(inputs, _Padding):
-            return torch.zeros((), device=self._trainer.args.device)
-        self._trainer.current_gradient_accumulation_steps = len(self._batches or ())
-        return original(model, inputs, *more, **named)
+        """The Trainer averages the returned losses over all steps, so a skipped step repeats the last own loss."""
+        self._is_padding = isinstance(inputs, _Padding)
+        if self._is_padding:
+            return torch.zeros_like(self._loss) if self._batches else self._last_loss / self._padding
+        self._trainer.current_gradient_accumulation_steps = len(self._batches)
+        loss = original(model, inputs, *more, **named)
+        self._loss = self._loss + loss
+        return loss * (1 + self._unknown_losses) if self._unknown_losses else loss
 
-    def _on_step_end(self, original: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
-        handler, job, before = self._trainer.callback_handler, self._job, state.global_step - 1
-        with ExitStack() as stack:
-            replace(stack, handler, "callbacks", [self._callback])
-            control = original(args, state, control)
-        self._adjusting.close()
-        self._batches = job._next()
-        epoch_steps, self._passed = job.epoch_steps or job.total_steps, job.step - before
-        state.global_step, state.epoch = before, before / epoch_steps
-        with ExitStack() as stack:
-            replace(stack, handler, "callbacks", [one for one in handler.callbacks if one is not self._callback])
-            for step in range(before + 1, job.step + 1):
-                state.global_step, state.epoch = step, step / epoch_steps
-                control = original(args, state, control)
-                ends_epoch = step % epoch_steps == 0
-                control.should_epoch_stop |= ends_epoch
-                if self._due is None and (control.should_evaluate or (ends_epoch and args.eval_strategy == "epoch")):
-                    self._due = step
-        control.should_training_stop |= self._batches is None
+    def _clip_grad_norm(self, original: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        if self._batches:
+            self._norm = original(*args, **named)
+        return self._norm
+
+    def _on_substep_end(self, emit: Emit) -> Any:
+        return self._trainer.control if self._is_padding else emit()
+
+    def _on_pre_optimizer_step(self, emit: Emit) -> Any:
+        return emit() if self._batches else self._trainer.control
+
+    def _on_optimizer_step(self, emit: Emit) -> Any:
+        trainer, share = self._trainer, self._share
+        self._skipping.close()
+        control = emit() if self._batches else trainer.control
+        self._totals.end_step(share.part if self._batches else 0.0)
+        if self._batches:
+            share.compare_rates(self._step)
+            self._note_own_step()
+            self._last_loss, self._unknown_losses = self._loss, 0
+        elif not share.has_trained:
+            self._unknown_losses += 1
+        self._epoch_is_over = share.place(self._step).is_last
+        self._step += 1
+        self._train_until(self._step, emit)
+        self._loss = torch.zeros_like(self._loss)
         return control
 
-    # --- evaluation and the end ---------------------------------------------------------------------------
+    def _note_own_step(self) -> None:
+        self._callback.count_step(self._trainer.optimizer)
+        self._has_loss = self._evaluations.has_trained = self._checkpoints.has_trained = True
 
-    def _maybe_log_save_evaluate(self, original: Callable[..., Any], loss: Any, *more: Any, **named: Any) -> None:
-        trainer, job = self._trainer, self._job
-        if self._passed is not None:  # The Trainer divides this sum by the job's steps, not by its own.
-            loss.sub_(self._logged_loss).mul_(self._passed).add_(self._logged_loss)
-        stopped, self._passed = trainer.control.should_training_stop, None
-        with ExitStack() as stack:
-            if trainer.control.should_evaluate:
-                # The final model is evaluated for the last step, even if an earlier evaluation was still due.
-                step, self._due = job.step if self._due is None or job.finished else self._due, None
-                self._report = stack.enter_context(job.evaluation(step))
-            elif trainer.control.should_save:
-                stack.enter_context(job._paused())
-            original(loss, *more, **named)
-        self._logged_loss, self._report = loss.clone(), None
-        if trainer.control.should_training_stop and not stopped:
-            job.stop("a callback asked for it after an evaluation")
+    def _train_until(self, step: int, after_step: Emit | None = None) -> None:
+        """Make optimizer steps without the Trainer's loop, until the job has done `step` steps."""
+        trainer, accelerator, model = self._trainer, self._trainer.accelerator, self._trainer.model_wrapped
+        for batches in self._share.extra_steps(step):
+            model.zero_grad()
+            fetch = partial(type(trainer).get_batch_samples, trainer)
+            self._batches, items = fetch(iter(batches), len(batches), trainer.args.device)
+            for number, inputs in enumerate(self._batches, 1):
+                accelerator.sync_gradients = number == len(self._batches)
+                with nullcontext() if accelerator.sync_gradients else accelerator.no_sync(model):
+                    trainer.training_step(model, inputs, items)
+            if (trainer.args.max_grad_norm or 0) > 0:
+                accelerator.clip_grad_norm_(model.parameters(), trainer.args.max_grad_norm)
+            trainer.callback_handler.on_pre_optimizer_step(trainer.args, trainer.state, trainer.control)
+            trainer.optimizer.step()
+            if after_step is not None:
+                after_step()
+            self._note_own_step()
+        if self._share.must_leave:
+            self._leave()
 
-    def _evaluate(self, original: Callable[..., Any], *more: Any, **named: Any) -> Any:
-        metrics, args = original(*more, **named), self._trainer.args
-        name = args.metric_for_best_model or "loss"
-        metric = metrics.get(name if name.startswith("eval_") else f"eval_{name}")
-        loss = metrics.get("eval_loss", metric)
-        if self._report is not None and loss is not None:
-            self._report(loss, None if metric is None else -metric if args.greater_is_better else metric)
-        return metrics
+    def _on_step_end(self, emit: Emit) -> Any:
+        scheduler = self._trainer.lr_scheduler
+        kinds = {kind.__name__ for kind in type(scheduler).__mro__}
+        if self._trainer.accelerator.optimizer_step_was_skipped and not kinds & {"ReduceLROnPlateau", "GreedyLR"}:
+            scheduler.step()  # An overflow on one worker must not delay its schedule.
+        return self._decide(emit())
 
-    def _load_best_model(self, original: Callable[[], None]) -> None:
-        self._loaded_best = self._job.load_best()
-        if not self._loaded_best and self._job.finished:
-            original()
+    def _decide(self, control: Any) -> Any:
+        """Adjust what the callbacks have asked for after a step or an epoch."""
+        control.should_log &= self._has_loss
+        control.should_evaluate &= self._step > self._share.first_step
+        self._has_loss &= not control.should_log
+        self._stop_if_asked(control)
+        return control
 
-    def _on_train_end(self, original: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
-        if args.load_best_model_at_end and self._loaded_best is None:  # This worker has saved no checkpoint.
-            self._job.load_best()
-        return original(args, state, control)
+    def _stop_if_asked(self, control: Any) -> None:
+        share = self._share
+        if control.should_training_stop and not share.finished and not share.is_signalled:
+            share.stop(self._step, "a callback asked for it")
+        control.should_training_stop |= share.finished
+
+    # --- the end of an epoch, and of the job --------------------------------------------------------------
+
+    def _on_epoch_end(self, emit: Emit) -> Any:
+        control, share = self._trainer.control, self._share
+        self._skipping.close()
+        if self._step >= share.total_steps:  # The script may have resumed from its last checkpoint.
+            self._train_until(share.total_steps)
+        if control.should_training_stop and not share.finished and share.is_signalled:
+            self._leave()
+        if control.should_epoch_stop and not self._epoch_is_over and not control.should_training_stop:
+            self._skip_rest_of_epoch()
+        control = self._decide(emit())
+        if control.should_training_stop:
+            self._checkpoints.hide_best()
+        return control
+
+    def _skip_rest_of_epoch(self) -> None:
+        share = self._share
+        if not share.epoch_steps or self._trainer.args.max_steps > 0 or share.total_steps % share.epoch_steps:
+            raise UsageError(
+                "a callback set should_epoch_stop, which a job can follow only if its length is in whole epochs: "
+                "set num_train_epochs instead of max_steps"
+            )
+        self._step += share.epoch_steps - share.place(self._step).index
+        share.skip_to(self._step)
+        self._train_until(self._step)
+
+    def _on_save(self, emit: Emit) -> Any:
+        control = emit() if self._checkpoints.has_saved else self._trainer.control
+        self._stop_if_asked(control)
+        if control.should_training_stop:
+            self._checkpoints.hide_best()
+        return control
+
+    def _on_train_end(self, emit: Emit) -> Any:
+        share, control = self._share, self._trainer.control
+        if self._step >= share.total_steps:  # The script has resumed from its last checkpoint.
+            self._train_until(share.total_steps)
+        control.should_training_stop = True
+        self._stop_if_asked(control)
+        if not share.finished:
+            self._leave()
+        share.announce_end(self._trainer.state.global_step)
+        self._checkpoints.settle_best(self._evaluations.has_missed_some)
+        self._is_training = False
+        with self._callback.ending(share):
+            return emit()
+
+    def _leave(self) -> None:
+        self._is_training = False
+        self._training.close()
+        self._callback.leave_job(self._share)
+
+
+class _Totals:
+    """Scales the Trainer's counts of tokens and operations from this worker's steps to the job's."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._before = self._read()
+        self._own, self._added = [0.0, 0.0], [0.0, 0.0]
+        self._parts, self._steps = 0.0, 0
+
+    def _read(self) -> list[float]:
+        return [self._trainer.state.num_input_tokens_seen, self._trainer.current_flos]
+
+    def begin_step(self) -> None:
+        self._before = self._read()
+
+    def end_step(self, part: float) -> None:
+        """Count a step of the job, of which this worker has trained this `part`."""
+        self._parts, self._steps = self._parts + part, self._steps + 1
+        self._own = [
+            own + now - before for own, now, before in zip(self._own, self._read(), self._before, strict=True)
+        ]
+        others = [round(own * (self._steps / self._parts - 1)) if self._parts else 0 for own in self._own]
+        self._trainer.state.num_input_tokens_seen += int(others[0] - self._added[0])
+        self._trainer.current_flos += others[1] - self._added[1]
+        self._added = [float(one) for one in others]
+
+
+def _emptied(batch: Any) -> _Padding:
+    """Keep the batch's tensors without rows, since the Trainer counts their elements."""
+    named = batch.items() if isinstance(batch, Mapping) else ()
+    return _Padding({name: value[:0] for name, value in named if isinstance(value, torch.Tensor) and value.ndim})
+
+
+def _check(args: Any) -> None:
+    parallel = getattr(args, "parallelism_config", None)
+    for name in ("tp_size", "cp_size", "sp_size"):
+        if (size := getattr(parallel, name, None) or 1) > 1:
+            raise UsageError(
+                f"parallelism_config.{name} = {size}: a shared job gives every rank other examples, so it must be 1"
+            )
 
 
 def _shares_generations(args: Any) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import torch
 from pytorch_lightning import Callback  # the package `lightning` has it, too
@@ -13,7 +13,7 @@ from anabranch.errors import UsageError
 from anabranch.spec import is_running
 from anabranch.workers import data_order
 from anabranch.workers.arguments import whole
-from anabranch.workers.integrations.lightning_job import SharedLoop
+from anabranch.workers.integrations.lightning_job import SharedLoop, steps_done
 from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.patching import replace
 from anabranch.workers.integrations.predictions import Count, predictions
@@ -80,13 +80,14 @@ class AnabranchCallback(Membership, Callback):
         self._seen, self._steps = 0, trainer.global_step
         owners = pl_module, trainer.datamodule
         processors = [getattr(owner, name, None) for name in ("processor", "tokenizer") for owner in owners]
-        if self._join(model, trainer.optimizers, processors, also_sync=later).stopped:
+        step = steps_done(trainer) if self.share_job else None
+        if self._join(model, trainer.optimizers, processors, also_sync=later, step=step).stopped and step is None:
             self._stop(trainer)
         # This callback must leave the run before another one copies a moving average into the model.
         trainer.callbacks = [self, *(callback for callback in trainer.callbacks if callback is not self)]
         self._prepare_loaders(trainer.fit_loop, data_order.reseed)
         if self.share_job:
-            SharedLoop(trainer, self, self._heeding)
+            replace(self._heeding, self, "loop", SharedLoop(trainer, self, self._heeding))
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         """With `reload_dataloaders_every_n_epochs`, new loaders come with the script's own seeds."""
@@ -104,9 +105,13 @@ class AnabranchCallback(Membership, Callback):
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         self._steps = trainer.global_step  # A shared job moves this counter between steps.
 
+    def on_before_optimizer_step(self, trainer: Any, pl_module: Any, optimizer: Any) -> None:
+        if self.loop is not None:
+            self.loop.scale_gradients(optimizer)
+
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         """Count the batch, and synchronize if the optimizer stepped."""
-        if self.session is None:
+        if self.session is None or (self.loop is not None and not self.loop.is_training):
             return
         self._seen = self._seen + self._count(batch)
         if trainer.global_step == self._steps:
@@ -116,7 +121,7 @@ class AnabranchCallback(Membership, Callback):
         if isinstance(loss, torch.Tensor):
             loss = loss * trainer.accumulate_grad_batches  # Lightning has divided it by that
         self.session.step(max(1, tokens), loss if isinstance(loss, torch.Tensor) else None)
-        if self.session.stopped:
+        if self.session.stopped and self.loop is None:
             self._stop(trainer)
 
     def _stop(self, trainer: Any) -> None:
@@ -130,7 +135,16 @@ class AnabranchCallback(Membership, Callback):
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Leave with a last contribution, and load the latest global model."""
-        self._end()
+        if self.loop is None:
+            self._end()
+
+    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        """Lightning answers SIGTERM with an exception between two batches, and would then exit with status 0."""
+        if self.loop is not None and type(exception).__name__ == "SIGTERMException":
+            try:
+                self.leave_job(self.loop.share)
+            except SystemExit as leaving:
+                cast("SystemExit", exception).code = leaving.code
 
 
 def _unfrozen_later(trainer: Any, module: Any, also_sync: AlsoSync | None) -> list[torch.nn.Parameter]:

@@ -1,188 +1,368 @@
 """Runs a Lightning `Trainer` as a worker of the run's job.
 
-Lightning's epoch loop trains a batch, and then steps schedulers, validates and saves. Here the two halves alternate
-separately: the first trains the steps that the job assigns, and the second runs for every batch of the *job*, with
-Lightning's counters set to that batch.
+Lightning's epoch loop passes through every batch of the job, so its hooks for epochs and validations, its schedulers
+and its counters are as they are alone. Lightning trains the batches that are this worker's own. The others are only
+counted, and come first within a step, so that the optimizer still steps at the step's last batch.
+
+Two kinds of step lie outside that sequence:
+
+- An *extra* step trains a worker that is ahead of the job. It leaves the counters and schedulers as they were.
+- A *rehearsal* runs one batch through all hooks without stepping the optimizer. A module gets one if it would
+  otherwise end an epoch without outputs, or miss a batch at which it steps its own scheduler.
 """
 
 from __future__ import annotations
 
-import logging
+import copy
 import math
 import os
-import warnings
+import signal
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
+from importlib import import_module
 from typing import Any
+
+import torch
 
 from anabranch.errors import UsageError
 from anabranch.workers import data_order
+from anabranch.workers.integrations.lightning_checks import callbacks_of_kind, check_trainer
+from anabranch.workers.integrations.lightning_monitors import Monitors
 from anabranch.workers.integrations.patching import replace, wrap
-from anabranch.workers.job.job import Job
+from anabranch.workers.job.share import Place, Script, Share
+from anabranch.workers.launch.options import with_launch_options
 
-log = logging.getLogger("anabranch.worker")
+LATE_STEPS = 2  # by which the job may be further when a worker still trains an epoch's last step
 
 
 class _Fetcher:
-    """Hands Lightning the micro-batches of one step."""
+    """Hands Lightning one batch."""
 
-    done = False
-
-    def __init__(self, batches: list[Any]) -> None:
-        self._batches = iter(batches)
+    def __init__(self, batch: Any, *, is_last: bool) -> None:
+        self._batch, self.done = batch, is_last
 
     def __next__(self) -> tuple[Any, int, int]:
-        return next(self._batches), 0, 0
+        return self._batch, 0, 0
 
 
-class _Limited:
-    """A loader with the length that `limit_train_batches` gives it."""
-
-    def __init__(self, loader: Any, length: int) -> None:
-        self.base_dataloader, self._length = loader, length
-
-    def __len__(self) -> int:
-        return self._length
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self.base_dataloader)
+def steps_done(trainer: Any) -> int:
+    """Count the steps of a checkpoint. With manual optimization, every batch is a step of the job."""
+    automatic = trainer.lightning_module.automatic_optimization
+    return int(trainer.global_step if automatic else trainer.fit_loop.epoch_loop.batch_progress.total.ready)
 
 
 class SharedLoop:
     """Takes over the epoch loop until `stack` closes."""
 
     def __init__(self, trainer: Any, callback: Any, stack: ExitStack) -> None:
-        self._trainer, self._loop, self._session = trainer, trainer.fit_loop.epoch_loop, callback.session
-        self._accumulation, self._epoch_batches = trainer.accumulate_grad_batches, trainer.fit_loop.max_batches
-        automatic = trainer.lightning_module.automatic_optimization
-        self._per_step = 1 if automatic else len(trainer.optimizers)  # by which `global_step` rises
-        if not automatic and trainer.lr_scheduler_configs:
-            log.warning("the module steps its own schedulers, so they count this worker's steps and not the job's")
+        self._trainer, self._callback, self._loop = trainer, callback, trainer.fit_loop.epoch_loop
+        self._module, session = trainer.lightning_module, callback.session
+        self._is_manual = not self._module.automatic_optimization
+        self._per_step = len(trainer.optimizers) if self._is_manual else 1  # by which `global_step` rises
+        self._step = steps_done(trainer)  # the job's steps that Lightning has passed
+        self.is_training = False  # whether Lightning's current batch is work for the job
+        self._gradient_factor, self._has_batch = 1.0, False
+        self._scheduler_steps: set[tuple[int, ...]] = set()  # how a manual module has stepped each one in a batch
+        stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
         if callback.reseed:
-            data_order.reseed_globals(callback.session.data_seed)
-        self._step = trainer.global_step // self._per_step  # the job steps that Lightning has been told of
-        self._job = Job(
-            callback.session,
-            self._loader(),
-            steps=self._total_steps(),
-            accumulation=self._accumulation,
-            own_data=callback.own_data,
-            seed=int(os.environ.get("PL_GLOBAL_SEED", 0)),
-            start=self._step,
-        )
-        self._batches = self._job._next()
-        self._catch_up()
+            data_order.reseed_globals(session.data_seed)
+        self.share = share = Share(session, self._script(), stack)
+        self._monitors = Monitors(trainer, share, lambda: self._step, stack)
+        self._leave_if_necessary()
+        if self._step:
+            self._resume()
         wrap(stack, self._loop, "run", self._run)
-        wrap(stack, self._loop.val_loop, "run", self._validate)
         wrap(stack, trainer.fit_loop, "on_run_end", self._end)
 
-    def _loader(self) -> Any:
-        loaders = self._trainer.fit_loop._combined_loader.flattened
-        if len(loaders) != 1 or self._trainer.reload_dataloaders_every_n_epochs:
-            raise UsageError(
-                "a shared job needs one training DataLoader for all epochs: combine the datasets and set "
-                "reload_dataloaders_every_n_epochs=0, or use the callback without share_job"
-            )
-        return loaders[0] if math.isinf(self._epoch_batches) else _Limited(loaders[0], self._epoch_batches)
-
-    def _total_steps(self) -> int:
-        trainer, limits = self._trainer, []
+    def _script(self) -> Script:
+        trainer, batches, limits = self._trainer, self._trainer.fit_loop.max_batches, []
+        check_trainer(trainer)
         if trainer.max_steps > 0:
-            limits.append(max(1, trainer.max_steps // self._per_step))
-        if trainer.max_epochs > 0 and not math.isinf(self._epoch_batches):
-            limits.append(trainer.max_epochs * math.ceil(self._epoch_batches / self._accumulation))
+            limits.append(math.ceil(trainer.max_steps / self._per_step))
+        if trainer.max_epochs > 0 and not math.isinf(batches):
+            # Averaging adds an epoch for BatchNorm's statistics, which each worker makes after the job.
+            averaging = callbacks_of_kind(trainer, "StochasticWeightAveraging")
+            epochs = min([trainer.max_epochs, *(one.swa_end + 1 for one in averaging)])
+            limits.append(epochs * math.ceil(batches / trainer.accumulate_grad_batches))
         if not limits:
             raise UsageError("the job has no known length: set max_steps, or max_epochs for a loader with a length")
-        return int(min(limits))
+        return Script(
+            trainer.fit_loop._combined_loader.flattened[0],
+            int(min(limits)),
+            trainer.accumulate_grad_batches,
+            own_data=with_launch_options(own_data=self._callback.own_data)["own_data"],
+            seed=int(os.environ.get("PL_GLOBAL_SEED", 0)) % 2**31,
+            start=self._step,
+            limit=None if math.isinf(batches) else int(batches),
+            settings={"gradient_clip_val": str(trainer.gradient_clip_val)},
+            strict=True,
+        )
 
-    # --- following the job --------------------------------------------------------------------------------
-
-    def _place(self) -> tuple[int, int]:
-        """Return the epoch of the job's next step, and the number of its batches before that step."""
-        epoch, step = divmod(self._step, self._job.epoch_steps or self._job.total_steps + 1)
-        return epoch, step * self._accumulation
-
-    def _set_counters(self, epoch: int, batches: int) -> None:
-        loop, total = self._loop, batches + (epoch and epoch * self._epoch_batches)
-        for tracker, value in ((loop.batch_progress.current, batches), (loop.batch_progress.total, total)):
-            tracker.ready = tracker.started = tracker.processed = tracker.completed = value
-        loop.batch_progress.is_last_batch = batches == self._epoch_batches
-        loop.automatic_optimization.optim_progress.optimizer.step.total.completed = self._step
-        loop.manual_optimization.optim_step_progress.total.completed = self._step * self._per_step
-
-    def _pass_step(self) -> Iterator[None]:
-        """Count the batches of one job step, step the schedulers, and yield after each batch."""
-        epoch, before = self._place()
-        last = int(min(before + self._accumulation, self._epoch_batches))
-        for batches in range(before + 1, last + 1):
-            self._step += batches == last
-            self._set_counters(epoch, batches)
-            with warnings.catch_warnings():  # A late joiner catches up before its optimizer's first step.
-                warnings.filterwarnings("ignore", ".*lr_scheduler.step|.*optimizer.step")
-                self._loop.update_lr_schedulers("step", update_plateau_schedulers=False)
-                if batches == self._epoch_batches:
-                    self._loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
-            yield
-
-    def _catch_up(self) -> None:
-        """A late joiner begins at the job's step, without the validations and saves before it."""
-        epochs = self._trainer.fit_loop.epoch_progress
-        while self._step < self._job.step:
-            for _ in self._pass_step():
-                pass
-            if self._loop.batch_progress.is_last_batch:
-                for tracker in (epochs.current, epochs.total):
-                    tracker.ready = tracker.started = tracker.processed = tracker.completed = self._place()[0]
+    def _resume(self) -> None:
+        """Continue with the step after the checkpoint's, in whichever hook that was saved."""
+        fit_loop, place = self._trainer.fit_loop, self.share.place(self._step)
+        if not (place.index and fit_loop.restarted_mid_epoch):
+            for tracker in (fit_loop.epoch_progress.current, fit_loop.epoch_progress.total):
+                tracker.ready = tracker.started = tracker.processed = tracker.completed = place.epoch
+            fit_loop.on_iteration_done()
+        for loop in (self._loop, self._loop.val_loop):
+            loop.on_iteration_done()
+        total, accumulated = self._loop.batch_progress.total, self._loop.batch_progress.current.ready
+        unfinished = accumulated % self.share.script.accumulation if place.index else 0
+        total.ready = total.started = total.processed = total.completed = total.ready - unfinished
         self._loop._batches_that_stepped = self._step
-        if self._batches is None:
-            self._leave_the_loop()
+        self._monitors.catch_up_plateaus()
 
-    def _leave_the_loop(self) -> None:
-        self._trainer.should_stop, self._trainer.fit_loop.min_epochs, self._loop.min_steps = True, None, None
+    # --- an epoch -----------------------------------------------------------------------------------------
 
-    # --- the epoch loop -----------------------------------------------------------------------------------
-
-    def _run(self, _original: Callable[[Any], None], fetcher: Any) -> None:
-        trainer, loop = self._trainer, self._loop
+    def _run(self, original: Callable[[Any], None], fetcher: Any) -> None:
+        trainer, loop, share = self._trainer, self._loop, self.share
+        if share.finished:
+            return original(fetcher)
+        if trainer.accumulate_grad_batches != share.script.accumulation:
+            raise UsageError(
+                f"accumulate_grad_batches has changed from {share.script.accumulation} to "
+                f"{trainer.accumulate_grad_batches}, but a job has one batch size: keep it constant"
+            )
         loop.reset()
-        loop.restarting, epoch = False, self._place()[0]
-        while self._place()[0] == epoch and not (trainer.should_stop and trainer.fit_loop._can_stop_early):
-            if self._step < self._job.step:
-                for _ in self._pass_step():
-                    for saver in trainer.checkpoint_callbacks:
-                        saver.on_train_batch_end(trainer, trainer.lightning_module, None, None, loop.batch_idx)
-                    loop.on_advance_end(fetcher)
-            elif self._batches is None:
-                self._leave_the_loop()
+        share.begin_epoch()
+        self._has_batch, place = False, share.place(self._step)
+        self._set_batch(place.index * share.script.accumulation)
+        try:
+            while not self._stops():
+                self._pass_step(place := share.place(self._step), fetcher)
+                if place.is_last:
+                    break
+        except StopIteration:  # `on_train_batch_start` has returned -1.
+            self._skip_rest_of_epoch(place)
+        return None
+
+    def _set_batch(self, index: int) -> None:
+        tracker = self._loop.batch_progress.current
+        tracker.ready = tracker.started = tracker.processed = tracker.completed = index
+
+    def _skip_rest_of_epoch(self, place: Place) -> None:
+        share = self.share
+        if self._trainer.max_steps > 0:
+            raise UsageError(
+                "on_train_batch_start returned -1, which a job can follow only if its length is in epochs: set "
+                "max_epochs instead of max_steps"
+            )
+        share.agree(f"end of epoch {place.epoch}", share.point(self._step))
+        self._step = (place.epoch + 1) * share.epoch_steps
+        share.skip_to(self._step)
+        for batches in share.extra_steps(self._step):
+            self._train_extra(batches, None)
+        self._leave_if_necessary()
+
+    def _stops(self) -> bool:
+        """End the job if the script asks for that, and the script if the job has ended."""
+        trainer, share = self._trainer, self.share
+        asks = trainer.should_stop and trainer.fit_loop._can_stop_early
+        if asks and not share.finished and self._own_reason_to_stop() is None:
+            share.stop(self._step, "a callback asked for it")
+        self._leave_if_necessary()
+        if share.finished and self._step < share.total_steps:
+            trainer.should_stop, trainer.fit_loop.min_epochs, self._loop.min_steps = True, None, None
+        return bool(asks or share.finished)
+
+    def _own_reason_to_stop(self) -> str | None:
+        """Return why only this machine stops, if that is so."""
+        remaining = [timer.time_remaining() for timer in callbacks_of_kind(self._trainer, "Timer")]
+        if self.share.on_rank_0(lambda: any(seconds is not None and seconds <= 0 for seconds in remaining)):
+            return "this machine has reached its max_time"
+        return "a signal" if self.share.is_signalled else None
+
+    # --- a step -------------------------------------------------------------------------------------------
+
+    def _pass_step(self, place: Place, fetcher: Any) -> None:
+        trainer, loop, share = self._trainer, self._loop, self.share
+        batches, is_rehearsal = self._batches_of(place)
+        others, before, optimized = place.size - len(batches), self._counters(), trainer.global_step
+        self._monitors.index = self._step
+        if batches and others and not self._is_manual:  # Lightning clears the gradients at a step's first batch.
+            self._module.optimizer_zero_grad(trainer.current_epoch, loop.batch_idx + 1, trainer.optimizers[0])
+        for number in range(place.size):
+            ends_step = number == place.size - 1
+            if number < others:
+                self._count_batch(ends_step=ends_step, is_last=ends_step and place.is_last)
             else:
-                self._train(self._batches)
-                self._batches = self._job._next()
+                with self._rehearsal() if is_rehearsal else self._own_work(place.size / len(batches)):
+                    self._train(batches[number - others], is_last=ends_step and place.is_last)
+            if ends_step:
+                self._end_step(before, trainer.global_step - optimized, is_own=bool(batches) and not is_rehearsal)
+            for saver in trainer.checkpoint_callbacks:
+                saver.on_train_batch_end(trainer, self._module, None, None, loop.batch_idx)
+            stops = trainer.should_stop and trainer.fit_loop._can_stop_early
+            self._monitors.is_for_job = share.finished or not stops
+            loop.on_advance_end(fetcher)
 
-    def _train(self, batches: list[Any]) -> None:
-        trainer, loop, (epoch, before) = self._trainer, self._loop, self._place()
-        # Lightning clears the gradients where the batch index is a multiple of the accumulation.
-        self._set_counters(epoch, before - before % len(batches))
-        fetcher, savers = _Fetcher(batches), trainer.checkpoint_callbacks
-        with self._job._adjusted_rates(), ExitStack() as stack:
+    def _batches_of(self, place: Place) -> tuple[list[Any], bool]:
+        """Return this worker's batches of the step, and whether they are a rehearsal."""
+        share = self.share
+        if share.has_turn(self._step, place.size, late=LATE_STEPS * place.is_last):
+            return share.take(), False
+        self._leave_if_necessary()
+        cut = share.known(f"end of epoch {place.epoch}")
+        is_cut = cut is not None and share.point(self._step) >= cut
+        ends = place.is_last or is_cut or (share.complete and self._step + 1 >= share.step)
+        if is_cut and self._has_batch:
+            self._loop.batch_progress.is_last_batch = True
+            self._loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+            raise StopIteration
+        steps_schedulers = self._is_manual and self._trainer.lr_scheduler_configs
+        is_irregular = steps_schedulers and (place.is_last or len(self._scheduler_steps) != 1)
+        if (ends and not self._has_batch) or is_irregular or (cut is not None and not self._has_batch):
+            return [share.sample()], True
+        return [], False
+
+    def _end_step(self, before: Any, optimized: int, *, is_own: bool) -> None:
+        share = self.share
+        if optimized != self._per_step and self._trainer.max_steps > 0:
+            raise UsageError(
+                f"max_steps counts optimizer steps, and a batch made {optimized} instead of {self._per_step}, "
+                "so the job's length is unknown: set max_epochs and limit_train_batches instead"
+            )
+        self._per_step = optimized or self._per_step
+        if is_own:
+            share.compare_rates(self._step)
+        self._step += 1
+        for batches in share.extra_steps(self._step):
+            self._train_extra(batches, before)
+        self._stops()
+
+    def _train(self, batch: Any, *, is_last: bool) -> None:
+        """Let Lightning run a batch. The checkpoint callbacks get it later, after any extra steps."""
+        trainer, savers = self._trainer, self._trainer.checkpoint_callbacks
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        before = [getattr(scheduler, "last_epoch", 0) for scheduler in schedulers]
+        with ExitStack() as stack:
+            for saver in savers:
+                replace(stack, saver, "on_train_batch_end", lambda *_: None)
+            self._loop.advance(_Fetcher(batch, is_last=is_last))
+        self._has_batch = True
+        if self._is_manual and not is_last:
+            after = [getattr(scheduler, "last_epoch", 0) for scheduler in schedulers]
+            self._scheduler_steps.add(tuple(b - a for a, b in zip(before, after, strict=True)))
+
+    @contextmanager
+    def _own_work(self, gradient_factor: float) -> Iterator[None]:
+        self.is_training, self._gradient_factor, self._monitors.has_trained = True, gradient_factor, True
+        try:
+            yield
+        finally:
+            self.is_training, self._gradient_factor = False, 1.0
+
+    def scale_gradients(self, optimizer: Any) -> None:
+        """Lightning has divided the losses as if this worker had all batches of the step."""
+        if self._gradient_factor != 1:
+            for parameter in (one for group in optimizer.param_groups for one in group["params"]):
+                if parameter.grad is not None:
+                    parameter.grad.mul_(self._gradient_factor)
+
+    @contextmanager
+    def _rehearsal(self) -> Iterator[None]:
+        """Let the optimizers only run their closures, and restore the buffers, such as BatchNorm's statistics."""
+        buffers = [(buffer, buffer.clone()) for buffer in self._module.buffers()]
+        with ExitStack() as stack:
+            self._hold_optimizers(stack)
+            yield
+        with torch.no_grad():
+            for buffer, value in buffers:
+                buffer.copy_(value)
+        self._module.zero_grad()
+
+    def _hold_optimizers(self, stack: ExitStack) -> None:
+        def step(closure: Callable[[], Any] | None = None, **_: Any) -> Any:
+            return closure and closure()
+
+        vars(step)["_wrapped_by_lr_sched"] = True  # Otherwise a scheduler warns that it was replaced or comes first.
+        for optimizer in self._trainer.optimizers:
+            replace(stack, optimizer, "step", step)
+            optimizer._opt_called = True
+
+    def _count_batch(self, *, ends_step: bool, is_last: bool) -> None:
+        """Do what Lightning does around a batch that another worker has trained."""
+        trainer, loop = self._trainer, self._loop
+        loop.batch_progress.increment_by(1, is_last_batch=is_last)
+        if not ends_step:
+            return
+        with ExitStack() as stack:
+            self._hold_optimizers(stack)
+            if self._is_manual:
+                loop.manual_optimization.optim_step_progress.increment_by(self._per_step)
+                counts = next(iter(self._scheduler_steps), ())
+                for config, count in zip(trainer.lr_scheduler_configs, counts, strict=False):
+                    for _ in range(count):
+                        config.scheduler.step()
+            else:  # A module may set its rates in this hook.
+                self._module.optimizer_step(
+                    trainer.current_epoch, loop.batch_idx, trainer.optimizers[0], lambda: None
+                )
+                loop.automatic_optimization.optim_progress.optimizer.step.increment_by(1)
+        loop.update_lr_schedulers("step", update_plateau_schedulers=False)
+        if is_last:
+            loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+
+    def _progress(self) -> list[Any]:
+        loop = self._loop
+        return [
+            loop.batch_progress,
+            loop.automatic_optimization.optim_progress,
+            loop.manual_optimization.optim_step_progress,
+        ]
+
+    def _counters(self) -> list[Any]:
+        return [copy.deepcopy(progress.state_dict()) for progress in self._progress()]
+
+    def _load_counters(self, counters: list[Any]) -> None:
+        for progress, state in zip(self._progress(), counters, strict=True):
+            progress.load_state_dict(state)
+
+    def _train_extra(self, batches: list[Any], counters: list[Any] | None) -> None:
+        """Train a step under the `counters` of the one that has just been passed."""
+        trainer, loop = self._trainer, self._loop
+        with ExitStack() as stack:
+            stack.callback(self._load_counters, self._counters())
+            for config in trainer.lr_scheduler_configs if self._is_manual else ():
+                stack.callback(config.scheduler.load_state_dict, copy.deepcopy(config.scheduler.state_dict()))
+            for group in (group for optimizer in trainer.optimizers for group in optimizer.param_groups):
+                stack.callback(
+                    group.update, {key: copy.copy(group[key]) for key in group.keys() & {"lr", "momentum"}}
+                )
+            if counters is not None:
+                self._load_counters(counters)
+            # Lightning clears the gradients where the batch index is a multiple of the accumulation.
+            index = loop.batch_progress.current.ready if counters is not None else 0
+            self._set_batch(index - index % len(batches))
             replace(stack, trainer, "accumulate_grad_batches", len(batches))
-            replace(stack, trainer, "callbacks", [one for one in trainer.callbacks if one not in savers])
-            wrap(stack, loop, "update_lr_schedulers", lambda *_, **__: None)
-            wrap(stack, loop, "_num_ready_batches_reached", lambda _: False)
-            for _ in batches:
-                loop.advance(fetcher)
-        self._set_counters(epoch, before)
+            replace(stack, loop, "update_lr_schedulers", lambda *_, **__: None)
+            replace(stack, loop, "_num_ready_batches_reached", lambda: False)
+            with self._own_work(1.0):
+                for batch in batches:
+                    self._train(batch, is_last=False)
 
-    def _validate(self, original: Callable[[], Any]) -> Any:
-        with self._job.evaluation(self._step) as report:
-            result = original()
-            metrics, saver = self._trainer.callback_metrics, self._trainer.checkpoint_callback
-            metric = metrics.get(getattr(saver, "monitor", None))
-            losses = (value for name, value in metrics.items() if name.startswith("val") and name.endswith("loss"))
-            if (loss := next(losses, metric)) is not None:
-                report(loss, None if metric is None else -metric if saver.mode == "max" else metric)
-        return result
+    # --- the end ------------------------------------------------------------------------------------------
+
+    def _leave_if_necessary(self) -> None:
+        if self.share.must_leave:
+            self._leave(None)
+
+    def _leave(self, reason: str | None) -> None:
+        exit_with = SystemExit
+        if self._trainer.received_sigterm:  # Lightning's callbacks know this exception.
+            package = type(self._loop).__module__.partition(".loops")[0]
+            exit_with = import_module(f"{package}.utilities.exceptions").SIGTERMException
+        self._callback.leave_job(self.share, reason, exit_with)
 
     def _end(self, original: Callable[[], None]) -> None:
-        if self._batches is not None and not self._session.stopped:
-            self._job.stop("a callback asked for it")
-        original()
+        share = self.share
+        if not share.finished:
+            if reason := self._own_reason_to_stop():
+                self._leave(reason)
+            share.stop(self._step, "the script's last epoch has ended")
+        self._leave_if_necessary()
+        share.announce_end(self._step)
+        self._monitors.settle_checkpoints()
+        with self._callback.ending(share):
+            original()

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass
 from numbers import Real
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 
 import torch
 
@@ -17,10 +17,12 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import DATASET_SIZE
 from anabranch.workers.arguments import real
 from anabranch.workers.job.notes import is_rank_0, show
+from anabranch.workers.job.share import Share
 from anabranch.workers.joining import join
 from anabranch.workers.member.final_model import FINAL_S
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
 from anabranch.workers.model.selection import AlsoSync
+from anabranch.workers.model.tensors import local
 from anabranch.workers.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
@@ -62,6 +64,7 @@ class Membership:
         self._options: dict[str, Any] = {name: getattr(self, name) for name in _JOIN_OPTIONS}
         self._warned = False
         self._unshown: set[str] = set()
+        self.loop: Any = None  # the trainer's part in a shared job, while it trains
         self._heeding = ExitStack()  # holds the signal handlers during training
 
     @property
@@ -120,6 +123,25 @@ class Membership:
         elif (session := self._let_go()) is not None:
             session.__exit__(kind, error, trace)
 
+    def leave_job(
+        self, share: Share, reason: str | None = None, exit_with: type[SystemExit] = SystemExit
+    ) -> NoReturn:
+        """Leave an unfinished job with a last contribution, and end the script."""
+        self._let_go()
+        share.leave(reason, exit_with)
+
+    @contextmanager
+    def ending(self, share: Share) -> Iterator[None]:
+        """Leave a finished job after the script's last hooks, which may replace the weights by an average."""
+        assert self.session is not None
+        session, before = self.session, _checksum(self.session._model)
+        yield
+        if share.on_rank_0(lambda: _checksum(session._model) != before):
+            share.agree_on_weights()
+        if session.notice.reason is not None:  # A signal must still end the script.
+            self.leave_job(share)
+        self._end()
+
     def _end(self) -> None:
         """Leave at the end of training, with a last contribution, and load the latest global model."""
         session = self.session
@@ -134,6 +156,12 @@ class Membership:
         self._heeding.close()
         session, self.session = self.session, None
         return session
+
+
+def _checksum(model: torch.nn.Module) -> list[str]:
+    """Identify the trained weights. Text makes a sum that is not a number equal to itself."""
+    trained = (local(parameter).detach() for parameter in model.parameters() if parameter.requires_grad)
+    return [repr(weights.sum(dtype=torch.float32).item()) for weights in trained]
 
 
 def _announce(session: Participation) -> None:

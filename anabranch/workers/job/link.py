@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -14,6 +13,7 @@ from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import JobStatus, Recipe
 from anabranch.workers.controls import Controls
 from anabranch.workers.member.data_ranges import DataFeed, Items, JobRequest
+from anabranch.workers.member.final_model import publish_fragments
 from anabranch.workers.member.job_share import JobShare
 from anabranch.workers.member.step_sizes import StepSizes
 
@@ -28,9 +28,10 @@ ASK_AGAIN_S = 10.0  # A new leader has forgotten a request for the best model.
 class Turn:
     """What all ranks need to know before a step."""
 
-    plans: list[Any]  # of newly reserved steps
+    reserved: list[Items]  # of newly reserved steps
     size: int  # items of the step that begins; 0 if the worker's training is over
     done: float  # the job's trained work, in items
+    held: list[tuple[int, int]]  # on request: the ranges of positions that are leased and not yet reserved
 
 
 class JobLink:
@@ -50,7 +51,7 @@ class JobLink:
         request = JobRequest(recipe, sizes.capacity, own_data)
         feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake, request)
         self.share = JobShare(feed, sizes, lambda: client.job, lambda: client.incarnation)
-        self._reserved: deque[tuple[Items, Any]] = deque()
+        self._reserved: deque[Items] = deque()
         self._current: Items | None = None
         self._began: float | None = None
         background.call_soon(partial(client.feed, feed))
@@ -63,32 +64,30 @@ class JobLink:
                 return None
         return self.share.status
 
-    def turn(self, plan: Callable[[Items], Any], ahead: int = 0) -> Turn:
-        """End the previous step, and wait for the next. A step whose `plan` is empty is passed over."""
-        share, plans = self.share, []
+    def turn(self, ahead: int = 0, *, timed: bool = True, with_held: bool = False) -> Turn:
+        """End the previous step, which says nothing about the speed unless it was `timed`, and wait for the next."""
+        share, reserved = self.share, []
+        if not timed:
+            self._began = None
         self._end_step()
         while not self._controls.stopped():
             if not share.is_training:
                 self._reserved.clear()
             while len(self._reserved) <= ahead and (items := share.reserve(0 if self._reserved else POLL_S)):
-                self._reserved.append((items, plan(items)))
-                plans.append(self._reserved[-1][1])
+                self._reserved.append(items)
+                reserved.append(items)
             if self._reserved:
-                if size := self._begin_step():
-                    return Turn([one for one in plans if one], size, share.done)
-            elif self.is_trained or not self._wait(idle=share.idle):
+                return Turn(reserved, self._begin_step(), share.done, share.feed.held if with_held else [])
+            if self.is_trained or not self._wait(idle=share.idle):
                 break
-        return Turn([], 0, share.done)
+        return Turn([], 0, share.done, [])
 
     def _begin_step(self) -> int:
-        items, plan = self._reserved.popleft()
-        self._current = items
+        self._current = items = self._reserved.popleft()
         self._vitals.idle = self._vitals.waiting_for_data = False
         self.share.begin(items)
-        self._began = time.monotonic() if plan else None
-        if not plan:
-            self._end_step()
-        return items.indices.size if plan else 0
+        self._began = time.monotonic()
+        return items.indices.size
 
     def _end_step(self) -> None:
         if self._current is not None:
@@ -138,12 +137,24 @@ class JobLink:
                 ask_at = time.monotonic() + ASK_AGAIN_S
             time.sleep(POLL_S)
 
-    def load_final(self) -> bool:
-        """Load the job's final model, unless this worker stops before the job does."""
-        if not self.is_trained or self._controls.stopped() not in (None, self._controls.client.stopped):
-            return False
+    @property
+    def is_complete(self) -> bool:
+        """Whether the job's final model is ready, and this worker has not been asked to leave."""
+        return self.is_trained and self._controls.stopped() in (None, self._controls.client.stopped)
+
+    def load_final(self) -> None:
         self._controls.load_final(RESULT_S, None)
-        return True
+
+    def publish(self) -> dict[str, Any]:
+        """Upload the local weights, and return the reference that `load_published` takes."""
+        store, layout, connection = self._controls.store, self._controls.layout, self._controls.client.connection
+        assert store is not None
+        assert layout is not None
+        weights = (store.initial(fragment.index) for fragment in layout.fragments)
+        return publish_fragments(connection, weights, 2 * RESULT_S).model_dump()
+
+    def load_published(self, reference: dict[str, Any]) -> None:
+        self._controls.load_final(RESULT_S, messages.Claim.model_validate(reference))
 
     def load_best(self) -> str:
         """Load the run's best checkpoint. Returns "", or why that is not possible."""

@@ -1,14 +1,15 @@
-"""Turns a job's positions into micro-batches, from a map-style dataset or from a stream.
+"""Turns a job's positions into micro-batches, with the script's own loader.
 
-Rank 0 `plan`s each step. Every rank then gets that plan through `expect`, some steps ahead so that the loader's
-processes can prefetch, and calls `load` when the step begins.
+Every rank gets a step's positions through `expect`, some steps ahead so that the loader's processes can prefetch. It
+calls `load` only when the step begins, which is after the script's hooks for that step and epoch.
 """
 
 from __future__ import annotations
 
-import hashlib
+import copy
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Protocol
 
@@ -18,116 +19,164 @@ from torch.utils.data import DataLoader
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import Recipe
-from anabranch.workers.job.order import BatchOrder
+from anabranch.workers.job.order import BatchOrder, seeded
 
-Plan = list[Any]  # one entry per micro-batch; empty if the positions hold no items
+Plan = list[list[Any]]  # the items of each micro-batch; empty if the positions hold no items
 
 
 class Source(Protocol):
     micro: int  # items in one micro-batch of all ranks
     ahead: int  # steps to plan beyond the next one
     size: int  # examples in the dataset, or 1 for a stream
+    unit: str  # what an item is
 
     def fingerprint(self) -> str: ...
 
-    def plan(self, recipe: Recipe, positions: Indices) -> Plan: ...
+    def begin(self, recipe: Recipe, least: int) -> dict[str, Any]:
+        """Follow the job's recipe, with micro-batches of at `least` items. Returns what `compare_data` compares."""
 
-    def expect(self, plan: Plan) -> None: ...
+    def expect(self, positions: Indices) -> None: ...
 
-    def load(self, plan: Plan) -> list[Any]: ...
+    def is_empty(self) -> bool:
+        """Whether the next step has no items, as at the end of an epoch."""
+
+    def count(self) -> int:
+        """Return the number of micro-batches in the next step."""
+
+    def load(self) -> list[Any]: ...
+
+    def drop(self) -> None:
+        """Forget the next step."""
+
+    def begin_epoch(self) -> None:
+        """Take note of what the script has changed in its dataset or sampler."""
+
+    def sample(self) -> Any:
+        """Return some micro-batch, outside the job."""
 
 
 class _Planned:
     """A sampler of the planned micro-batches. It ends whenever it runs dry, because it must never block a loader."""
 
-    def __init__(self) -> None:
+    def __init__(self, length: int) -> None:
         self.waiting: deque[Any] = deque()
+        self._length = length
 
     def __iter__(self) -> Iterator[Any]:
         while self.waiting:
             yield self.waiting.popleft()
 
+    def __len__(self) -> int:
+        return self._length
+
+
+@dataclass
+class _Step:
+    positions: Indices
+    plan: Plan
+
 
 class DatasetSource:
+    """Runs a copy of the script's loader, with its class and options, on the planned micro-batches."""
+
+    _recipe: Recipe
+
     def __init__(
         self, loader: DataLoader[Any], order: BatchOrder, rank: int, ranks: int, own_seed: int | None
     ) -> None:
         """With an `own_seed`, positions only say how many items to draw from this worker's own order."""
-        self._order, self._rank, self._ranks = order, rank, ranks
+        self._original, self._order, self._rank, self._ranks = loader, order, rank, ranks
         self._own = None if own_seed is None else order.endless(own_seed)
         self.micro, self.size = order.micro * ranks, len(order.dataset)
+        self.unit = "example" if order.counts_examples else "micro-batch"
         self.ahead = loader.num_workers * (loader.prefetch_factor or 0)
         self.fingerprint = order.fingerprint
-        self._planned = _Planned()
-        sampling: dict[str, Any] = {"batch_sampler": self._planned}
-        if loader.batch_sampler is None:
-            sampling = {"sampler": self._planned, "batch_size": None}
-        kept = ("num_workers", "collate_fn", "pin_memory", "timeout", "worker_init_fn", "prefetch_factor")
-        self._loader = DataLoader(
-            order.dataset,
-            multiprocessing_context=loader.multiprocessing_context,
-            persistent_workers=loader.num_workers > 0,
-            **sampling,
-            **{name: getattr(loader, name) for name in kept},
-        )
-        self._batches: Iterator[Any] = iter(())
+        self._least = 1
+        self._steps: deque[_Step] = deque()
+        self._planned = _Planned(len(loader))
+        self._loader = self._copy(self._planned, persistent_workers=loader.num_workers > 0)
+        self._batches: Iterator[Any] | None = None  # None: the loader has to start over
+        if type(loader).__iter__ is not DataLoader.__iter__:
+            self._try_loader(2)
 
-    def plan(self, recipe: Recipe, positions: Indices) -> Plan:
-        parts = np.array_split(positions, -(-positions.size // self.micro))
+    def _copy(self, planned: _Planned, **options: Any) -> DataLoader[Any]:
+        loader = copy.copy(self._original)
+        sampler = "sampler" if loader.batch_sampler is None else "batch_sampler"
+        # Without the script's generator, each machine's loader processes get other seeds for their augmentations.
+        vars(loader).update({sampler: planned, "_iterator": None, "generator": None, "in_order": True}, **options)
+        return loader
+
+    def _try_loader(self, count: int) -> list[Any]:
+        """Load the first micro-batch `count` times, and refuse a loader that does not follow its sampler."""
+        planned = _Planned(len(self._original))
+        planned.waiting.extend([self._own_part(self._order.first(self.micro))] * count)
+        with seeded(0):
+            loaded = list(islice(self._copy(planned, num_workers=0, persistent_workers=False, timeout=0), count + 1))
+        if len(loaded) != count or planned.waiting:
+            raise self._unfaithful()
+        return loaded
+
+    def _unfaithful(self) -> UsageError:
+        return UsageError(
+            f"{type(self._original).__name__}.__iter__ does not yield one batch for each batch of its sampler, so "
+            "workers cannot divide its examples: use a plain DataLoader with a collate_fn, or an IterableDataset"
+        )
+
+    def begin(self, recipe: Recipe, least: int) -> dict[str, Any]:
+        self._recipe, self._least = recipe, min(least, self.micro)
+        return {} if self._own is not None else self._order.description(recipe.seed)
+
+    def _plan(self, positions: Indices) -> Plan:
+        recipe, parts = self._recipe, np.array_split(positions, -(-positions.size // self.micro))
         if self._own is not None:
-            drawn = [list(islice(self._own, part.size)) for part in parts]
-        else:
-            drawn = [self._order.at(recipe, recipe.seed, part) for part in parts]
+            return [list(islice(self._own, max(part.size, self._least))) for part in parts]
+        drawn = (self._order.filled(recipe, part, self._least, self.micro) for part in parts)
         return [items for items in drawn if items]
 
-    def expect(self, plan: Plan) -> None:
-        for items in plan:  # Items repeat only if there are fewer of them than ranks.
-            mine = items[self._rank :: self._ranks] or [items[self._rank % len(items)]]
-            self._planned.waiting.append(mine if self._order.counts_examples else mine[0])
+    def _own_part(self, items: list[Any]) -> Any:
+        """Return this rank's part. Items repeat only if there are fewer of them than ranks."""
+        mine = items[self._rank :: self._ranks] or [items[self._rank % len(items)]]
+        return mine if self._order.counts_examples else mine[0]
 
-    def load(self, plan: Plan) -> list[Any]:
-        loaded = list(islice(self._batches, len(plan)))
-        if len(loaded) < len(plan):
+    def expect(self, positions: Indices) -> None:
+        self._steps.append(_Step(positions, self._plan(positions)))
+        self._planned.waiting.extend(map(self._own_part, self._steps[-1].plan))
+
+    def is_empty(self) -> bool:
+        return not self.count()
+
+    def count(self) -> int:
+        return len(self._steps[0].plan)
+
+    def load(self) -> list[Any]:
+        if self._batches is None:
+            self._planned.waiting = deque(self._own_part(items) for step in self._steps for items in step.plan)
+        count = len(self._steps.popleft().plan)
+        loaded = list(islice(self._batches or (), count))
+        if len(loaded) < count:
             self._batches = iter(self._loader)
-            loaded += islice(self._batches, len(plan) - len(loaded))
+            loaded += islice(self._batches, count - len(loaded))
+        if len(loaded) < count:
+            raise self._unfaithful()
         return loaded
 
+    def drop(self) -> None:
+        if self._steps.popleft().plan:
+            self._batches = None
 
-class StreamSource:
-    """An item is one micro-batch of the script's loader. Each worker reads the whole stream and skips the others'
-    items. It cannot go back, so it replaces a dead worker's items with the next ones."""
+    def begin_epoch(self) -> None:
+        if (size := len(self._order.dataset)) != self.size:
+            raise UsageError(
+                f"the dataset had {self.size:,} examples when the job began, and has {size:,} now: a job's length "
+                "is fixed, so keep the number of examples, or train each stage in its own run"
+            )
+        self._batches = None
+        if not self._original.persistent_workers:  # New processes get the dataset as it is now.
+            self._loader._iterator = None
+        if self._own is None and self._order.is_reproducible:
+            self._order.forget()
+            for step in self._steps:
+                step.plan = step.plan and (self._plan(step.positions) or step.plan)
 
-    micro, ahead, size = 1, 0, 1
-
-    def __init__(self, loader: Any, examples: int, *, own: bool) -> None:
-        self._loader, self._examples, self._own = loader, examples, own
-        self._batches = self._endless()
-        self._read = 0
-
-    def fingerprint(self) -> str:
-        return hashlib.sha256(f"a stream in micro-batches of {self._examples}".encode()).hexdigest()
-
-    def plan(self, recipe: Recipe, positions: Indices) -> Plan:
-        return list(positions.tolist())
-
-    def expect(self, plan: Plan) -> None:
-        pass
-
-    def load(self, plan: Plan) -> list[Any]:
-        loaded = []
-        for position in plan:
-            skipped = 0 if self._own else max(0, position - self._read)
-            loaded.append(next(islice(self._batches, skipped, None)))
-            self._read += skipped + 1
-        return loaded
-
-    def _endless(self) -> Iterator[Any]:
-        for epoch in range(2**62):
-            if callable(getattr(self._loader, "set_epoch", None)):
-                self._loader.set_epoch(epoch)
-            empty = True
-            for batch in self._loader:
-                empty = False
-                yield batch
-            if empty:
-                raise UsageError(f"the training stream is empty in epoch {epoch + 1}: the job needs more examples")
+    def sample(self) -> Any:
+        return self._try_loader(1)[0]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -30,11 +29,13 @@ class Splitting:
     def sizes(self) -> StepSizes:
         return StepSizes(self.least, self.most, self.grain, max(self.micro, self.least))
 
-    def describe(self, recipe: Recipe, others: int) -> str:
+    def describe(self, recipe: Recipe, unit: str, others: int) -> str:
         useful = max(1, recipe.batch // self.least)
         limit = f"Beyond {useful} workers, or once smaller steps are no faster," if useful > 1 else "With several,"
+        count = "one micro-batch" if recipe.batch == 1 else f"{recipe.batch:,} micro-batches"
+        batch = f"with a batch of {recipe.batch:,}" if unit == "example" else f"of {count}"
         return (
-            f"sharing a job of {recipe.steps:,} steps with a batch of {recipe.batch:,} with {others} other "
+            f"sharing a job of {recipe.steps:,} steps {batch} with {others} other "
             f"worker{'s' * (others != 1)}: {self.how}. {limit} the run makes extra passes to keep the quality, and "
             "it takes four times as many machines to halve the time"
         )
@@ -66,13 +67,3 @@ def choose(
         why = 'the loss may depend on the batch as a whole (job.micro_batch = "divide" overrides this)'
         return Splitting(micro, batch, micro, micro, f"{whole}, because {why}")
     return Splitting(least, batch, ranks, micro, f"micro-batches are divided into parts of at least {least}")
-
-
-def rate_factor(optimizer: object, part: int, batch: int) -> float:
-    """Return the factor for the learning rate of a step that trains a `part` of the recipe's batch.
-
-    A merge keeps the norm of one worker's update. With SGD, that norm grows with the gradient's noise as the part
-    shrinks, which would act as a higher rate. Adaptive optimizers divide the noise out themselves.
-    """
-    inner = getattr(optimizer, "optimizer", optimizer)  # Accelerate's wrapper
-    return math.sqrt(min(1.0, part / batch)) if isinstance(inner, torch.optim.SGD) else 1.0

@@ -28,6 +28,6 @@ class TaskJob:
 
     def batches(self) -> Iterator[Any]:
         with self._session.notice.heeded():
-            while (turn := self._link.turn(lambda items: items)).size:
-                [items] = turn.plans
+            while (turn := self._link.turn()).size:
+                [items] = turn.reserved
                 yield self._shards.batch(items.indices, items.epoch)

@@ -5,12 +5,15 @@ This module is imported while the trainer's library still is, so it imports the 
 
 from __future__ import annotations
 
+import sys
+import traceback
 from collections.abc import Callable
+from functools import cache, partial
 from importlib import import_module
-from types import ModuleType
+from types import ModuleType, TracebackType
 from typing import Any
 
-from anabranch.errors import UsageError
+from anabranch.errors import AnabranchError, UsageError
 from anabranch.workers.integrations.patching import wrap_class
 from anabranch.workers.launch.options import launched, note_start
 
@@ -20,13 +23,28 @@ _trained: list[bool] = []  # not empty once a trainer of this process has finish
 def attach(module: ModuleType) -> None:
     if launched() is None:
         return
+    _shorten_tracebacks()
     if module.__name__.startswith("transformers"):
         wrap_class(module.Trainer, "train", _train)
     else:
         wrap_class(module.Trainer, "fit", _fit)
 
 
-def _train(train: Callable[[], Any], trainer: Any) -> Any:
+@cache
+def _shorten_tracebacks() -> None:
+    """Show Anabranch's own errors in one line. They name a remedy, which the trainer's frames would bury."""
+    usual = sys.excepthook
+
+    def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if isinstance(error, AnabranchError):
+            sys.stderr.write("".join(traceback.format_exception_only(error)))
+        else:
+            usual(kind, error, trace)
+
+    sys.excepthook = show
+
+
+def _train(train: partial[Any], trainer: Any) -> Any:
     from anabranch.workers.integrations.huggingface_job import share
 
     _add_callback(trainer.callback_handler.callbacks, "huggingface")

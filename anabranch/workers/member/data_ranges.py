@@ -155,6 +155,12 @@ class DataFeed:
         with self._changed:
             return self.exhausted and not self._open
 
+    @property
+    def held(self) -> list[tuple[int, int]]:
+        """The ranges of a job's positions that are left to take."""
+        with self._changed:
+            return [(one.lease.first + one.position, one.lease.first + one.lease.stop) for one in self._open]
+
     def next(self, count: int, timeout_s: float, *, reserve: bool = False) -> Items | None:
         """Take up to `count` items of one epoch, or None on timeout. Raises `DatasetMismatch`.
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from functools import partial
@@ -21,11 +21,11 @@ from redis.exceptions import RedisError
 
 from anabranch._util.loops import leaf, run_async
 from anabranch.errors import BlobMissing, ServerError
-from anabranch.merge.codecs import codec_named, decode
+from anabranch.merge.codecs import codec_named, decode, encode
 from anabranch.merge.fragments import Fragment, Layout
 from anabranch.merge.version_parts import LACK, complete, join
 from anabranch.queue.protocol.keys import fragment_field, leaders_field
-from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, FragmentHead, read_claims
+from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, FragmentHead, pack, read_claims
 from anabranch.queue.protocol.records import RunRecord, read_record, read_run, read_view, unpack_claim
 from anabranch.workers.member.adoption import Float32
 from anabranch.workers.member.connection import RunConnection
@@ -120,6 +120,21 @@ async def _fetch_published(listing: Claim, fragment: Fragment, connection: RunCo
     claims = read_claims(bytes(await connection.blobs.get(listing, STATE_LIMIT)), "the best model's fragments")
     data = await connection.blobs.get(claims[fragment.index], 4 * fragment.size)
     return decode("fp32", data, fragment.size, fragment.exact)
+
+
+def publish_fragments(member: RunConnection, fragments: Iterable[Float32], ttl_s: float) -> Claim:
+    """Upload weights in the form that `final_fragments` reads as `published`."""
+
+    async def upload(data: memoryview, codec: str) -> Claim:
+        async with AsyncExitStack() as stack:
+            connection = RunConnection.to(member.url, member.name)
+            connection.close_with(stack)
+            put = partial(connection.blobs.put, member.name, data, codec, ttl_s)
+            return await connection.persist(put, "upload the averaged model", bounded=False)
+
+    claims = [_in_thread(partial(upload, encode("fp32", theta), "fp32")).model_dump() for theta in fragments]
+    listing: Claim = _in_thread(partial(upload, memoryview(pack(claims)), "msgpack"))
+    return listing
 
 
 def _in_thread(work: Callable[[], Any]) -> Any:

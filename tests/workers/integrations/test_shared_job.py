@@ -37,10 +37,11 @@ def train(url, folder, data, *, resume=None, share_job=True, **more):
 async def test_a_stream_is_read_again_until_max_steps_and_the_trainer_is_left_as_it_was(run_url, run_name, tmp_path):
     async with bench(run_url, spec_of(run_name)) as run:
         trainer, seen = await asyncio.to_thread(train, run.url, tmp_path, Stream())
-    assert [number for numbers, _ in seen for number in numbers] == [number % 10 for number in range(32)]
-    assert [rate for _, rate in seen[::2]] == pytest.approx([0.01 * left for left in range(8, 0, -1)])
+    assert [number for numbers, _ in seen for number in numbers] == [number % 10 for number in range(28)]
+    left = [8, 8, 7, 7, 6, 5, 5, 4, 4, 3, 2, 2, 1, 1]  # The fifth batch of each pass is a step of its own.
+    assert [rate for _, rate in seen] == pytest.approx([0.01 * steps for steps in left])
     assert trainer.state.global_step == 8
-    assert not {"get_batch_samples", "training_step", "_shared_loop"} & vars(trainer).keys()
+    assert not {"get_batch_samples", "training_step", "evaluate", "_save_checkpoint"} & vars(trainer).keys()
     assert isinstance(trainer.lr_scheduler, torch.optim.lr_scheduler.LambdaLR)
 
 

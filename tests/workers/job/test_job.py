@@ -11,7 +11,6 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import anabranch
 from anabranch.errors import DatasetMismatch, UsageError
-from anabranch.workers.job.job import _source_of
 from anabranch.workers.launch.options import VARIABLE, LaunchOptions
 from tests.support.harness import bench
 from tests.support.training.sessions import equal, parameters, run_model, spec_of, tiny
@@ -59,13 +58,11 @@ async def test_the_loop_in_the_manual_trains_the_job_and_follows_its_schedule(ru
 
 async def test_the_options_of_launch_reach_a_custom_loop(run_url, run_name, tmp_path, monkeypatch):
     options = LaunchOptions(str(tmp_path / "started"), name="typed", own_data=True)
-    seen = []
     async with bench(run_url, spec_of(run_name)) as run:
         monkeypatch.setenv(VARIABLE, options.environment(run.url)[VARIABLE])
-        monkeypatch.setattr("anabranch.workers.job.job._source_of", lambda *a: seen.append(a[2]) or _source_of(*a))
-        await asyncio.to_thread(train, run.url, DataLoader(rows(8), 4), name="scripted", epochs=1)
+        _, job, _ = await asyncio.to_thread(train, run.url, DataLoader(rows(8), 4), name="scripted", epochs=1)
         assert (await run.parted("typed"))["processed"] == 8
-    assert seen[0] is not None, "a site with its own data has its own seed"
+    assert job._share.script.own_data
     assert (tmp_path / "started").exists()
 
 

@@ -8,8 +8,9 @@ from torch.utils.data import DataLoader, DistributedSampler, Sampler, WeightedRa
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import Recipe
 from anabranch.workers.job.order import BatchOrder
+from anabranch.workers.job.rates import rate_factor
 from anabranch.workers.job.sources import DatasetSource
-from anabranch.workers.job.splitting import choose, rate_factor
+from anabranch.workers.job.splitting import choose
 
 DATA = list(range(22))
 RECIPE = Recipe(steps=12, batch=4, epoch_steps=6)

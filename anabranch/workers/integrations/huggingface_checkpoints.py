@@ -1,0 +1,154 @@
+"""The `Trainer`'s checkpoints in a shared job, also where several workers have one `output_dir`.
+
+A lock file lets one worker at a time write, rotate or resume from the folder's checkpoints. The first worker that
+reaches a step saves it, and the others go on training. At the end, the best checkpoint holds the run's best weights.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from filelock import FileLock, Timeout
+
+from anabranch.errors import CheckpointError
+from anabranch.workers.integrations.patching import wrap
+from anabranch.workers.job.notes import is_rank_0, show
+from anabranch.workers.job.share import Share
+
+log = logging.getLogger("anabranch.worker")
+
+LOCK = "_anabranch.lock"  # `push_to_hub` leaves out names that begin with an underscore.
+WAIT_S = 1800.0  # for another worker's save
+_COMPLETE = "trainer_state.json"  # the last file of a checkpoint
+
+
+@contextmanager
+def _locked(folder: Path, wait_s: float) -> Iterator[bool]:
+    """Hold the folder's lock on rank 0. Yields False if another worker has it and `wait_s` is 0."""
+    lock = FileLock(folder / LOCK)
+    try:
+        if is_rank_0():
+            folder.mkdir(parents=True, exist_ok=True)
+            lock.acquire(wait_s)
+    except Timeout:
+        if wait_s:
+            raise CheckpointError(f"another worker has been writing to {folder} for {wait_s:.0f} s: end it") from None
+    try:
+        yield lock.is_locked
+    finally:
+        lock.release()
+
+
+def resuming(train: partial[Any], trainer: Any, stack: ExitStack) -> partial[Any]:
+    """Keep other workers from writing or deleting the checkpoint that `train` resumes from, until `stack` closes."""
+    folder = Path(trainer.args.output_dir)
+    if not (checkpoint := train.keywords.get("resume_from_checkpoint", train.args[1:2] and train.args[1])):
+        return train
+    if (folder / LOCK).exists():
+        stack.enter_context(_locked(folder, WAIT_S))
+    trainer.accelerator.wait_for_everyone()
+    is_ours = not isinstance(checkpoint, bool) and Path(checkpoint).resolve().parent == folder.resolve()
+    if is_ours and (folder / LOCK).exists() and _complete(folder) and not Path(checkpoint).exists():
+        show(f"another worker has replaced {checkpoint}, so this script resumes from the newest checkpoint")
+        if "resume_from_checkpoint" in train.keywords:
+            return partial(train, resume_from_checkpoint=True)
+        return partial(train.func, train.args[0], True, *train.args[2:], **train.keywords)
+    return train
+
+
+def _complete(folder: Path) -> dict[int, int]:
+    """Return the time at which each complete checkpoint was written, by step."""
+    found = {}
+    for file in folder.glob(f"checkpoint-*/{_COMPLETE}"):
+        if step := re.fullmatch(r"checkpoint-(\d+)", file.parent.name):
+            try:
+                found[int(step[1])] = file.stat().st_mtime_ns
+            except FileNotFoundError:  # Another worker is deleting it.
+                continue
+    return found
+
+
+class Checkpoints:
+    def __init__(self, trainer: Any, share: Share, step: Callable[[], int], stack: ExitStack) -> None:
+        self._trainer, self._share, self._step = trainer, share, step
+        self._folder = Path(trainer.args.output_dir)
+        self._before = _complete(self._folder)  # Earlier runs' checkpoints are overwritten, as they are alone.
+        self.has_trained = False  # since the last checkpoint
+        self.has_saved = False  # the last checkpoint
+        best = re.search(r"checkpoint-(\d+)$", trainer.state.best_model_checkpoint or "")
+        self._best = int(best[1]) if best else None  # the step of the best checkpoint, whoever has saved it
+        self._resumed_best = self._best, trainer.state.best_model_checkpoint
+        wrap(stack, trainer, "_save_checkpoint", self._save)
+
+    def _save(self, original: Callable[..., None], *args: Any, **named: Any) -> None:
+        state, share = self._trainer.state, self._share
+        if state.best_global_step == state.global_step:
+            self._best = state.global_step
+        self.has_saved, is_due, self.has_trained = False, self.has_trained or share.finished, False
+        if not is_due:  # A worker that catches up would save the same weights under many steps.
+            return
+        with share.paused(), _locked(self._folder, WAIT_S * share.finished) as is_held:
+            self.has_saved = share.on_rank_0(lambda: is_held and not self._was_saved_by_another(state.global_step))
+            # The Trainer protects this checkpoint when it deletes old ones.
+            state.best_model_checkpoint = self._best_folder()
+            if self.has_saved:
+                share.note_checkpoint(self._step())
+                original(*args, **named)
+
+    def _was_saved_by_another(self, step: int) -> bool:
+        written = _complete(self._folder).items()
+        return any(one >= step and self._before.get(one) != time for one, time in written)
+
+    def _best_folder(self) -> str | None:
+        if self._best == self._resumed_best[0]:
+            resumed: str | None = self._resumed_best[1]
+            return resumed
+        return str(self._folder / f"checkpoint-{self._best}")
+
+    def hide_best(self) -> None:
+        """Keep the Trainer from loading the best checkpoint and deleting the others, which `settle_best` does."""
+        self._trainer.state.best_model_checkpoint = None
+
+    def settle_best(self, has_missed_some: bool) -> None:
+        """Write the run's best weights into the best checkpoint, and keep them with `load_best_model_at_end`."""
+        trainer, share, keeps = self._trainer, self._share, self._trainer.args.load_best_model_at_end
+        if self._best is None and not (keeps and has_missed_some):
+            return
+        trainer.state.best_model_checkpoint = folder = self._best_folder()
+        is_last = self._best == trainer.state.global_step == share.total_steps
+        if self._best is not None and self._best <= min(share.first_step, share.script.start):
+            missing = "it was saved before the job began"
+        else:
+            missing = "" if is_last else share.load_best()
+        if folder is not None:
+            with _locked(self._folder, WAIT_S):
+                self._settle_files(folder, missing)
+        if missing and keeps and folder is None:
+            raise CheckpointError(f"load_best_model_at_end: the best checkpoint cannot be loaded ({missing})")
+        if not missing and keeps:
+            show("the model has the weights of the run's best checkpoint")
+        elif not missing and not is_last:
+            share.reload_final()
+
+    def _settle_files(self, folder: str, missing: str) -> None:
+        trainer, args = self._trainer, self._trainer.args
+        if not missing:
+            trainer.save_model(folder, _internal_call=True)
+        elif self._share.on_rank_0(Path(folder).is_dir):
+            log.warning("the run has no best checkpoint to give (%s), so this worker uses its own", missing)
+            if args.load_best_model_at_end:
+                trainer._load_best_model()
+        else:
+            raise CheckpointError(
+                f"the best checkpoint is neither in {folder} nor available from the run ({missing})"
+            )
+        if args.should_save and args.save_total_limit == 1:
+            for step in _complete(self._folder).keys() - {self._best}:
+                shutil.rmtree(self._folder / f"checkpoint-{step}", ignore_errors=True)

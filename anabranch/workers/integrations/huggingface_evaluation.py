@@ -1,0 +1,124 @@
+"""Gives the `Trainer` of every worker the same result for each of the job's evaluations.
+
+The events of an evaluation are held back until the run has chosen a result, and are then given to the callbacks with
+that result. A worker that comes after the choice does not evaluate at all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from typing import Any
+
+from anabranch.workers.integrations.patching import wrap
+from anabranch.workers.job.metrics import shareable
+from anabranch.workers.job.share import Share
+
+_ARGUMENT = {"on_log": "logs", "on_evaluate": "metrics"}  # of the events that carry results
+
+
+class Evaluations:
+    def __init__(
+        self,
+        trainer: Any,
+        share: Share,
+        step: Callable[[], int],
+        stop_if_asked: Callable[[Any], None],
+        stack: ExitStack,
+    ) -> None:
+        self._trainer, self._share, self._step, self._stop_if_asked = trainer, share, step, stop_if_asked
+        self.has_trained = False  # since the last evaluation
+        self.has_missed_some = share.first_step > share.script.start
+        self._events: list[tuple[str, dict[str, Any]]] | None = None  # while they are held back
+        self._is_evaluating = False
+        name = trainer.args.metric_for_best_model
+        self._metric = name and (name if name.startswith("eval_") else f"eval_{name}")
+        wrap(stack, trainer, "evaluate", self._evaluate)
+
+    def defers(self, event: str, named: Mapping[str, Any]) -> bool:
+        if self._events is None or event not in _ARGUMENT:
+            return False
+        self._events.append((event, named[_ARGUMENT[event]]))
+        return True
+
+    def _evaluate(self, original: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        if self._is_evaluating:  # one of several datasets, or a callback's own evaluation
+            return original(*args, **named)
+        self._is_evaluating = True
+        try:
+            with self._share.paused():
+                if args or named.keys() - {"ignore_keys"}:  # A callback evaluates other data for itself.
+                    return original(*args, **named)
+                metrics = self._evaluate_for_the_job(lambda: original(**named))
+        finally:
+            self._is_evaluating = False
+        self._stop_if_asked(self._trainer.control)
+        return metrics
+
+    def _evaluate_for_the_job(self, evaluate: Callable[[], Any]) -> dict[str, Any]:
+        share, step, control = self._share, self._step(), self._trainer.control
+        key, own_data = f"evaluation at {share.point(step)}", share.script.own_data
+        # The Trainer ranks neither `eval_on_start`, nor a model that it does not save.
+        is_ranked = control.should_evaluate and (control.should_save or self._saves_after_every_evaluation())
+        results, own = share.known(key), None
+        if results is None or (own_data and self.has_trained):
+            share.begin_evaluation(step, ranked=is_ranked)
+            own = self._measure(evaluate)
+            ours = [(event, shareable(values, self._metric, len(own))) for event, values in own]
+            if own_data and not self._metric:  # Nothing depends on the result, so each site keeps its own.
+                share.propose(key, results := ours)
+            else:
+                results = share.agree(key, ours, comparable_only=True)
+        self.has_trained = False
+        metrics = self._announce(results, own)
+        if self._metric and self._metric not in results[-1][1] and self._metric in metrics:  # A callback added it.
+            metrics |= share.agree(f"{key}, by callbacks", shareable(metrics, self._metric))
+        if is_ranked:
+            self._rank(step, metrics)
+        return metrics
+
+    def _saves_after_every_evaluation(self) -> bool:
+        args, state = self._trainer.args, self._trainer.state
+        return (
+            not args.load_best_model_at_end or args.save_strategy != "steps" or state.save_steps == state.eval_steps
+        )
+
+    def _measure(self, evaluate: Callable[[], Any]) -> list[tuple[str, dict[str, Any]]]:
+        """Return the events that the callbacks have yet to get, and then the result."""
+        history = self._trainer.state.log_history
+        length, events = len(history), list[tuple[str, dict[str, Any]]]()
+        self._events = events
+        try:
+            result = evaluate()
+        finally:
+            self._events = None
+        del history[length:]
+        return [*events, ("result", result)]
+
+    def _announce(self, results: list[Any], own: list[tuple[str, dict[str, Any]]] | None) -> dict[str, Any]:
+        trainer, handler, state = self._trainer, self._trainer.callback_handler, self._trainer.state
+        events = [(event, dict(values)) for event, values in results]
+        if own is not None and [event for event, _ in own] == [event for event, _ in events]:
+            # Values that could not be shared stay, and so do the logs of a site's own held-out data.
+            keeps = {"on_log"} if self._share.script.own_data else set()
+            events = [
+                (e, mine if e in keeps else mine | its) for (e, mine), (_, its) in zip(own, events, strict=True)
+            ]
+        metrics: dict[str, Any] = events.pop()[1]
+        for event, values in events:
+            values.update({"epoch": state.epoch} if "epoch" in values else {})
+            if event == "on_log":
+                state.log_history.append({**values, "step": state.global_step})
+            before = dict(values)
+            trainer.control = getattr(handler, event)(trainer.args, state, trainer.control, values)
+            metrics |= {name: value for name, value in values.items() if before.get(name) is not value}
+        return metrics
+
+    def _rank(self, step: int, metrics: Mapping[str, Any]) -> None:
+        sign, best = -1 if self._trainer.args.greater_is_better else 1, self._trainer.state.best_metric
+        score = sign * metrics[self._metric] if self._metric in metrics else None
+        if self._saves_after_every_evaluation() or score is None or best is None or score < sign * best:
+            losses = (
+                metrics[name] for name in ("eval_loss", self._metric) if name in metrics and name.endswith("loss")
+            )
+            self._share.report(step, next(losses, None), score)

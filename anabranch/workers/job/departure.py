@@ -1,0 +1,28 @@
+"""Ends a script that leaves an unfinished job, so that the code after its training never runs on a partial model."""
+
+from __future__ import annotations
+
+import signal
+import sys
+import threading
+from contextlib import suppress
+from typing import NoReturn
+
+from anabranch.workers.job.notes import show
+
+UNFINISHED = 75  # EX_TEMPFAIL: the same command may succeed later
+
+
+def end_script(reason: str, number: int | None, exit_with: type[SystemExit] = SystemExit) -> NoReturn:
+    """Die by the signal `number` as the script would alone, or else exit with a status that is not 0."""
+    show(f"this script ends without the job's final model ({reason}). The same command joins the job again")
+    if (
+        number
+        and signal.getsignal(number) == signal.SIG_DFL
+        and threading.current_thread() is threading.main_thread()
+    ):
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(AttributeError, OSError, ValueError):
+                stream.flush()
+        signal.raise_signal(number)
+    raise exit_with(128 + number if number else UNFINISHED)

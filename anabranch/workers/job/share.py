@@ -1,0 +1,459 @@
+"""One worker's share of a job, on all of its ranks. `anabranch.Job` and the trainer integrations are built on it.
+
+A trainer passes through every step of the job. For each, it asks `has_turn`, and trains what `take` gives it, or
+nothing if the job is already further. It then trains the `extra_steps` until the job has done that step too. Steps
+are counted as the script counts them; `point` converts them to the recipe's, which are the same on all workers.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from typing import Any, NoReturn, TypeVar
+
+from anabranch.errors import DatasetMismatch, UsageError
+from anabranch.queue.protocol.messages import JobStatus, Recipe
+from anabranch.workers.controls import Controls
+from anabranch.workers.job.comparison import compare_data, compare_settings, optimizer_settings
+from anabranch.workers.job.departure import end_script
+from anabranch.workers.job.facts import JobFacts
+from anabranch.workers.job.link import JobLink
+from anabranch.workers.job.notes import is_rank_0, rank_and_size, show
+from anabranch.workers.job.order import BatchOrder, is_stream, plain_loader
+from anabranch.workers.job.rates import LoweredRates, RateComparison, rate_factor
+from anabranch.workers.job.sources import DatasetSource, Source
+from anabranch.workers.job.splitting import Splitting, choose
+from anabranch.workers.job.streams import StreamSource
+from anabranch.workers.member.outgoing import finite
+from anabranch.workers.model.comparison import allowed
+from anabranch.workers.participation import Participation
+
+log = logging.getLogger("anabranch.worker")
+
+T = TypeVar("T")
+
+FRESH_S = 0.5  # for which the job's progress is used without reading it again
+AHEAD_STEPS = 2  # by which any checkpoint may be ahead of the job
+AVERAGE_S = 60.0  # that a late joiner waits for the averaged model of a worker that saw the whole job
+
+
+@dataclass(frozen=True)
+class Script:
+    """What a script asks for. `anabranch.Job` documents most fields."""
+
+    loader: Any
+    steps: int
+    accumulation: int = 1
+    divisible: bool | Callable[[], bool] = False
+    whole_steps: bool = False
+    own_data: bool = False
+    seed: int = 0
+    start: int = 0
+    limit: int | None = None  # micro-batches of an epoch, if the script does not use all of the loader's
+    settings: Mapping[str, str] = field(default_factory=dict)  # compared with the first worker's
+    strict: bool = False  # A difference from the job is an error, and not only a warning.
+
+    @property
+    def epoch_batches(self) -> int:
+        """The micro-batches of an epoch, or 0 for a stream without a length."""
+        try:
+            return self.limit or max(1, len(self.loader))
+        except TypeError:
+            return 0
+
+
+@dataclass(frozen=True)
+class Place:
+    """Where a step lies in the script's epochs."""
+
+    epoch: int
+    index: int  # steps of the epoch before it
+    size: int  # its micro-batches when the script runs alone
+    is_last: bool
+
+
+class Share:
+    """All ranks call the same methods in the same order.
+
+    Attributes:
+        step: The number of steps that the whole job has done. Only a `complete` job reaches its last one.
+        first_step: The step from which the run has stored the job's evaluations.
+        complete: Whether all of the job's work is merged.
+        finished: Whether the model also holds the final weights.
+    """
+
+    def __init__(self, session: Participation, script: Script, stack: ExitStack) -> None:
+        """Join the job. Its hooks on the optimizers are removed when `stack` closes."""
+        self._session, self.script, self.total_steps = session, script, script.steps
+        self.epoch_steps = -(-script.epoch_batches // script.accumulation)
+        self.step, self.complete, self.finished = 0, False, False
+        self._strict = script.strict and not allowed(False)
+        self._link: JobLink | None = None  # on rank 0
+        self._comparison: RateComparison | None = None  # likewise
+        self._size = 0  # items of the reserved or current step
+        self._reserved = self.has_trained = False
+        self._timed, self._read_at = True, time.monotonic()
+        self._over = session.stopped is not None  # no more steps will come
+        self._source = self._make_source(self._lead(self._job_before))
+        batch, start = self._source.micro * script.accumulation, self._lead(self._start)
+        own = Recipe(steps=script.steps, batch=batch, epoch_steps=self.epoch_steps, start=start, seed=script.seed)
+        self._recipe = own
+        self._join(own)
+        self._rates = LoweredRates(session._optimizers, self._rate_factor, stack)
+
+    # --- joining ------------------------------------------------------------------------------------------
+
+    def _job_before(self, controls: Controls) -> Recipe | None:
+        self._facts = JobFacts(controls)
+        return None if (status := controls.client.job) is None else status.recipe
+
+    def _make_source(self, recipe: Recipe | None) -> Source:
+        script, plain, (rank, ranks) = self.script, plain_loader(self.script.loader), rank_and_size()
+        own_seed = self._session.data_seed if script.own_data else None
+        if is_stream(plain):
+            examples = (plain.batch_size or 1) * ranks
+            return StreamSource(script.loader, examples, own_seed=own_seed, limit=script.epoch_batches or None)
+        # Release 0.5 counted the batches of every subclass of BatchSampler as single items.
+        in_batches = recipe is not None and recipe.batch == ranks * script.accumulation
+        self._order = order = BatchOrder(plain, ranks, script.limit, subclasses=not in_batches)
+        order.check(script.seed, at_least=(script.epoch_batches - 1) * ranks * order.micro + 1)
+        return DatasetSource(plain, order, rank, ranks, own_seed)
+
+    def _start(self, controls: Controls) -> int:
+        """A new job begins at the step of the weights that the run has, whoever declares it."""
+        return min(self.script.start if controls.initial_step is None else controls.initial_step, self.total_steps)
+
+    def _join(self, own: Recipe) -> None:
+        script, source, least = self.script, self._source, 1
+        if not self._over:
+            setting, model = self._lead(_micro_batch_setting), self._session._model
+            splitting = choose(source, own.batch, model, setting, script.divisible, whole_steps=script.whole_steps)
+            least = splitting.least
+            self._lead(lambda controls: self._enter(controls, own, splitting))
+        if (status := self._lead(lambda controls: controls.client.job)) is not None:
+            self._recipe = status.recipe
+            self.complete = self.finished = self._lead(lambda controls: controls.client.current is None)
+        self._read_progress()
+        self.joined_at = self.step
+        self.first_step = self._own_step(self.agree("first step", max(self.point(self.step), self._recipe.start)))
+        if isinstance(source, DatasetSource) and not script.own_data:
+            self._order.group_by(self.agree("grouping", self._order.grouping))
+        data = source.begin(self._recipe, least)
+        self._lead(lambda _: self._compare(own, data, status))
+        if status is not None and status.stage == "trained":
+            self.reserve()
+
+    def _enter(self, controls: Controls, own: Recipe, splitting: Splitting) -> None:
+        source, own_data = self._source, self.script.own_data
+        self._link = JobLink(controls, own, splitting.sizes(), source.size, source.fingerprint(), own_data=own_data)
+        try:
+            status = self._link.admission()
+        except DatasetMismatch as error:
+            if not isinstance(source, StreamSource) or "fingerprint" not in str(error):
+                raise
+            raise DatasetMismatch(
+                f"the job does not read a stream in micro-batches of {source.examples} examples: every worker needs "
+                "the first worker's stream and batch size (per device, times the devices), or --own-data"
+            ) from None
+        if status is not None and status.stage == "training":
+            show(splitting.describe(status.recipe, source.unit, others=len(status.incarnations) - 1))
+
+    def _compare(self, own: Recipe, data: dict[str, Any], status: JobStatus | None) -> None:
+        recipe, facts, finished = self._recipe, self._facts, status is not None and status.stage == "trained"
+        if data:
+            compare_data(
+                data, facts.agree(f"data on {rank_and_size()[1] if 'stream' in data else 'all'} ranks", data)
+            )
+        ours = optimizer_settings(self._session._optimizers) | dict(self.script.settings)
+        theirs = facts.agree("settings", ours)
+        if not math.isclose(own.steps * own.batch, recipe.steps * recipe.batch, rel_tol=0.05):
+            lengths = [f"{one.steps:,} steps with a batch of {one.batch:,}" for one in (own, recipe)]
+            if finished:
+                ours["length"], theirs["length"] = lengths
+            else:
+                log.warning(
+                    "the run's job has %s, and this script asks for %s: the run's job applies, and this script's "
+                    "schedule is stretched to it", lengths[1], lengths[0],
+                )  # fmt: skip
+        # A script may scale its rate with its number of GPUs, and then has another batch too.
+        is_alike = (own.steps, own.batch) == (recipe.steps, recipe.batch)
+        compare_settings(ours, theirs, strict=self._strict and (is_alike or "length" in ours), finished=finished)
+        if is_alike:
+            self._comparison = RateComparison(facts, own.steps, self.step, strict=self._strict)
+        if not finished:
+            self._check_checkpoint()
+
+    def _check_checkpoint(self) -> None:
+        """A checkpoint of this job is ahead of it if its worker died with unmerged work."""
+        start, point = self.script.start, self.point(self.script.start)
+        if start <= self.step + AHEAD_STEPS or point == self._recipe.start or self._over:
+            return
+        if self._facts.known(f"checkpoint at {point}"):
+            return
+        problem = f"this script resumes from a checkpoint of step {start:,}, but the job is at step {self.step:,}"
+        if self._strict and self._facts.are_shared:
+            raise UsageError(
+                f"{problem} and has not saved that checkpoint. To join this job, start the script without resuming. "
+                "To continue from the checkpoint, start a new run (`anabranch up --dir NEW`) and this script first"
+            )
+        log.warning("%s: its schedule waits there until the job has caught up", problem)
+
+    def _lead(self, work: Callable[[Controls], T]) -> T:
+        return self._session._on_rank_0(work)
+
+    def on_rank_0(self, work: Callable[[], T]) -> T:
+        """Let rank 0 decide for all ranks."""
+        return self._lead(lambda _: work())
+
+    def _on_link(self, work: Callable[[JobLink], T]) -> T:
+        def lead(_: Controls) -> T:
+            assert self._link is not None
+            return work(self._link)
+
+        return self._lead(lead)
+
+    # --- progress -----------------------------------------------------------------------------------------
+
+    def point(self, step: int) -> int:
+        return round(step * self._recipe.steps / self.total_steps)
+
+    def _own_step(self, point: int) -> int:
+        return round(point * self.total_steps / self._recipe.steps)
+
+    def place(self, step: int) -> Place:
+        """Locate the step that follows `step` completed ones. A stream is read up to there."""
+        accumulation, source = self.script.accumulation, self._source
+        if isinstance(source, StreamSource) and not (self.script.own_data and self.epoch_steps):
+            batch = self._recipe.batch
+            epoch = source.epoch_at(self.point(step) * batch, self.point(step + 1) * batch)
+            number, index = epoch.number, max(0, step - self._own_step(epoch.first // batch))
+            is_last, batches = epoch.stop is not None, epoch.batches
+        else:
+            number, index = divmod(step, self.epoch_steps)
+            is_last, batches = index == self.epoch_steps - 1, self.script.epoch_batches
+        return Place(number, index, (batches - 1) % accumulation + 1 if is_last else accumulation, is_last)
+
+    def _read_progress(self) -> None:
+        def read(controls: Controls) -> float:
+            if self._link is not None:
+                return self._link.share.done
+            return 0.0 if (status := controls.client.job) is None else status.done
+
+        self._advance(self._lead(read))
+
+    def _advance(self, done: float) -> None:
+        done += 0.5 * self.complete  # as the run rounds
+        reached = int(done / (self._recipe.steps * self._recipe.batch) * self.total_steps + 1e-3)
+        self.step, self._read_at = (
+            max(self.step, min(reached, self.total_steps - (not self.complete))),
+            time.monotonic(),
+        )
+
+    # --- steps --------------------------------------------------------------------------------------------
+
+    def reserve(self) -> bool:
+        """End the previous step, and wait for the items of the next. Returns False if none will come."""
+        if self._session.stopped is not None and not self._over:
+            self._reserved = False
+        while not self._reserved and not self._over:
+            turn = self._on_link(self._turn)
+            for items in turn.reserved:
+                self._source.expect(items.indices)
+            if isinstance(self._source, StreamSource):
+                self._source.held = turn.held
+            self._size, self._timed, self._over = turn.size, True, not turn.size
+            if self._over:
+                self._end()
+                break
+            self._advance(turn.done)
+            self._reserved = True
+            if self._source.is_empty():
+                self._drop()
+        return self._reserved
+
+    def _turn(self, link: JobLink) -> Any:
+        if self._comparison is not None:
+            self._comparison.check()
+        return link.turn(self._source.ahead, timed=self._timed, with_held=isinstance(self._source, StreamSource))
+
+    def _drop(self) -> None:
+        self._source.drop()
+        self._reserved = self._timed = False
+
+    def _end(self) -> None:
+        self._over, self._reserved = True, False
+        self.complete = self._on_link(lambda link: link.is_complete)
+        self._read_progress()
+        if self.complete and (last := self.known("last step")) is not None:
+            self.step = self._own_step(last)
+
+    def has_turn(self, step: int, most: int, *, late: int = 0) -> bool:
+        """Whether this worker trains the step after `step`, with at `most` micro-batches. It does not if the job is
+        more than `late` steps further."""
+        if step + late < self.step and self._session.stopped is None:
+            return False
+        # The script's hooks or a stall may have taken long. Ranks must not decide by their own clocks.
+        if self._reserved and (rank_and_size()[1] > 1 or time.monotonic() - self._read_at > FRESH_S):
+            self._read_progress()
+        if not self.reserve() or step + late < self.step:
+            return False
+        return self._source.count() <= most
+
+    def take(self) -> list[Any]:
+        """Load the micro-batches of the reserved step."""
+        self._reserved, self.has_trained = False, True
+        self._rates.take_used()
+        return self._source.load()
+
+    @property
+    def part(self) -> float:
+        """The share of one of the script's steps that the current step's items are."""
+        return self._size * self.total_steps / (self._recipe.steps * self._recipe.batch)
+
+    def _rate_factor(self, optimizer: Any) -> float:
+        if self._over:
+            return 1.0
+        return self._session.warmup_factor * rate_factor(optimizer, self._size, self._recipe.batch)
+
+    def compare_rates(self, step: int) -> None:
+        """Call this after training the step that follows `step`."""
+        if self._comparison is not None:
+            self._comparison.sample(step, self._rates.take_used())
+
+    def extra_steps(self, step: int) -> Iterator[list[Any]]:
+        """Yield micro-batches to train until the job has done `step` steps. At its end, load the final model."""
+        while (self.step < step or self._session.stopped is not None) and self.reserve() and self.step < step:
+            yield self.take()
+        if self.complete and step >= self.step:
+            self.finish()
+
+    def skip_to(self, step: int) -> None:
+        """Give up this worker's items until the job is at `step`, because the script skips the rest of an epoch."""
+        while self.reserve() and self.step < step:
+            self._drop()
+
+    def begin_epoch(self) -> None:
+        self._source.begin_epoch()
+
+    def sample(self) -> Any:
+        return self._source.sample()
+
+    # --- decisions of the whole job -----------------------------------------------------------------------
+
+    def known(self, key: str) -> Any:
+        """Return the job's value of a fact (`facts.py`), or None."""
+        return self._lead(lambda _: self._facts.known(key))
+
+    def agree(self, key: str, value: Any, *, comparable_only: bool = False) -> Any:
+        """Return the first value that any worker has given for this key."""
+        return self._lead(lambda _: self._facts.agree(key, value, comparable_only=comparable_only))
+
+    def propose(self, key: str, value: Any) -> None:
+        if is_rank_0():
+            self._facts.propose(key, value)
+
+    def note_checkpoint(self, step: int) -> None:
+        self.propose(f"checkpoint at {self.point(step)}", True)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Keep an evaluation or a save out of this worker's speed."""
+        link = None if self._over else self._link
+        if link is not None:
+            link.pause(True)
+        try:
+            yield
+        finally:
+            if link is not None:
+                link.pause(False)
+
+    def begin_evaluation(self, step: int, *, ranked: bool = True) -> None:
+        """Wait briefly until the local model is the global one, of which the run writes a checkpoint to rank."""
+        if not self._over:
+            self._on_link(JobLink.await_merges)
+        if self._link is not None and ranked:
+            self._link.report("evaluating", step=self.point(step))
+
+    def report(self, step: int, loss: float | None, score: float | None = None) -> None:
+        """Rank the run's checkpoint of this step by the `score`, or else by the loss. Lower is better."""
+        loss, score = (None if value is None else finite(float(value)) for value in (loss, score))
+        if self._link is not None and (loss is not None or score is not None):
+            self._link.report("evaluated", step=self.point(step), loss=loss, score=score)
+
+    # --- the end ------------------------------------------------------------------------------------------
+
+    @property
+    def must_leave(self) -> bool:
+        """Whether this worker ends without the final model. With several ranks, only steps bring them a signal."""
+        return (self._over and not self.complete) or (
+            self._session.notice.reason is not None and rank_and_size()[1] == 1
+        )
+
+    @property
+    def is_signalled(self) -> bool:
+        """Whether a signal came. A script that stops afterwards is leaving, and has no verdict on the job."""
+        return self._lead(lambda _: self._session.notice.received is not None)
+
+    def leave(self, reason: str | None = None, exit_with: type[SystemExit] = SystemExit) -> NoReturn:
+        """Send this worker's last work, and end the script."""
+        session = self._session
+        reason = reason or session.stopped or session.notice.signal_name or "the job is not finished"
+        session.close(reason, final_s=0)
+        end_script(reason, session.notice.received, exit_with)
+
+    def stop(self, step: int, reason: str) -> None:
+        """End the job for all workers at this step, and load the final model."""
+        last = self._own_step(self.agree("last step", self.point(step)))
+        if not self._over:
+            self._on_link(lambda link: link.stop(reason))
+            self._end()
+        if self.complete:
+            self.step = last
+            self.finish()
+
+    def finish(self) -> None:
+        """Load the final model of a `complete` job."""
+        if not self.finished:
+            self._on_link(JobLink.load_final)
+        self.finished = True
+
+    def announce_end(self, step: int) -> None:
+        finished = (
+            f"the job is finished at step {step:,} of {self.total_steps:,}, and the model has its final weights"
+        )
+        show(finished if self.has_trained else f"{finished}. This script trained nothing: the job was already done")
+
+    def load_best(self) -> str:
+        """Load the run's best checkpoint. Returns "", or why that is not possible."""
+        if not self.finished:
+            return "the job is not finished"
+        return self._lead(lambda _: "the run has stopped" if self._link is None else self._link.load_best())
+
+    def reload_final(self) -> None:
+        self._on_link(JobLink.load_final)
+
+    def agree_on_weights(self) -> None:
+        """Give all workers one worker's weights, after the script has replaced the final model by an average."""
+
+        def agree(controls: Controls) -> None:
+            if self._link is None or not self._facts.are_shared:
+                log.warning("the averaged weights are this worker's own, because the run cannot pass them on")
+                return
+            is_late = self.joined_at > max(self.script.start, self.first_step) + self.epoch_steps
+            until = time.monotonic() + AVERAGE_S * is_late
+            while not (claim := self._facts.known("averaged model")) and time.monotonic() < until:
+                time.sleep(0.05)
+            if not claim and is_late:
+                log.warning("the weights are averaged only from step %d, where this worker joined", self.joined_at)
+            self._link.load_published(claim or self._facts.agree("averaged model", self._link.publish()))
+
+        self._lead(agree)
+
+
+def _micro_batch_setting(controls: Controls) -> str:
+    incarnation = controls.client.current
+    return "auto" if incarnation is None else incarnation.settings.job.micro_batch
