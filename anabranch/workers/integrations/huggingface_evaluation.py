@@ -46,16 +46,17 @@ class Evaluations:
             return original(*args, **named)
         self._is_evaluating = True
         try:
-            with self._share.paused():
+            with ExitStack() as stack:
                 if args or named.keys() - {"ignore_keys"}:  # A callback evaluates other data for itself.
+                    stack.enter_context(self._share.paused())
                     return original(*args, **named)
-                metrics = self._evaluate_for_the_job(lambda: original(**named))
+                metrics = self._evaluate_for_the_job(lambda: original(**named), stack)
         finally:
             self._is_evaluating = False
         self._stop_if_asked(self._trainer.control)
         return metrics
 
-    def _evaluate_for_the_job(self, evaluate: Callable[[], Any]) -> dict[str, Any]:
+    def _evaluate_for_the_job(self, evaluate: Callable[[], Any], stack: ExitStack) -> dict[str, Any]:
         share, step, control = self._share, self._step(), self._trainer.control
         key, own_data = f"evaluation at {share.point(step)}", share.script.own_data
         # The Trainer ranks neither `eval_on_start`, nor a model that it does not save.
@@ -63,6 +64,7 @@ class Evaluations:
         results, own = share.known(key), None
         if results is None or (own_data and self.has_trained):
             share.begin_evaluation(step, ranked=is_ranked)
+            stack.enter_context(share.paused())
             own = self._measure(evaluate)
             ours = [(event, shareable(values, self._metric, len(own))) for event, values in own]
             if own_data and not self._metric:  # Nothing depends on the result, so each site keeps its own.

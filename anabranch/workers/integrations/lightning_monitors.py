@@ -204,7 +204,8 @@ class Monitors:
         if not path or self._saved.get(path, share.script.start) <= share.first_step:
             return
         if self._saved.get(path) == share.total_steps:
-            self._write_weights(saver, path)
+            if not saver.file_exists(path, self._trainer):
+                self._write_weights(saver, path)
         elif missing := share.load_best():
             log.warning("the run has no best checkpoint to give (%s), so this worker keeps its own", missing)
         else:
