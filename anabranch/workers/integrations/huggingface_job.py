@@ -25,7 +25,8 @@ from anabranch.workers.integrations.independence import has_independent_examples
 from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.patching import replace, wrap, wrap_class
 from anabranch.workers.integrations.supported import check_version
-from anabranch.workers.job.share import Script, Share
+from anabranch.workers.job.admission import Script
+from anabranch.workers.job.share import Share
 from anabranch.workers.launch.options import with_launch_options
 
 Emit = Callable[[], Any]  # gives an event to the callbacks, and returns the `TrainerControl`

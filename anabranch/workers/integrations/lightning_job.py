@@ -29,7 +29,8 @@ from anabranch.workers import data_order
 from anabranch.workers.integrations.lightning_checks import callbacks_of_kind, check_trainer
 from anabranch.workers.integrations.lightning_monitors import Monitors
 from anabranch.workers.integrations.patching import replace, wrap
-from anabranch.workers.job.share import Place, Script, Share
+from anabranch.workers.job.admission import Script
+from anabranch.workers.job.share import Place, Share
 from anabranch.workers.launch.options import with_launch_options
 
 LATE_STEPS = 2  # by which the job may be further when a worker still trains an epoch's last step

@@ -48,6 +48,7 @@ class Monitors:
         self._ranks_saver = False  # whether the run ranks its checkpoints as the first ModelCheckpoint does
         self._saved_at = -1  # the step at which the last checkpoint was due
         self._saved: dict[str, int] = {}  # the step of each checkpoint, by path
+        self._provisional: set[str] = set()  # the checkpoints that were saved without the final model
         self._savers = callbacks_of_kind(trainer, "ModelCheckpoint")
         monitors = [one for one in (*callbacks_of_kind(trainer, "EarlyStopping"), *self._savers) if one.monitor]
         self._monitored = [one.monitor for one in monitors]
@@ -171,6 +172,7 @@ class Monitors:
             self._saved_at, self.has_trained = step, False
         folders = tuple(str(saver.dirpath) for saver in self._savers)
         self._saved[str(path)] = step
+        (self._provisional.discard if share.finished else self._provisional.add)(str(path))
         if step == self._saved_at or not str(path).startswith(folders) or share.must_leave:
             share.note_checkpoint(step)
             with share.paused():
@@ -178,15 +180,12 @@ class Monitors:
 
     def settle_checkpoints(self) -> None:
         """Give the last checkpoints the final weights, and the best one those of the run's best checkpoint."""
-        trainer, share = self._trainer, self._share
+        trainer = self._trainer
         for saver in self._savers:
-            newest = {
-                saver.last_model_path if saver.save_last is True else "",
-                not saver.monitor and saver.best_model_path,
-            }
-            for path in sorted(filter(None, newest)):
-                is_stale = self._saved.get(path) == self._step() < share.total_steps
-                if is_stale or not saver.file_exists(path, trainer):
+            newest = {saver.save_last is True and saver.last_model_path, not saver.monitor and saver.best_model_path}
+            for path in sorted(filter(None, {*newest, *saver.best_k_models})):
+                is_stale = self._saved.get(path) == self._step() and path in self._provisional
+                if is_stale or (path in newest and not saver.file_exists(path, trainer)):
                     self._write_weights(saver, path)
         # The run's checkpoints lack the average that such a callback validates.
         if self._ranks_saver and not callbacks_of_kind(trainer, "WeightAveraging"):

@@ -13,9 +13,10 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.workers.arguments import real, whole
+from anabranch.workers.job.admission import Script
 from anabranch.workers.job.notes import is_rank_0, show
 from anabranch.workers.job.order import plain_loader
-from anabranch.workers.job.share import Script, Share
+from anabranch.workers.job.share import Share
 from anabranch.workers.launch.options import launched, with_launch_options
 from anabranch.workers.participation import Participation
 
@@ -72,7 +73,7 @@ class Job:
         self._accumulation = whole("accumulation", accumulation)
         own_data, seed = with_launch_options(own_data=own_data)["own_data"], whole("seed", seed, 0) % 2**31
         script = Script(loader, 0, self._accumulation, divisible, whole_steps, own_data, seed)
-        self.epoch_steps = -(-script.epoch_batches // self._accumulation)
+        self.epoch_steps = script.epoch_steps
         self.total_steps = _total_steps(epochs, steps, self.epoch_steps)
         self.step, self.finished = min(whole("start", start, 0), self.total_steps), False
         plain_loader(loader)

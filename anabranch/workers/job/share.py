@@ -8,28 +8,21 @@ are counted as the script counts them; `point` converts them to the recipe's, wh
 from __future__ import annotations
 
 import logging
-import math
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
 
-from anabranch.errors import DatasetMismatch, UsageError
-from anabranch.queue.protocol.messages import JobStatus, Recipe
 from anabranch.workers.controls import Controls
-from anabranch.workers.job.comparison import compare_data, compare_settings, optimizer_settings
+from anabranch.workers.job.admission import Admission, Script
 from anabranch.workers.job.departure import end_script
 from anabranch.workers.job.facts import JobFacts
-from anabranch.workers.job.link import JobLink
+from anabranch.workers.job.link import JobLink, Turn
 from anabranch.workers.job.notes import is_rank_0, rank_and_size, show
-from anabranch.workers.job.order import BatchOrder, is_stream, plain_loader
-from anabranch.workers.job.rates import LoweredRates, RateComparison, rate_factor
-from anabranch.workers.job.sources import DatasetSource, Source
-from anabranch.workers.job.splitting import Splitting, choose
+from anabranch.workers.job.rates import LoweredRates, rate_factor
 from anabranch.workers.job.streams import StreamSource
 from anabranch.workers.member.outgoing import finite
-from anabranch.workers.model.comparison import allowed
 from anabranch.workers.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
@@ -37,33 +30,7 @@ log = logging.getLogger("anabranch.worker")
 T = TypeVar("T")
 
 FRESH_S = 0.5  # for which the job's progress is used without reading it again
-AHEAD_STEPS = 2  # by which any checkpoint may be ahead of the job
 AVERAGE_S = 60.0  # that a late joiner waits for the averaged model of a worker that saw the whole job
-
-
-@dataclass(frozen=True)
-class Script:
-    """What a script asks for. `anabranch.Job` documents most fields."""
-
-    loader: Any
-    steps: int
-    accumulation: int = 1
-    divisible: bool | Callable[[], bool] = False
-    whole_steps: bool = False
-    own_data: bool = False
-    seed: int = 0
-    start: int = 0
-    limit: int | None = None  # micro-batches of an epoch, if the script does not use all of the loader's
-    settings: Mapping[str, str] = field(default_factory=dict)  # compared with the first worker's
-    strict: bool = False  # A difference from the job is an error, and not only a warning.
-
-    @property
-    def epoch_batches(self) -> int:
-        """The micro-batches of an epoch, or 0 for a stream without a length."""
-        try:
-            return self.limit or max(1, len(self.loader))
-        except TypeError:
-            return 0
 
 
 @dataclass(frozen=True)
@@ -88,119 +55,27 @@ class Share:
 
     def __init__(self, session: Participation, script: Script, stack: ExitStack) -> None:
         """Join the job. Its hooks on the optimizers are removed when `stack` closes."""
-        self._session, self.script, self.total_steps = session, script, script.steps
-        self.epoch_steps = -(-script.epoch_batches // script.accumulation)
-        self.step, self.complete, self.finished = 0, False, False
-        self._strict = script.strict and not allowed(False)
-        self._link: JobLink | None = None  # on rank 0
-        self._comparison: RateComparison | None = None  # likewise
+        self._session, self.script = session, script
+        self.total_steps, self.epoch_steps = script.steps, script.epoch_steps
+        self._admission = admission = Admission(session, script)
+        self._source, self._recipe, self._link = admission.source, admission.recipe, admission.link
         self._size = 0  # items of the reserved or current step
         self._reserved = self.has_trained = False
         self._timed, self._read_at = True, time.monotonic()
-        self._over = session.stopped is not None  # no more steps will come
-        self._source = self._make_source(self._lead(self._job_before))
-        batch, start = self._source.micro * script.accumulation, self._lead(self._start)
-        own = Recipe(steps=script.steps, batch=batch, epoch_steps=self.epoch_steps, start=start, seed=script.seed)
-        self._recipe = own
-        self._join(own)
-        self._rates = LoweredRates(session._optimizers, self._rate_factor, stack)
-
-    # --- joining ------------------------------------------------------------------------------------------
-
-    def _job_before(self, controls: Controls) -> Recipe | None:
-        self._facts = JobFacts(controls)
-        return None if (status := controls.client.job) is None else status.recipe
-
-    def _make_source(self, recipe: Recipe | None) -> Source:
-        script, plain, (rank, ranks) = self.script, plain_loader(self.script.loader), rank_and_size()
-        own_seed = self._session.data_seed if script.own_data else None
-        if is_stream(plain):
-            examples = (plain.batch_size or 1) * ranks
-            return StreamSource(script.loader, examples, own_seed=own_seed, limit=script.epoch_batches or None)
-        # Release 0.5 counted the batches of every subclass of BatchSampler as single items.
-        in_batches = recipe is not None and recipe.batch == ranks * script.accumulation
-        self._order = order = BatchOrder(plain, ranks, script.limit, subclasses=not in_batches)
-        order.check(script.seed, at_least=(script.epoch_batches - 1) * ranks * order.micro + 1)
-        return DatasetSource(plain, order, rank, ranks, own_seed)
-
-    def _start(self, controls: Controls) -> int:
-        """A new job begins at the step of the weights that the run has, whoever declares it."""
-        return min(self.script.start if controls.initial_step is None else controls.initial_step, self.total_steps)
-
-    def _join(self, own: Recipe) -> None:
-        script, source, least = self.script, self._source, 1
-        if not self._over:
-            setting, model = self._lead(_micro_batch_setting), self._session._model
-            splitting = choose(source, own.batch, model, setting, script.divisible, whole_steps=script.whole_steps)
-            least = splitting.least
-            self._lead(lambda controls: self._enter(controls, own, splitting))
-        if (status := self._lead(lambda controls: controls.client.job)) is not None:
-            self._recipe = status.recipe
-            self.complete = self.finished = self._lead(lambda controls: controls.client.current is None)
+        self._over = self._lead(lambda _: self._link is None)  # no more steps will come
+        # The session of a run that stopped after its job has loaded the final model.
+        self.complete = self.finished = self._lead(lambda c: c.client.current is None and c.client.job is not None)
+        self.step = 0
         self._read_progress()
-        self.joined_at = self.step
+        self._joined_at = self.step
         self.first_step = self._own_step(self.agree("first step", max(self.point(self.step), self._recipe.start)))
-        if isinstance(source, DatasetSource) and not script.own_data:
-            self._order.group_by(self.agree("grouping", self._order.grouping))
-        data = source.begin(self._recipe, least)
-        self._lead(lambda _: self._compare(own, data, status))
-        if status is not None and status.stage == "trained":
+        self._rates = LoweredRates(session._optimizers, self._rate_factor, stack)
+        if admission.status is not None and admission.status.stage == "trained":
             self.reserve()
 
-    def _enter(self, controls: Controls, own: Recipe, splitting: Splitting) -> None:
-        source, own_data = self._source, self.script.own_data
-        self._link = JobLink(controls, own, splitting.sizes(), source.size, source.fingerprint(), own_data=own_data)
-        try:
-            status = self._link.admission()
-        except DatasetMismatch as error:
-            if not isinstance(source, StreamSource) or "fingerprint" not in str(error):
-                raise
-            raise DatasetMismatch(
-                f"the job does not read a stream in micro-batches of {source.examples} examples: every worker needs "
-                "the first worker's stream and batch size (per device, times the devices), or --own-data"
-            ) from None
-        if status is not None and status.stage == "training":
-            show(splitting.describe(status.recipe, source.unit, others=len(status.incarnations) - 1))
-
-    def _compare(self, own: Recipe, data: dict[str, Any], status: JobStatus | None) -> None:
-        recipe, facts, finished = self._recipe, self._facts, status is not None and status.stage == "trained"
-        if data:
-            compare_data(
-                data, facts.agree(f"data on {rank_and_size()[1] if 'stream' in data else 'all'} ranks", data)
-            )
-        ours = optimizer_settings(self._session._optimizers) | dict(self.script.settings)
-        theirs = facts.agree("settings", ours)
-        if not math.isclose(own.steps * own.batch, recipe.steps * recipe.batch, rel_tol=0.05):
-            lengths = [f"{one.steps:,} steps with a batch of {one.batch:,}" for one in (own, recipe)]
-            if finished:
-                ours["length"], theirs["length"] = lengths
-            else:
-                log.warning(
-                    "the run's job has %s, and this script asks for %s: the run's job applies, and this script's "
-                    "schedule is stretched to it", lengths[1], lengths[0],
-                )  # fmt: skip
-        # A script may scale its rate with its number of GPUs, and then has another batch too.
-        is_alike = (own.steps, own.batch) == (recipe.steps, recipe.batch)
-        compare_settings(ours, theirs, strict=self._strict and (is_alike or "length" in ours), finished=finished)
-        if is_alike:
-            self._comparison = RateComparison(facts, own.steps, self.step, strict=self._strict)
-        if not finished:
-            self._check_checkpoint()
-
-    def _check_checkpoint(self) -> None:
-        """A checkpoint of this job is ahead of it if its worker died with unmerged work."""
-        start, point = self.script.start, self.point(self.script.start)
-        if start <= self.step + AHEAD_STEPS or point == self._recipe.start or self._over:
-            return
-        if self._facts.known(f"checkpoint at {point}"):
-            return
-        problem = f"this script resumes from a checkpoint of step {start:,}, but the job is at step {self.step:,}"
-        if self._strict and self._facts.are_shared:
-            raise UsageError(
-                f"{problem} and has not saved that checkpoint. To join this job, start the script without resuming. "
-                "To continue from the checkpoint, start a new run (`anabranch up --dir NEW`) and this script first"
-            )
-        log.warning("%s: its schedule waits there until the job has caught up", problem)
+    @property
+    def _facts(self) -> JobFacts:
+        return self._admission.facts
 
     def _lead(self, work: Callable[[Controls], T]) -> T:
         return self._session._on_rank_0(work)
@@ -275,9 +150,9 @@ class Share:
                 self._drop()
         return self._reserved
 
-    def _turn(self, link: JobLink) -> Any:
-        if self._comparison is not None:
-            self._comparison.check()
+    def _turn(self, link: JobLink) -> Turn:
+        if self._admission.rates is not None:
+            self._admission.rates.check()
         return link.turn(self._source.ahead, timed=self._timed, with_held=isinstance(self._source, StreamSource))
 
     def _drop(self) -> None:
@@ -321,8 +196,8 @@ class Share:
 
     def compare_rates(self, step: int) -> None:
         """Call this after training the step that follows `step`."""
-        if self._comparison is not None:
-            self._comparison.sample(step, self._rates.take_used())
+        if self._admission.rates is not None:
+            self._admission.rates.sample(step, self._rates.take_used())
 
     def extra_steps(self, step: int) -> Iterator[list[Any]]:
         """Yield micro-batches to train until the job has done `step` steps. At its end, load the final model."""
@@ -443,17 +318,12 @@ class Share:
             if self._link is None or not self._facts.are_shared:
                 log.warning("the averaged weights are this worker's own, because the run cannot pass them on")
                 return
-            is_late = self.joined_at > max(self.script.start, self.first_step) + self.epoch_steps
+            is_late = self._joined_at > max(self.script.start, self.first_step) + self.epoch_steps
             until = time.monotonic() + AVERAGE_S * is_late
             while not (claim := self._facts.known("averaged model")) and time.monotonic() < until:
                 time.sleep(0.05)
             if not claim and is_late:
-                log.warning("the weights are averaged only from step %d, where this worker joined", self.joined_at)
+                log.warning("the weights are averaged only from step %d, where this worker joined", self._joined_at)
             self._link.load_published(claim or self._facts.agree("averaged model", self._link.publish()))
 
         self._lead(agree)
-
-
-def _micro_batch_setting(controls: Controls) -> str:
-    incarnation = controls.client.current
-    return "auto" if incarnation is None else incarnation.settings.job.micro_batch

@@ -85,7 +85,7 @@ class DatasetSource:
         self, loader: DataLoader[Any], order: BatchOrder, rank: int, ranks: int, own_seed: int | None
     ) -> None:
         """With an `own_seed`, positions only say how many items to draw from this worker's own order."""
-        self._original, self._order, self._rank, self._ranks = loader, order, rank, ranks
+        self._original, self.order, self._rank, self._ranks = loader, order, rank, ranks
         self._own = None if own_seed is None else order.endless(own_seed)
         self.micro, self.size = order.micro * ranks, len(order.dataset)
         self.unit = "example" if order.counts_examples else "micro-batch"
@@ -109,7 +109,7 @@ class DatasetSource:
     def _try_loader(self, count: int) -> list[Any]:
         """Load the first micro-batch `count` times, and refuse a loader that does not follow its sampler."""
         planned = _Planned(len(self._original))
-        planned.waiting.extend([self._own_part(self._order.first(self.micro))] * count)
+        planned.waiting.extend([self._own_part(self.order.first(self.micro))] * count)
         with seeded(0):
             loaded = list(islice(self._copy(planned, num_workers=0, persistent_workers=False, timeout=0), count + 1))
         if len(loaded) != count or planned.waiting:
@@ -124,19 +124,19 @@ class DatasetSource:
 
     def begin(self, recipe: Recipe, least: int) -> dict[str, Any]:
         self._recipe, self._least = recipe, min(least, self.micro)
-        return {} if self._own is not None else self._order.description(recipe.seed)
+        return {} if self._own is not None else self.order.description(recipe.seed)
 
     def _plan(self, positions: Indices) -> Plan:
         recipe, parts = self._recipe, np.array_split(positions, -(-positions.size // self.micro))
         if self._own is not None:
             return [list(islice(self._own, max(part.size, self._least))) for part in parts]
-        drawn = (self._order.filled(recipe, part, self._least, self.micro) for part in parts)
+        drawn = (self.order.filled(recipe, part, self._least, self.micro) for part in parts)
         return [items for items in drawn if items]
 
     def _own_part(self, items: list[Any]) -> Any:
         """Return this rank's part. Items repeat only if there are fewer of them than ranks."""
         mine = items[self._rank :: self._ranks] or [items[self._rank % len(items)]]
-        return mine if self._order.counts_examples else mine[0]
+        return mine if self.order.counts_examples else mine[0]
 
     def expect(self, positions: Indices) -> None:
         self._steps.append(_Step(positions, self._plan(positions)))
@@ -165,7 +165,7 @@ class DatasetSource:
             self._batches = None
 
     def begin_epoch(self) -> None:
-        if (size := len(self._order.dataset)) != self.size:
+        if (size := len(self.order.dataset)) != self.size:
             raise UsageError(
                 f"the dataset had {self.size:,} examples when the job began, and has {size:,} now: a job's length "
                 "is fixed, so keep the number of examples, or train each stage in its own run"
@@ -173,8 +173,8 @@ class DatasetSource:
         self._batches = None
         if not self._original.persistent_workers:  # New processes get the dataset as it is now.
             self._loader._iterator = None
-        if self._own is None and self._order.is_reproducible:
-            self._order.forget()
+        if self._own is None and self.order.is_reproducible:
+            self.order.forget()
             for step in self._steps:
                 step.plan = step.plan and (self._plan(step.positions) or step.plan)
 

@@ -1,0 +1,172 @@
+"""Admits a script to the run's job, or says how it differs from that job."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from anabranch.errors import DatasetMismatch, UsageError
+from anabranch.queue.protocol.messages import JobStatus, Recipe
+from anabranch.workers.controls import Controls
+from anabranch.workers.job.comparison import compare_data, compare_settings, optimizer_settings
+from anabranch.workers.job.facts import JobFacts
+from anabranch.workers.job.link import JobLink
+from anabranch.workers.job.notes import rank_and_size, show
+from anabranch.workers.job.order import BatchOrder, is_stream, plain_loader
+from anabranch.workers.job.rates import RateComparison
+from anabranch.workers.job.sources import DatasetSource, Source
+from anabranch.workers.job.splitting import Splitting, choose
+from anabranch.workers.job.streams import StreamSource
+from anabranch.workers.model.comparison import allowed
+from anabranch.workers.participation import Participation
+
+log = logging.getLogger("anabranch.worker")
+
+AHEAD_STEPS = 2  # by which any checkpoint may be ahead of the job
+
+
+@dataclass(frozen=True)
+class Script:
+    """What a script asks for. `anabranch.Job` documents most fields."""
+
+    loader: Any
+    steps: int
+    accumulation: int = 1
+    divisible: bool | Callable[[], bool] = False
+    whole_steps: bool = False
+    own_data: bool = False
+    seed: int = 0
+    start: int = 0
+    limit: int | None = None  # micro-batches of an epoch, if the script does not use all of the loader's
+    settings: Mapping[str, str] = field(default_factory=dict)  # compared with the first worker's
+    strict: bool = False  # A difference from the job is an error, and not only a warning.
+
+    @property
+    def epoch_batches(self) -> int:
+        """The micro-batches of an epoch, or 0 for a stream without a length."""
+        try:
+            return self.limit or max(1, len(self.loader))
+        except TypeError:
+            return 0
+
+    @property
+    def epoch_steps(self) -> int:
+        return -(-self.epoch_batches // self.accumulation)
+
+
+class Admission:
+    """All ranks construct it together. Only rank 0 has `facts`, a `link` and `rates`."""
+
+    facts: JobFacts
+    link: JobLink | None = None  # None also if the run has stopped
+    rates: RateComparison | None = None  # None also if this script's steps are not the job's
+
+    def __init__(self, session: Participation, script: Script) -> None:
+        self._session, self._script, self._strict = session, script, script.strict and not allowed(False)
+        lead, least = session._on_rank_0, 1
+        existing, start = lead(self._look)
+        self.source = source = self._source(existing)
+        batch = source.micro * script.accumulation
+        self._own = Recipe(
+            steps=script.steps, batch=batch, epoch_steps=script.epoch_steps, start=start, seed=script.seed
+        )
+        if session.stopped is None:
+            setting = lead(_micro_batch_setting)
+            splitting = choose(
+                source, batch, session._model, setting, script.divisible, whole_steps=script.whole_steps
+            )
+            least = splitting.least
+            lead(lambda controls: self._enter(controls, splitting))
+        self.status = lead(lambda controls: controls.client.job)
+        self.recipe = self._own if self.status is None else self.status.recipe
+        if isinstance(source, DatasetSource) and not script.own_data:
+            source.order.group_by(lead(lambda _: self.facts.agree("grouping", source.order.grouping)))
+        data = source.begin(self.recipe, least)
+        if self.status is not None:
+            lead(lambda _: self._compare(data))
+
+    def _look(self, controls: Controls) -> tuple[JobStatus | None, int]:
+        """Return the run's job, and the step of the run's initial weights, at which a new job would begin."""
+        self.facts = JobFacts(controls)
+        start = self._script.start if controls.initial_step is None else controls.initial_step
+        return controls.client.job, min(start, self._script.steps)
+
+    def _source(self, existing: JobStatus | None) -> Source:
+        script, plain, (rank, ranks) = self._script, plain_loader(self._script.loader), rank_and_size()
+        own_seed = self._session.data_seed if script.own_data else None
+        if is_stream(plain):
+            examples = (plain.batch_size or 1) * ranks
+            return StreamSource(script.loader, examples, own_seed=own_seed, limit=script.epoch_batches or None)
+        # Release 0.5 counted the batches of every subclass of BatchSampler as single items.
+        in_batches = existing is not None and existing.recipe.batch == ranks * script.accumulation
+        order = BatchOrder(plain, ranks, script.limit, subclasses=not in_batches or _batch_size(plain) == 1)
+        order.check(script.seed, at_least=(script.epoch_batches - 1) * ranks * order.micro + 1)
+        return DatasetSource(plain, order, rank, ranks, own_seed)
+
+    def _enter(self, controls: Controls, splitting: Splitting) -> None:
+        source, sizes, own_data = self.source, splitting.sizes(), self._script.own_data
+        self.link = JobLink(controls, self._own, sizes, source.size, source.fingerprint(), own_data=own_data)
+        try:
+            status = self.link.admission()
+        except DatasetMismatch as error:
+            if not isinstance(source, StreamSource) or "fingerprint" not in str(error):
+                raise
+            raise DatasetMismatch(
+                f"the job does not read a stream in micro-batches of {source.examples} examples: every worker needs "
+                "the first worker's stream and batch size (per device, times the devices), or --own-data"
+            ) from None
+        if status is not None and status.stage == "training":
+            show(splitting.describe(status.recipe, source.unit, others=len(status.incarnations) - 1))
+
+    def _compare(self, data: dict[str, Any]) -> None:
+        assert self.status is not None
+        own, recipe, facts, finished = self._own, self.recipe, self.facts, self.status.stage == "trained"
+        if data:  # The ranks of a worker may each read a shard of a stream.
+            compare_data(
+                data, facts.agree(f"data on {rank_and_size()[1]} ranks" if "stream" in data else "data", data)
+            )
+        ours = optimizer_settings(self._session._optimizers) | dict(self._script.settings)
+        theirs = facts.agree("settings", ours)
+        if not math.isclose(own.steps * own.batch, recipe.steps * recipe.batch, rel_tol=0.05):
+            lengths = [f"{one.steps:,} steps with a batch of {one.batch:,}" for one in (own, recipe)]
+            if finished:
+                ours["length"], theirs["length"] = lengths
+            else:
+                log.warning(
+                    "the run's job has %s, and this script asks for %s: the run's job applies, and this script's "
+                    "schedule is stretched to it", lengths[1], lengths[0],
+                )  # fmt: skip
+        # A script may scale its rate with its number of GPUs, and then has another batch too.
+        is_alike = (own.steps, own.batch) == (recipe.steps, recipe.batch)
+        compare_settings(ours, theirs, strict=self._strict and (is_alike or "length" in ours), finished=finished)
+        step = int(self.status.done / recipe.batch * own.steps / recipe.steps)
+        if is_alike:
+            self.rates = RateComparison(facts, own.steps, step, strict=self._strict)
+        if not finished and self.link is not None:
+            self._check_checkpoint(step)
+
+    def _check_checkpoint(self, step: int) -> None:
+        """A checkpoint of this job is ahead of it if its worker died with unmerged work."""
+        start = self._script.start
+        point = round(start * self.recipe.steps / self._own.steps)
+        if start <= step + AHEAD_STEPS or point == self.recipe.start or self.facts.known(f"checkpoint at {point}"):
+            return
+        problem = f"this script resumes from a checkpoint of step {start:,}, but the job is at step {step:,}"
+        if self._strict and self.facts.are_shared:
+            raise UsageError(
+                f"{problem} and has not saved that checkpoint. To join this job, start the script without resuming. "
+                "To continue from the checkpoint, start a new run (`anabranch up --dir NEW`) and this script first"
+            )
+        log.warning("%s: its schedule waits there until the job has caught up", problem)
+
+
+def _batch_size(loader: Any) -> int | None:
+    return getattr(loader.batch_sampler, "batch_size", None)
+
+
+def _micro_batch_setting(controls: Controls) -> str:
+    incarnation = controls.client.current
+    return "auto" if incarnation is None else incarnation.settings.job.micro_batch
