@@ -52,13 +52,18 @@ def invite(
     """
     from anabranch.commands.invitations import invite as make
     from anabranch.commands.invitations import preparations
+    from anabranch.commands.operate import has_task
+    from anabranch.commands.remembered import Remembered
 
     where = flag or url
     needs = run_async(preparations(running_url(where)))
+    script = None if (folder := folder_of(where)) is None else Remembered(folder).awaits_script()
+    if script is None:
+        script = not run_async(has_task(running_url(where)))
     invitation, password, notes = run_async(make(running_url(where), name, expires_s))
     own = _joining(where)
     line = own.without_certificate().with_user(invitation.user, password)
-    typer.echo(join_line(str(line)))
+    typer.echo(join_line(str(line), script=script))
     if own.without_certificate() != own:
         notes.append(f"{name} also needs a client certificate: add &ssl_certfile=FILE&ssl_keyfile=FILE to that URL")
     _note([*notes, *needs, f"{name} is invited {invitation.ends}; `anabranch revoke` withdraws the invitation"])

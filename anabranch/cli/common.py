@@ -55,6 +55,10 @@ Overrides = Annotated[
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
+class JobFinished(UsageError):
+    """A run directory's server is not running, because its job is finished."""
+
+
 def run_url(text: str) -> RunUrl:
     """Resolve a URL or run directory ("" means `RUN_DIR`), and tag later log lines with the run name."""
     folder = folder_of(text)
@@ -73,8 +77,12 @@ def running_url(text: str) -> RunUrl:
     if (beside := _server_url(folder)) is not None and _listens(beside):
         return beside  # the TLS proxy is down, or this machine's address has changed
     if listens is False:
+        from anabranch.commands.remembered import Remembered
+
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(max(item.stat().st_mtime for item in folder.iterdir())))
         again = "anabranch up" if folder == RUN_DIR else f"anabranch up --dir {shlex.quote(str(folder))}"
+        if result := Remembered(folder).result():
+            raise JobFinished("; ".join([f"run {url.run!r} has finished its job", *result, f"`{again}` serves it"]))
         raise UsageError(f"run {url.run!r} stopped at {when}; `{again}` continues it")
     return url
 
@@ -126,8 +134,9 @@ def joining_url(folder: Path) -> str:
     return published.read_text(encoding="utf-8").strip() if published.exists() else stored_url(folder)
 
 
-def join_line(url: str) -> str:
-    return f"{URL_VARIABLE}={shlex.quote(url)} anabranch worker"
+def join_line(url: str, *, script: bool) -> str:
+    """Format the join command. A run without a task waits for the user's `script`."""
+    return f"{URL_VARIABLE}={shlex.quote(url)} anabranch {'launch -- python train.py' if script else 'worker'}"
 
 
 def where_and_what(words: list[str], what: str) -> tuple[str, str]:

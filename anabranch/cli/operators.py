@@ -13,6 +13,7 @@ import typer
 from anabranch._util.loops import run_async
 from anabranch.cli.common import (
     AsJson,
+    JobFinished,
     Url,
     UrlAndName,
     app,
@@ -52,7 +53,13 @@ def status(
     from anabranch.commands.output.status_screen import print_status
     from anabranch.orchestrator.core.status.findings import addressed
 
-    where, typed = running_url(url), typed_address(url)
+    try:
+        where, typed = running_url(url), typed_address(url)
+    except JobFinished as finished:
+        if as_json:
+            raise
+        typer.echo(str(finished).replace("; ", "\n"))
+        return
     if watch:
         _watch(where, typed, as_json=as_json)
     shown = addressed(run_async(read_status(where)), typed)
@@ -255,6 +262,7 @@ def restore(
     Afterwards, continue the run with `orchestrator` or `up`.
     """
     from anabranch.commands.output.terminal import busy
+    from anabranch.commands.remembered import Remembered
     from anabranch.commands.run_directory import has_begun
     from anabranch.commands.up import at_rest
     from anabranch.orchestrator.storage.restore import restore as put
@@ -265,7 +273,9 @@ def restore(
         if folder is None or not has_begun(folder):
             return await put(there, where, force=force)
         async with at_rest(folder, there.run) as own:  # the embedded server is not running without `up`
-            return await put(own, where, force=force)
+            restored = await put(own, where, force=force)
+        Remembered(folder).store_result([])
+        return restored
 
     with busy(f"reading {where}, checking it, uploading it"):
         printed = run_async(run())

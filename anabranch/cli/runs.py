@@ -8,6 +8,7 @@ import logging
 import os
 import re
 import time
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -34,7 +35,7 @@ from anabranch.cli.errors import require
 from anabranch.cli.lead_flags import OMITTED, LeadFlags, PagePort, leads
 from anabranch.commands.output.terminal import plain_console
 from anabranch.commands.signals import set_on_signals
-from anabranch.errors import ServerError
+from anabranch.errors import AnabranchError, ServerError
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.spec import ID_PATTERN, JOB
 
@@ -208,6 +209,7 @@ class _Start:
 async def _keep_up(start: _Start) -> None:
     """Run until a signal arrives or the run stops, and the model is on disk. Raises `ServerError` if the embedded
     server exits."""
+    from anabranch.commands.job import store_result
     from anabranch.commands.local_socket import answering
     from anabranch.commands.safekeeping import Safekeeping
     from anabranch.commands.up import bring_up
@@ -222,6 +224,7 @@ async def _keep_up(start: _Start) -> None:
                 finally:
                     await safekeeping.finish(start.options.drain_s, ending)
             _print_closing(running, printed)
+            store_result(start.directory, running.synchronizer)
 
 
 def _print_closing(running: Up, printed: list[str]) -> None:
@@ -244,7 +247,7 @@ async def _lead(start: _Start, running: Up, ending: asyncio.Event, printed: list
     await _first_of(ending, synchronizer.known, *works)
     if start.share_data:
         await _share(running, ending)
-    _print_addresses(start.directory, start.options, running)
+    _print_addresses(start.directory, start.options, running, script=await _awaits_script(start, running))
     await _first_of(ending, synchronizer.loaded, *works)
     if synchronizer.loaded.is_set():  # Options that prevent a start are not kept.
         Remembered(start.directory).store_flags(start.options)
@@ -271,11 +274,27 @@ async def _share(running: Up, ending: asyncio.Event) -> None:
             logging.getLogger("anabranch.run").info("%s", line)
 
 
-def _print_addresses(directory: Path, options: LeadOptions, running: Up) -> None:
+async def _awaits_script(start: _Start, running: Up) -> bool:
+    """Whether no task was chosen, now or at an earlier start."""
+    from anabranch.commands.operate import has_task
+    from anabranch.commands.remembered import Remembered
+
+    remembered = Remembered(start.directory)
+    script = before = remembered.awaits_script()
+    if start.settings is not None and any(key.startswith("task.") for key in start.settings.explicit()):
+        script = False
+    with suppress(AnabranchError):  # Without a server or disk space, the next start decides again.
+        script = not await has_task(running.url) if script is None else script
+        if script != before:
+            remembered.store_awaits_script(script)
+    return bool(script)
+
+
+def _print_addresses(directory: Path, options: LeadOptions, running: Up, *, script: bool) -> None:
     from anabranch.commands.publishing import public_page
 
     typer.echo(f"run directory: {directory}\nstatus page:   {running.page}")
-    typer.echo(f"join with:     {join_line(joining_url(directory))}")
+    typer.echo(f"join with:     {join_line(joining_url(directory), script=script)}")
     if options.page is not None and options.page.public_url:
         typer.echo(f"public page:   {public_page(options.page.public_url, running.page)}")
 
@@ -294,11 +313,14 @@ def url_(
     bare: Annotated[bool, typer.Option("--bare", help="Print only the URL, for scripts.")] = False,
 ) -> None:
     """Print the command that joins a run."""
+    from anabranch.commands.remembered import Remembered
+
     if where or directory is None:
         where = where or os.environ.get(URL_VARIABLE, "")
         directory = folder_of(where)
     url = joining_url(directory) if directory is not None else str(run_url(where))
-    typer.echo(url if bare else join_line(url))
+    script = directory is not None and Remembered(directory).awaits_script()
+    typer.echo(url if bare else join_line(url, script=bool(script)))
 
 
 @app.command("synchronizer")

@@ -151,3 +151,10 @@ def closing_lines(synchronizer: Synchronizer) -> Iterator[str]:
         yield f"best checkpoint: {best.name}, {best.result} at {best.tokens:,} tokens"
     if checkpoints:
         yield f"export with:   {export_command(synchronizer)}"
+
+
+def store_result(directory: Path, synchronizer: Synchronizer) -> None:
+    """Record whether a script's job is finished, for commands that run after `up` has exited."""
+    if (core := synchronizer.core) is not None:
+        finished = core.state.job is not None and core.state.job.stage == "trained"
+        Remembered(directory).store_result(list(closing_lines(synchronizer)) if finished else [])

@@ -49,7 +49,7 @@ from anabranch.queue.protocol.records import (
     read_run,
     read_status,
 )
-from anabranch.spec import RunSpec
+from anabranch.spec import RunSpec, TaskSpec
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -193,11 +193,18 @@ async def status(url: RunUrl) -> dict[str, Any]:
     shown = read_status(stored)
     if trouble is not None:
         findings.first(shown, findings.server(trouble))
-    elif holder is None and shown["phase"] != "stopped":
+    elif holder is None and shown["phase"] not in findings.OVER:
         findings.first(shown, findings.no_synchronizer())
     events = [event for _, fields in reversed(entries) if (event := read_event(fields)) is not None]
     spoken = {"release": record.release, "schema": record.schema} if record is not None else {"release": VERSION}
     return {**spoken, **shown, "leader": holder is not None, "ledger": ledger_rows(shown), "events": events}
+
+
+async def has_task(url: RunUrl) -> bool:
+    """Whether the run's definition chooses a task for `anabranch worker`."""
+    async with operator(url) as redis:
+        record = await read_run(redis, Keys(url.run))
+    return record is not None and record.spec.task != TaskSpec()
 
 
 async def curves(url: RunUrl) -> History:
@@ -313,7 +320,9 @@ async def remove(url: RunUrl, agree: Callable[[str], None], payloads: str = "") 
         where = checkpoints[0]["reason"] if checkpoints else None
         shown = await _shown(redis, keys)
         stands = (
-            shown["phase"] if shown["phase"] in ("stopped", NOT_BEGUN) else "not stopped, but has no synchronizer"
+            shown["phase"]
+            if shown["phase"] in (*findings.OVER, NOT_BEGUN)
+            else "not stopped, but has no synchronizer"
         )
         size = f"{held.bytes / 1e6:,.1f} MB in " if held.bytes is not None else ""
         saved = f"its newest checkpoint is {where}" if where else "its event log names no checkpoint"

@@ -28,6 +28,7 @@ N = TypeVar("N", int, float)
 _JOB = "job.json"  # the `JOB` settings that `up` was last given
 _AT_THE_TOP = frozenset({"host", "tls", "write-budget-gb", "pinned", _JOB})
 _FOLDER = "options"  # for all others: `checkpoints` and `payloads` are taken in the run directory itself
+_TRAINS, _RESULT = "trains", "result"  # no options, but records for commands that run without the server
 _NONE = "none"  # resets an option
 
 
@@ -97,6 +98,24 @@ class Remembered:
             return None
         except (OSError, ValueError, TypeError) as error:
             raise UsageError(f"{self._file(_JOB)} cannot be read ({error}); delete it to continue") from None
+
+    def awaits_script(self) -> bool | None:
+        """Whether the run has no task, so that scripts join it. None if an earlier release last started it."""
+        return {"script": True, "task": False}.get(self.text(_TRAINS))
+
+    def store_awaits_script(self, script: bool) -> None:
+        self.store(_TRAINS, "script" if script else "task")
+
+    def result(self) -> list[str]:
+        """Return the closing lines of the run's finished job, if it has one."""
+        return [" ".join(line.split(maxsplit=2)) for line in self.several(_RESULT, None)]
+
+    def store_result(self, lines: list[str]) -> None:
+        if lines:
+            with suppress(UsageError, OSError):  # A full disk must not turn a finished job into a failure.
+                self.store(_RESULT, "\n".join(lines))
+        else:
+            self._file(_RESULT).unlink(missing_ok=True)
 
     def encrypts(self, host: str, wanted: bool | None) -> bool:
         """Decide and store whether to use TLS. A used directory keeps its choice, because its workers already have

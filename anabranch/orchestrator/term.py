@@ -356,4 +356,5 @@ def _log_event(event: TapeEvent, epoch: int) -> None:
     named = {"event": "kind", "member": "name"} | {key: key for key in ("round", "fragment", "version")}
     about = {field: event[key] for field, key in named.items() if key in event}
     about["epoch"] = epoch
-    log.log(level, "%s %-10s%-14s %s", _GLYPHS.get(kind, "·"), kind, where, event["reason"], extra=about)
+    glyph = "·" if kind == "gone" and event["reason"].endswith(" left: done") else _GLYPHS.get(kind, "·")
+    log.log(level, "%s %-10s%-14s %s", glyph, kind, where, event["reason"], extra=about)

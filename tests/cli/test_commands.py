@@ -201,7 +201,7 @@ def running(ends, dead=None):
     if ends == "stopped":
         stopped.set()
     return SimpleNamespace(
-        synchronizer=SimpleNamespace(stopped=stopped, known=known, loaded=known, checkpoints=None),
+        synchronizer=SimpleNamespace(stopped=stopped, known=known, loaded=known, checkpoints=None, core=None),
         url=URL, task=asyncio.Future(), page="http://page",
         supervisor=supervisor, server=SimpleNamespace(log_tail=lambda: "out of memory"),
     )  # fmt: skip
@@ -218,6 +218,7 @@ def test_up(monkeypatch, stand_in, spec, caplog):
         yield running(ends)
 
     monkeypatch.setattr("anabranch.commands.up.bring_up", bring_up)
+    stand_in("anabranch.commands.operate.has_task", later(True))
     left = stand_in("anabranch.commands.up.members_left", later())
     stand_in("anabranch.commands.safekeeping.Safekeeping", SimpleNamespace(finish=later(), move=None))
     words = ["--dir=here", "--name=mine", *SETTINGS, "--host=127.0.0.3", "--port=7000", "--tls", *LEADS]
@@ -478,6 +479,7 @@ def test_remove(stand_in):
 
 def test_invitations(stand_in):
     stand_in("anabranch.commands.invitations.preparations", later([]))
+    stand_in("anabranch.commands.operate.has_task", later(True))
     made = stand_in(
         "anabranch.commands.invitations.invite", later((Invitation("mine", "ada"), "pass", ["it forgets"]))
     )

@@ -248,7 +248,9 @@ class Story:
         one = self.start(line, verb)
         self.running.append(one)
         promise = (
-            r"^join with: +ANABRANCH_URL='(\S+)' anabranch worker$" if verb == "up" else r"(leading|standby:) run"
+            r"^join with: +ANABRANCH_URL='(\S+)' anabranch (worker|launch)\b"
+            if verb == "up"
+            else r"(leading|standby:) run"
         )
 
         def stands() -> re.Match[str] | None:

@@ -58,7 +58,9 @@ def up(directory: Path, *arguments: str, popen: type[subprocess.Popen[str]] = Fo
         assert child.stdout is not None
         lines = [child.stdout.readline() for _ in range(3)]
         page = re.fullmatch(r"status page:   (http://\S+)\n", lines[1])
-        join = re.fullmatch(r"join with:     (ANABRANCH_URL='(\S+)' anabranch worker)\n", lines[2])
+        join = re.fullmatch(
+            r"join with:     (ANABRANCH_URL='(\S+)' anabranch (?:worker|launch -- python train.py))\n", lines[2]
+        )
         assert lines[0] == f"run directory: {directory}\n", log.read_text()
         assert page is not None
         assert join is not None

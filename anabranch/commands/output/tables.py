@@ -9,6 +9,7 @@ from rich.text import Text
 
 from anabranch.commands.operate import LEFT_OVER
 from anabranch.commands.output.wording import loss_text, quantity, share_text
+from anabranch.orchestrator.core.status.findings import OVER
 from anabranch.orchestrator.core.status.view import LEDGER, needs_attention
 
 NARROW = 100  # terminals narrower than this get fewer columns
@@ -86,7 +87,7 @@ def runs_table(rows: list[dict[str, Any]]) -> Table:
     for name in ("run", "state", "workers", "tokens", "parameters", "memory"):
         table.add_column(name, justify="left" if name in ("run", "state") else "right", overflow="fold")
     for row in rows:
-        known = row["leader"] or row["phase"] in ("stopped", LEFT_OVER)
+        known = row["leader"] or row["phase"] in (*OVER, LEFT_OVER)
         phase = row["phase"] if known else "no synchronizer leads this run"
         held = f"{quantity(row['bytes'])}B" if row["bytes"] is not None else "–"
         figures = quantity(row["tokens"]), quantity(row["parameters"]), held

@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 
 CYCLES, SAMPLES = 2, 5  # The window has at least this many of each, because a sample is not taken right at a merge.
 
+_AWAY = ("gone", "left", "stuck", "set aside", "deferred")
+
 
 class _Sample(NamedTuple):
     merges: int
@@ -24,7 +26,12 @@ class SyncInterval:
     def take(self, shown: Mapping[str, Any]) -> None:
         """Update the measurement from a status snapshot."""
         samples, merges = self._samples, shown["rounds"]["all arrived"] + shown["rounds"]["grace expired"]
-        steps = {m["incarnation"]: m["steps"] for m in shown["members"] if m["condition"] == "live" and m["steps"]}
+        job = shown.get("job") or {}
+        if job.get("stage") in ("closing", "trained"):
+            return  # The last value describes the finished job.
+        # A job's workers often wait for data, merges or evaluations, which must not restart the measurement.
+        counted = (m for m in shown["members"] if m["condition"] == "live" or (job and m["condition"] not in _AWAY))
+        steps = {m["incarnation"]: m["steps"] for m in counted if m["steps"]}
         if not steps or shown["phase"] == "paused" or (samples and merges < samples[-1].merges):
             samples.clear()
             self.steps = None

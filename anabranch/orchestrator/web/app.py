@@ -264,10 +264,12 @@ class _Frames:
         """Return the snapshot as JSON, rebuilt twice per refresh interval unless that exceeds `MOST_BUSY`."""
         if now - self._made_at >= max(REFRESH_S / 2, self._took_s / MOST_BUSY):
             began = time.perf_counter()
-            shown = answers.for_page(answers.current_status(self._synchronizer), self._price)
-            self._made_at, self._frame = now, answers.to_json(shown).encode()
+            self._made_at, self._frame = now, self.current()
             self._took_s = time.perf_counter() - began
         return self._frame
+
+    def current(self) -> bytes:
+        return answers.to_json(answers.for_page(answers.current_status(self._synchronizer), self._price)).encode()
 
 
 async def _stream(request: web.Request) -> web.StreamResponse:
@@ -307,7 +309,10 @@ async def _stream(request: web.Request) -> web.StreamResponse:
             if not held:
                 return response
             await _next_change(synchronizer)
-    except (ConnectionResetError, asyncio.CancelledError):
+    except asyncio.CancelledError:
+        await _send_result(response, synchronizer, frames, f"{synchronizer.owner}-{sent}")
+        return response
+    except ConnectionResetError:
         return response
     except TimeoutError:
         if request.transport is not None:
@@ -315,6 +320,17 @@ async def _stream(request: web.Request) -> web.StreamResponse:
         return response
     finally:
         streams.pop(task, None)
+
+
+async def _send_result(
+    response: web.StreamResponse, synchronizer: Synchronizer, frames: _Frames, identity: str
+) -> None:
+    """Leave the final status of a finished job on the page, which keeps showing it after this process has exited."""
+    job = synchronizer.core.state.job if synchronizer.core is not None else None
+    if job is not None and job.stage == "trained" and response.prepared:
+        with suppress(ConnectionResetError, TimeoutError):
+            async with asyncio.timeout(SHUTDOWN_S / 2):
+                await response.write(_sse("status", frames.current(), identity))
 
 
 def _names(synchronizer: Synchronizer) -> dict[int, str]:

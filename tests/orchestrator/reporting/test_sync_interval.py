@@ -43,3 +43,11 @@ def test_a_joiner_is_not_counted_with_all_its_earlier_steps():
 @pytest.mark.parametrize("last", [status(24, {1: 49}, phase="paused"), status(24, {}), status(3, {1: 49})])
 def test_a_pause_an_empty_run_or_a_rollback_forgets_it(last):
     assert measured(status(0, {1: 1}), status(16, {1: 33}), last) is None
+
+
+@pytest.mark.parametrize("condition", ["evaluating", "waits for a merge", "out of data", "step too long for H"])
+def test_the_waits_of_a_job_and_its_end_keep_it(condition):
+    snapshots = [status(8 * n, {1: 1 + 10 * n}) | {"job": {"stage": "training"}} for n in range(4)]
+    for snapshot in snapshots[1::2]:
+        snapshot["members"][0]["condition"] = condition
+    assert measured(*snapshots, status(24, {}) | {"job": {"stage": "trained"}}) == pytest.approx(10)

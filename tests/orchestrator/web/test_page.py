@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -17,12 +18,13 @@ from playwright.async_api import Browser
 from anabranch.errors import MemberRefused
 from anabranch.model import Float32
 from anabranch.orchestrator.core.rounds.grace import Averages
-from anabranch.orchestrator.core.state import Sample
+from anabranch.orchestrator.core.state import DataQueue, Job, Sample
 from anabranch.orchestrator.core.status import diagnosis, goodput
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.reporting import history
 from anabranch.orchestrator.web.app import serve_page
 from anabranch.queue.client.streams import send_command
+from anabranch.queue.protocol.messages import Recipe
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec
 from anabranch.workers.member.client import Client
@@ -588,3 +590,22 @@ async def test_the_first_view_shows_the_job_and_the_second_the_rounds(browser, r
         rates = await shown.ask(f"import('./static/charts.js').then((charts) => charts.rates({times}, {steps}))")
         assert set(rates[240:]) == {10}
         assert not shown.complaints
+
+
+async def test_a_finished_job_stays_a_success_after_the_host_has_exited(browser, run_url, run_name) -> None:
+    async with bench(run_url, small(run_name)) as run, AsyncExitStack() as serving:
+        run.add("only")
+        await run.reach(1)
+        address = await serving.enter_async_context(serve_page(run.synchronizer, PageOptions()))
+        async with opened(browser, address) as shown:
+            run.state.data, run.state.heldout = DataQueue(8, "a" * 16, 4, in_order=True), [(1, 2.0)]
+            run.state.job = Job(Recipe(steps=2, batch=4), 8, 8.0, 8.0, stage="trained", closed=True)
+            await shown.until("#phase", "the job is finished")
+            run.state.heldout.append((2, 0.25))
+            await serving.aclose()
+            await shown.until("#link", "the host has exited")
+            assert (await shown.read("#loss"), await shown.read("#loss-note")) == ("0.250", "from 2.000")
+            assert await shown.read("#hint") == f"export the model: anabranch export '{run.url}' weights"
+            assert await shown.page.locator("#phase-line").get_attribute("data-tone") == "good"
+            assert await shown.page.locator("#banner").is_hidden()
+            assert await shown.page.locator("#samples-title").is_hidden()

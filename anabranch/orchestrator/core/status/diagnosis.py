@@ -12,7 +12,7 @@ from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.rounds import eligibility, standstill
 from anabranch.orchestrator.core.state import Departed, Member, State
 from anabranch.orchestrator.core.status import data_findings, goodput
-from anabranch.orchestrator.core.status.findings import KINDS, Finding, several
+from anabranch.orchestrator.core.status.findings import FINISHED, KINDS, Finding, several
 from anabranch.spec import SYNTHETIC, TaskSpec
 
 PATIENCE_S = 60.0  # a first step may compile the model
@@ -31,7 +31,8 @@ def findings(state: State, now: float) -> list[Finding]:
     """Return all findings, most important first."""
     found = [] if (stands := standing(state, now)) is None else [stands]
     if state.initialized and not state.stopped:
-        found += [finding for check in _CHECKS if (finding := check(state, now)) is not None]
+        checks = (_no_checkpoint,) if _is_finished(state) else _CHECKS
+        found += [finding for check in checks if (finding := check(state, now)) is not None]
     return sorted(found, key=lambda finding: list(KINDS).index(finding.kind))
 
 
@@ -41,15 +42,31 @@ def phase(state: State, now: float) -> str:
     return stands.says if stands is not None else TRAINING
 
 
+def is_for_scripts(state: State) -> bool:
+    """Whether the run trains the user's script, or waits for one because no task was chosen or has joined."""
+    if state.data is not None:
+        return state.data.in_order
+    return state.spec.task == TaskSpec() and not any(member.register.task for member in state.members.values())
+
+
+def _join_command(state: State) -> str:
+    return "anabranch launch URL -- python train.py" if is_for_scripts(state) else "anabranch worker URL"
+
+
+def _is_finished(state: State) -> bool:
+    return state.job is not None and state.job.stage == "trained"
+
+
 # --- blocking conditions ------------------------------------------------------------------------------------
 
 
 def standing(state: State, now: float) -> Finding | None:
     """Return the finding that blocks the next version, if any."""
+    if _is_finished(state):
+        export = f"export the model: anabranch export URL weights{' --best' * (state.scores.best is not None)}"
+        return Finding("stopped" if state.stopped else "no data left", FINISHED, export)
     if state.stopped:
         return Finding("stopped", "stopped", "restart the synchronizer to continue, or export the model")
-    if state.job is not None and state.job.stage == "trained":
-        return Finding("no data left", "the job is finished", "its workers load the final model; you can export it")
     if state.orphaned:
         return Finding(
             "lost run",
@@ -64,9 +81,7 @@ def standing(state: State, now: float) -> Finding | None:
                 "its weights become the first global model",
             )
         else:
-            message, remedy = "waiting for a first worker", "start one: anabranch worker URL"
-            if state.spec.task == TaskSpec():
-                remedy += ", or with your own script: anabranch launch URL -- python train.py"
+            message, remedy = "waiting for a first worker", f"start one: {_join_command(state)}"
         return Finding("no model yet", message, remedy)
     if state.paused and state.paused_for:
         return Finding("short pause", f"paused: {state.paused_for}", "the run resumes automatically")
@@ -87,9 +102,7 @@ def _lacks_workers(state: State, now: float) -> Finding | None:
     if not workers:
         if now - _left_at(state) <= REPORT_AFTER_S:  # the next one may be about to come, or the run about to stop
             return None
-        script = state.data is not None and state.data.in_order
-        command = "launch URL -- COMMAND" if script else "worker URL"
-        return Finding("no worker", "no live worker", f"start one: anabranch {command}")
+        return Finding("no worker", "no live worker", f"start one: {_join_command(state)}")
     advancing = sum(
         eligibility.advances(member, state, now) or eligibility.waits_for_merge(member) for member in workers
     )

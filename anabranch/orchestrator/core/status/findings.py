@@ -11,6 +11,9 @@ from typing import Any, Literal, NamedTuple
 
 Tone = Literal["bad", "warn", "quiet"]
 
+FINISHED = "the job is finished"
+OVER = ("stopped", FINISHED)  # phases that need no synchronizer
+
 #: The severity of every kind of finding, most important first. Quiet ones need no action.
 KINDS: dict[str, Tone] = {
     "server": "bad",
@@ -163,7 +166,8 @@ def addressed(shown: dict[str, Any], address: str) -> dict[str, Any]:
 
 
 def at(text: str, address: str) -> str:
-    """Replace `URL` in commands with the address, or remove it if the address is empty."""
+    """Replace `URL` in commands with the address, or remove it if the address is empty and may be omitted."""
+    text = text if address else text.replace("export URL", "export DIR")
     return re.sub(r"( ?)\bURL\b", lambda found: address and found[1] + address, text)
 
 

@@ -33,6 +33,7 @@ def view(state: State, now: float) -> dict[str, Any]:
         "tokens": state.tokens,
         "parameters": sum(state.sizes),
         "trains": _trains(state),
+        "script": diagnosis.is_for_scripts(state),
         "settings": _settings(state),
         "rounds": {name: state.counts.get(name, 0) for name in CLOSED},
         "refused": {k: v for k, v in sorted(state.counts.items()) if k not in CLOSED},

@@ -2,7 +2,7 @@
 
 import { $, announce, text } from "./dom.js";
 import { clock, duration } from "./format.js";
-import { known } from "./known.js";
+import { isFinished, known } from "./known.js";
 
 const STALE_MS = 3000; // the server writes at least twice per second
 const REOPEN_MS = 10000;
@@ -66,10 +66,10 @@ function connect() {
 /** Show whether the data is current, as text and for the style sheet. */
 function drawLink() {
   const now = performance.now();
-  const link = !known.status ? "connecting" : now - heardAt > STALE_MS ? "lost" : "live";
+  const link = !known.status ? "connecting" : now - heardAt <= STALE_MS ? "live" : isFinished(known.status) ? "ended" : "lost";
   document.documentElement.dataset.link = link;
   text($("link"), { connecting: stream?.readyState === EventSource.CLOSED || now - openedAt > STALE_MS ? "no answer yet, trying again" : "connecting",
-    live: "live", lost: "no connection" }[link]);
+    live: "live", ended: "the host has exited", lost: "no connection" }[link]);
   $("banner").hidden = link !== "lost";
   if (link !== "lost") return;
   const seconds = Math.max(1, Math.round((Date.now() - lastHeard) / 1000));

@@ -2,6 +2,7 @@
 
 import { $, announce, attr, keyed, make, text } from "./dom.js";
 import { bytes, count, duration, loss, percent, whole } from "./format.js";
+import { isFinished } from "./known.js";
 
 const GLYPHS = { good: "●", warn: "▲", bad: "✕", quiet: "○" };
 
@@ -9,17 +10,17 @@ export function drawHead(s) {
   text($("run"), s.run);
   const findings = s.findings ?? [];
   const stands = findings.find((finding) => finding.says === s.phase); // the finding that blocks the run
-  const tone = ["bad", "warn"].find((one) => findings.some((finding) => finding.tone === one)) ?? stands?.tone ?? "good";
+  const tone = ["bad", "warn"].find((one) => findings.some((finding) => finding.tone === one)) ?? (isFinished(s) ? "good" : stands?.tone ?? "good");
   text($("phase"), s.phase);
   text($("hint"), stands?.remedy ?? "");
   attr($("phase-line"), "data-tone", tone);
-  text($("phase-glyph"), GLYPHS[tone]);
+  text($("phase-glyph"), isFinished(s) && tone === "good" ? "✓" : GLYPHS[tone]);
   drawFindings(findings.filter((finding) => finding !== stands));
   const worst = findings[0];
   document.title = `${worst?.tone === "quiet" || !worst ? s.phase : worst.says} · ${s.run} · anabranch`;
   announce(`${s.run}: ${s.phase}. ${findings.map((finding) => `${finding.says}; ${finding.remedy}`).join(". ")}`);
   text($("release"), s.release);
-  text($("join"), `anabranch worker ${s.address}`);
+  text($("join"), s.script ? `anabranch launch ${s.address} -- python train.py` : `anabranch worker ${s.address}`);
   if (!s.members) return;
   const { data, pace, trains } = s;
   text($("about"), [trains, s.parameters ? `${count(s.parameters)} parameters` : "", data ? `${count(data.items)} items of data` : "",
@@ -36,7 +37,7 @@ function drawFigures(s) {
   text($("live-note"), `${whole(s.participating)} participating${gone ? `, ${whole(gone)} gone` : ""}`);
   text($("loss"), loss(heldout.at(-1)?.[1] ?? s.loss));
   text($("loss-name"), heldout.length || s.loss === null ? "Held-out loss" : "Workers' loss");
-  text($("loss-note"), heldout.length ? `nats/token, from ${loss(heldout[0][1])}` : s.loss === null ? "not measured yet" : "no held-out loss yet");
+  text($("loss-note"), heldout.length ? `${s.script ? "" : "nats/token, "}from ${loss(heldout[0][1])}` : s.loss === null ? "not measured yet" : "no held-out loss yet");
   text($("speed-now"), known(pace.merged_per_s, (rate) => count(Math.round(rate))) || "–");
   text($("speed-note"), known(pace.trained_per_s, (rate) => `${count(Math.round(rate))} trained`));
   text($("tokens"), count(s.tokens));

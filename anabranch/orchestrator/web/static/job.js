@@ -2,11 +2,15 @@
 
 import { $, keyed, make, text } from "./dom.js";
 import { count, duration, loss, percent, whole } from "./format.js";
+import { isFinished } from "./known.js";
 
 export function drawJob(s) {
   if (!s.members) return;
   drawFigures(s);
   drawSamples(s.samples ?? []);
+  const sampled = !s.script || s.samples.length > 0;
+  $("samples").parentNode.classList.toggle("unused", !sampled);
+  $("checkpoints-title").parentNode.classList.toggle("full", !sampled);
   drawCheckpoints(s.checkpoints ?? [], s.export);
 }
 
@@ -14,12 +18,13 @@ function drawFigures({ data, job, progress, pace, phase, tokens, learning_rate: 
   const done = progress ?? null;
   const epoch = data && Math.min(Math.floor(done === null ? data.done / data.ranges : done * data.epochs) + 1, data.epochs ?? Infinity);
   const left = phase === "stopped" || !pace.left_s ? "–" : duration(pace.left_s);
+  const finished = isFinished({ job });
   const figures = [
     done === null ? ["Progress", count(tokens), `tokens${data ? `, epoch ${whole(epoch)}` : ""}`]
       : ["Progress", percent(done), job?.steps ? `step ${whole(job.step)} of ${whole(job.steps)}` : `epoch ${whole(epoch)} of ${whole(data.epochs)}`],
-    ["Time remaining", left, done === null ? "no end is known" : ""],
-    ...(job ? [["Speed-up", job.speedup ? `${job.speedup.toFixed(1)}×` : "–", speedupNote(job)]] : []),
-    ["Learning rate", rate ? rate.toExponential(2) : "–", ""],
+    ...(finished ? [] : [["Time remaining", left, done === null ? "no end is known" : ""]]),
+    ...(job && !finished ? [["Speed-up", job.speedup ? `${job.speedup.toFixed(1)}×` : "–", speedupNote(job)]] : []),
+    ...(finished ? [] : [["Learning rate", rate ? rate.toExponential(2) : "–", ""]]),
     ...Object.entries(logged ?? {}).map(([name, value]) => [name, loss(value), "mean over members"]),
   ];
   keyed($("job"), figures, (_, index) => index,

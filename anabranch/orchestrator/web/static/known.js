@@ -13,6 +13,7 @@ export const names = new Map(); // incarnation: name
 
 let source = ""; // which instance of the synchronizer it came from
 
+export const isFinished = (status) => status?.job?.stage === "trained";
 export const isRoutine = (event) => ROUTINE.has(event.kind);
 
 /** Whether this is another instance of the synchronizer: incarnations go on, what is in flight does not. */

@@ -2,6 +2,7 @@
 
 import { $, attr, keyed, make, text } from "./dom.js";
 import { bytes, count, duration, loss, plural, term, whole } from "./format.js";
+import { isFinished, known } from "./known.js";
 import { drawDots } from "./rounds.js";
 
 const DEPARTED_SHOWN = 20;
@@ -74,7 +75,7 @@ export function drawMembers(s) {
   $("members-on").disabled = asked.offset + here.length >= total;
   const heartbeat = s.settings?.heartbeat_s ?? 1;
   keyed($("members"), here, (m) => m.incarnation, makeMember, (row, m) => updateMember(row, m, heartbeat));
-  $("members-empty").hidden = here.length > 0;
+  $("members-empty").hidden = here.length > 0 || isFinished(known.status);
   $("members").closest(".scroll").hidden = here.length === 0;
   text($("members-note"), tally(s.conditions ?? {}));
   drawDeparted(s);

@@ -175,7 +175,7 @@ def below_quorum() -> Bench:
 @pytest.mark.parametrize(
     ("situation", "kind", "says"),
     [
-        (unborn, "no model yet", "waiting for a first worker; start one: anabranch worker URL"),
+        (unborn, "no model yet", "waiting for a first worker; start one: anabranch launch URL -- python train.py"),
         (asked, "no model yet", "waiting for the initial model from ada; its weights become the first global model"),
         (lost, "lost run", "the server lost this run: continue from a checkpoint; stop this synchronizer, "),
         (stopped, "stopped", "stopped; restart the synchronizer"),

@@ -62,6 +62,7 @@ def test_a_picture_has_every_figure(bench: Bench) -> None:
     assert (averages["step_s"], averages["slack_s"]) == (0.125, 0.5)
     assert shown == {
         "run": "run", "phase": "training", "findings": [], "timeline": bench.state.timeline, "tokens": 225,
+        "script": False,
         "parameters": 40, "trains": "gpt", "rounds": {"all arrived": 1, "grace expired": 0, "abandoned": 0},
         "refused": {},
         "open": [
