@@ -130,6 +130,8 @@ class Running:
         status = self.child.poll()
         if self.ended and self.verb in ("python", "torchrun"):
             return status is None
+        if self.ended and self.verb == "launch" and status == -signal.SIGTERM:  # It has left an unfinished job.
+            return False
         assert status in (None, 0), f"{self.line}: status {status}\n{self.said()}"
         return status is None
 
