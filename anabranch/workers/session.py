@@ -62,6 +62,7 @@ log = logging.getLogger("anabranch.worker")
 
 LOSS_EVERY_S = 0.5  # reading a loss from a GPU waits for it
 JOIN_POLL_S = 0.05
+SILENT_S = 5.0  # for which a launched script without a logging setup waits without a message
 DESCRIPTION_S = 30.0  # time limit for reading the description of a run that has just received its model
 
 T = TypeVar("T")
@@ -208,8 +209,12 @@ class Session(Participation):
 
     def _await_admission(self, until: float) -> None:
         self._background.start()
+        waiting, is_silent = self._client.waiting, launched() is not None and not log.isEnabledFor(logging.INFO)
         while not self._adopted() and not self.stopped:
             self.poll(JOIN_POLL_S)
+            if is_silent and waiting.what and waiting.waited_s > SILENT_S and not self._client.joined.is_set():
+                log.warning("anabranch: waiting: %s", waiting.what)
+                is_silent = False
             if not self._background.is_there:
                 raise UsageError("the session was closed before it had joined the run")
             if self._client.joined.is_set():

@@ -10,40 +10,58 @@ import logging
 import re
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 from filelock import FileLock, Timeout
 
 from anabranch.errors import CheckpointError
-from anabranch.workers.integrations.patching import wrap
+from anabranch.workers.integrations.patching import wrap, wrap_class
 from anabranch.workers.job.notes import is_rank_0, show
 from anabranch.workers.job.share import Share
 
 log = logging.getLogger("anabranch.worker")
 
 LOCK = "_anabranch.lock"  # `push_to_hub` leaves out names that begin with an underscore.
-WAIT_S = 1800.0  # for another worker's save
+WAIT_S = 600.0  # for another worker's save
 _COMPLETE = "trainer_state.json"  # the last file of a checkpoint
 
 
+_sharing: WeakSet[Any] = WeakSet()  # the Trainers that have shared a job
+
+
 @contextmanager
-def _locked(folder: Path, wait_s: float) -> Iterator[bool]:
-    """Hold the folder's lock on rank 0. Yields False if another worker has it and `wait_s` is 0."""
+def _locked(folder: Path, *, waits: bool = True) -> Iterator[bool]:
+    """Hold the folder's lock on rank 0. Yields False if another worker has it, and this one never `waits`."""
     lock = FileLock(folder / LOCK)
     try:
         if is_rank_0():
             folder.mkdir(parents=True, exist_ok=True)
-            lock.acquire(wait_s)
+            lock.acquire(WAIT_S * waits)
     except Timeout:
-        if wait_s:
-            raise CheckpointError(f"another worker has been writing to {folder} for {wait_s:.0f} s: end it") from None
+        if waits:
+            log.warning("another worker has been writing to %s for %.0f s: continuing without it", folder, WAIT_S)
     try:
-        yield lock.is_locked
+        yield lock.is_locked or waits
     finally:
         lock.release()
+
+
+def save_in_turn(trainer: Any) -> None:
+    """Let the script's own `save_model` take the lock too, since all workers reach it at the same time."""
+    from transformers.trainer import Trainer
+
+    _sharing.add(trainer)
+    wrap_class(Trainer, "save_model", _save_model)
+
+
+def _save_model(save: partial[None], trainer: Any) -> None:
+    is_after_job = trainer in _sharing and not trainer.is_in_train and not save.keywords.get("_internal_call")
+    with _locked(Path(trainer.args.output_dir)) if is_after_job else nullcontext():
+        save()
 
 
 def resuming(train: partial[Any], trainer: Any, stack: ExitStack) -> partial[Any]:
@@ -52,7 +70,7 @@ def resuming(train: partial[Any], trainer: Any, stack: ExitStack) -> partial[Any
     if not (checkpoint := train.keywords.get("resume_from_checkpoint", train.args[1:2] and train.args[1])):
         return train
     if (folder / LOCK).exists():
-        stack.enter_context(_locked(folder, WAIT_S))
+        stack.enter_context(_locked(folder))
     trainer.accelerator.wait_for_everyone()
     is_ours = not isinstance(checkpoint, bool) and Path(checkpoint).resolve().parent == folder.resolve()
     if is_ours and (folder / LOCK).exists() and _complete(folder) and not Path(checkpoint).exists():
@@ -94,7 +112,7 @@ class Checkpoints:
         self.has_saved, is_due, self.has_trained = False, self.has_trained or share.finished, False
         if not is_due:  # A worker that catches up would save the same weights under many steps.
             return
-        with share.paused(), _locked(self._folder, WAIT_S * share.finished) as is_held:
+        with share.paused(), _locked(self._folder, waits=share.finished) as is_held:
             self.has_saved = share.on_rank_0(lambda: is_held and not self._was_saved_by_another(state.global_step))
             # The Trainer protects this checkpoint when it deletes old ones.
             state.best_model_checkpoint = self._best_folder()
@@ -128,7 +146,7 @@ class Checkpoints:
         else:
             missing = "" if is_last else share.load_best()
         if folder is not None:
-            with _locked(self._folder, WAIT_S):
+            with _locked(self._folder):
                 self._settle_files(folder, missing)
         if missing and keeps and folder is None:
             raise CheckpointError(f"load_best_model_at_end: the best checkpoint cannot be loaded ({missing})")

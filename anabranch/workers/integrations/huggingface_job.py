@@ -10,6 +10,7 @@ are alone. Only the content of a step changes, through `get_batch_samples` and `
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
 from functools import partial
@@ -19,7 +20,7 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.workers import data_order
-from anabranch.workers.integrations.huggingface_checkpoints import Checkpoints, resuming
+from anabranch.workers.integrations.huggingface_checkpoints import Checkpoints, resuming, save_in_turn
 from anabranch.workers.integrations.huggingface_evaluation import Evaluations
 from anabranch.workers.integrations.independence import has_independent_examples
 from anabranch.workers.integrations.membership import Membership
@@ -29,8 +30,11 @@ from anabranch.workers.job.admission import Script
 from anabranch.workers.job.share import Share
 from anabranch.workers.launch.options import with_launch_options
 
+log = logging.getLogger("anabranch.worker")
+
 Emit = Callable[[], Any]  # gives an event to the callbacks, and returns the `TrainerControl`
 
+_OF_STEPS = ("on_step_begin", "on_step_end", "on_epoch_end")
 _COMPARED = ("lr_scheduler_type", "max_grad_norm", "label_smoothing_factor", "neftune_noise_alpha")
 
 
@@ -52,7 +56,8 @@ def share(train: partial[Any], trainer: Any) -> Any:
         return train()
     check_version("transformers", transformers.__version__)
     _check(trainer.args)
-    with ExitStack() as stack, callback:
+    save_in_turn(trainer)
+    with callback, ExitStack() as stack:
         loading = stack.enter_context(ExitStack())
         train = resuming(train, trainer, loading)
         replace(stack, callback, "loop", _SharedLoop(trainer, callback, stack, loading.close))
@@ -87,7 +92,23 @@ class _SharedLoop:
             self._leave()
         if self._evaluations.defers(event, named):
             return self._trainer.control
+        if self._has_only_skipped and event in _OF_STEPS:
+            emit = partial(self._emit_without_outputs, emit, event)
         return getattr(self, f"_{event}", lambda emit: emit())(emit)
+
+    def _emit_without_outputs(self, emit: Emit, event: str) -> Any:
+        """Pass over a callback that fails because this worker has had no batch in the epoch, as an average does."""
+        handler, control = self._trainer.callback_handler, self._trainer.control
+        for callback in list(handler.callbacks):
+            with ExitStack() as stack:
+                replace(stack, handler, "callbacks", [callback])
+                try:
+                    control = emit()
+                except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
+                    if (hook := f"{type(callback).__name__}.{event}") not in self._failed:
+                        log.warning("%s is passed over for steps that other workers have trained: %r", hook, error)
+                    self._failed.add(hook)
+        return control
 
     # --- the start ----------------------------------------------------------------------------------------
 
@@ -125,6 +146,8 @@ class _SharedLoop:
         self._unknown_losses = 0  # steps before this worker's first
         self._padding = 0  # entries of the current step
         self._norm: Any = None
+        self._has_only_skipped = self._has_own_step = False  # in this epoch
+        self._failed: set[str] = set()
         wrap(stack, trainer, "get_batch_samples", self._get_batch_samples)
         wrap(stack, trainer, "training_step", self._training_step)
         wrap(stack, trainer.accelerator, "clip_grad_norm_", self._clip_grad_norm)
@@ -134,7 +157,8 @@ class _SharedLoop:
         return control
 
     def _on_epoch_begin(self, emit: Emit) -> Any:
-        control, self._epoch_is_over = emit(), False
+        control = emit()
+        self._epoch_is_over = self._has_only_skipped = self._has_own_step = False
         self._share.begin_epoch()
         return control
 
@@ -155,6 +179,8 @@ class _SharedLoop:
         else:
             replace(self._skipping, self._trainer.optimizer, "step", lambda *_, **__: None)
             self._trainer.optimizer._opt_called = True  # Otherwise the scheduler warns that it comes first.
+        self._has_own_step |= bool(self._batches)
+        self._has_only_skipped = not self._has_own_step
         if self._empty is None:
             self._empty = _emptied(share.sample())
         self._padding = count - len(self._batches)
@@ -289,6 +315,7 @@ class _SharedLoop:
         share.announce_end(self._trainer.state.global_step)
         self._checkpoints.settle_best(self._evaluations.has_missed_some)
         self._is_training = False
+        self._training.close()
         with self._callback.ending(share):
             return emit()
 

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import copy
 import math
-import os
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -65,6 +64,9 @@ class SharedLoop:
         self._gradient_factor, self._has_batch = 1.0, False
         self._scheduler_steps: set[tuple[int, ...]] = set()  # how a manual module has stepped each one in a batch
         stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
+        # The first worker's seed orders the job's data, so scripts with different seeds get different orders.
+        generator = getattr(trainer.fit_loop._combined_loader.flattened[0], "generator", None)
+        self._seed = (generator or torch).initial_seed() % 2**31
         if callback.reseed:
             data_order.reseed_globals(session.data_seed)
         self.share = share = Share(session, self._script(), stack)
@@ -92,7 +94,7 @@ class SharedLoop:
             int(min(limits)),
             trainer.accumulate_grad_batches,
             own_data=with_launch_options(own_data=self._callback.own_data)["own_data"],
-            seed=int(os.environ.get("PL_GLOBAL_SEED", 0)) % 2**31,
+            seed=self._seed,
             start=self._step,
             limit=None if math.isinf(batches) else int(batches),
             settings={"gradient_clip_val": str(trainer.gradient_clip_val)},

@@ -30,7 +30,7 @@ _REMEDIES = {
     "order": "the sampler draws the examples in another order than the job's: use the first worker's sampler and "
     "batch size",
     "stream": "the stream begins with other examples than the job's: every worker needs the same stream, with a "
-    "seeded shuffle",
+    "seeded shuffle and as many loader processes",
 }
 
 

@@ -82,6 +82,8 @@ class Job:
         self._hooks = ExitStack()
         self._share = Share(session, replace(script, steps=self.total_steps, start=self.step), self._hooks)
         session._has_job = True
+        if self._share.complete:
+            self._share.finish()
         self._follow()
 
     def __iter__(self) -> Iterator[Any]:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from anabranch.errors import AnabranchError, UsageError
+from anabranch.errors import AnabranchError, ServerError, UsageError
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import JobStatus, Recipe
 from anabranch.workers.controls import Controls
@@ -21,6 +21,7 @@ SCHEMA = 5  # the first message schema with jobs
 POLL_S = 0.02
 MERGES_S = 10.0  # before an evaluation
 RESULT_S = 1800.0  # to wait for the final or the best model, and to download it
+RETRY_S = 1.0
 ASK_AGAIN_S = 10.0  # A new leader has forgotten a request for the best model.
 
 
@@ -143,7 +144,18 @@ class JobLink:
         return self.is_trained and self._controls.stopped() in (None, self._controls.client.stopped)
 
     def load_final(self) -> None:
-        self._controls.load_final(RESULT_S, None)
+        self._load(None)
+
+    def _load(self, published: messages.Claim | None) -> None:
+        """Load the final or a published model, and wait for a host that is restarting."""
+        deadline = time.monotonic() + RESULT_S
+        while True:
+            try:
+                return self._controls.load_final(deadline - time.monotonic(), published)
+            except ServerError:
+                if self._controls.stopped() or time.monotonic() + RETRY_S > deadline:
+                    raise
+                time.sleep(RETRY_S)
 
     def publish(self) -> dict[str, Any]:
         """Upload the local weights, and return the reference that `load_published` takes."""
@@ -154,7 +166,7 @@ class JobLink:
         return publish_fragments(connection, weights, 2 * RESULT_S).model_dump()
 
     def load_published(self, reference: dict[str, Any]) -> None:
-        self._controls.load_final(RESULT_S, messages.Claim.model_validate(reference))
+        self._load(messages.Claim.model_validate(reference))
 
     def load_best(self) -> str:
         """Load the run's best checkpoint. Returns "", or why that is not possible."""
@@ -169,7 +181,7 @@ class JobLink:
             time.sleep(POLL_S)
         if status.best is not None:
             try:
-                self._controls.load_final(RESULT_S, status.best)
+                self._load(status.best)
             except AnabranchError as error:
                 return str(error)
         return status.no_best

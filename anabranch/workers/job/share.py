@@ -50,7 +50,7 @@ class Share:
         step: The number of steps that the whole job has done. Only a `complete` job reaches its last one.
         first_step: The step from which the run has stored the job's evaluations.
         complete: Whether all of the job's work is merged.
-        finished: Whether the model also holds the final weights.
+        finished: Whether the script has also passed its last step, and the model holds the final weights.
     """
 
     def __init__(self, session: Participation, script: Script, stack: ExitStack) -> None:
@@ -64,8 +64,8 @@ class Share:
         self._timed, self._read_at = True, time.monotonic()
         self._over = self._lead(lambda _: self._link is None)  # no more steps will come
         # The session of a run that stopped after its job has loaded the final model.
-        self.complete = self.finished = self._lead(lambda c: c.client.current is None and c.client.job is not None)
-        self.step = 0
+        self._has_final = self._lead(lambda c: c.client.current is None and c.client.job is not None)
+        self.step, self.complete, self.finished = 0, self._has_final, False
         self._read_progress()
         self._joined_at = self.step
         self.first_step = self._own_step(self.agree("first step", max(self.point(self.step), self._recipe.start)))
@@ -292,9 +292,9 @@ class Share:
 
     def finish(self) -> None:
         """Load the final model of a `complete` job."""
-        if not self.finished:
+        if not self._has_final:
             self._on_link(JobLink.load_final)
-        self.finished = True
+        self.finished = self._has_final = True
 
     def announce_end(self, step: int) -> None:
         finished = (

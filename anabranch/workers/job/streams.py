@@ -62,7 +62,9 @@ class StreamSource:
         self._first = copy.deepcopy(self._kept[0])
         if self._own_seed is not None:
             return {}
-        return {"stream": digest(exact_values(self._first)), "stream values": float_summary([self._first])}
+        # The second batch differs if the stream is divided among another number of loader processes.
+        batches = [self._first] if self._next is _END else [self._first, self._next]
+        return {"stream": digest(list(map(exact_values, batches))), "stream values": float_summary(batches)}
 
     def expect(self, positions: Indices) -> None:
         self._steps.append(positions.tolist())

@@ -20,7 +20,7 @@ class Stream(torch.utils.data.IterableDataset):
         return iter(dataset(10))
 
 
-def train(url, folder, data, *, resume=None, share_job=True, **more):
+def train(url, folder, data, *, resume=None, share_job=True, callbacks=(), **more):
     """Return the Trainer, and the examples and learning rate of each micro-batch."""
     seen = []
     arguments = transformers.TrainingArguments(
@@ -28,7 +28,7 @@ def train(url, folder, data, *, resume=None, share_job=True, **more):
         use_cpu=True, report_to="none", disable_tqdm=True, **{"save_strategy": "no", **more},
     )  # fmt: skip
     model = Net(lambda numbers: seen.append((numbers, trainer.optimizer.param_groups[0]["lr"])))
-    callbacks = [AnabranchCallback(url, share_job=share_job)] if url else []
+    callbacks = [AnabranchCallback(url, share_job=share_job), *callbacks] if url else []
     trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=callbacks)
     trainer.train(resume_from_checkpoint=resume)
     return trainer, seen
@@ -58,3 +58,32 @@ async def test_the_plain_callback_runs_its_own_steps_and_names_the_argument(run_
         assert run.state.job is None
     warnings = [record.message for record in caplog.records if record.levelno == logging.WARNING]
     assert (len(seen), sum("share_job=True" in message for message in warnings)) == (16, 1)
+
+
+async def test_a_late_callback_that_needs_outputs_is_passed_over_and_the_others_run(
+    run_url, run_name, tmp_path, caplog
+):
+    class Averaging(transformers.TrainerCallback):
+        def on_epoch_end(self, *_, **__):
+            return 1 / 0
+
+    class Counting(transformers.TrainerCallback):
+        def on_epoch_end(self, args, state, control, **_):
+            epochs.append(state.epoch)
+
+    epochs = []
+    async with bench(run_url, spec_of(run_name)) as run:
+        await asyncio.to_thread(train, run.url, tmp_path, dataset(16))
+        await asyncio.to_thread(train, run.url, tmp_path, dataset(16), callbacks=[Averaging(), Counting()])
+    assert epochs == [1, 2]
+    assert caplog.text.count("Averaging.on_epoch_end is passed over") == 1
+
+
+async def test_a_callback_that_fails_on_a_workers_own_steps_ends_the_script(run_url, run_name, tmp_path):
+    class Failing(transformers.TrainerCallback):
+        def on_epoch_end(self, *_, **__):
+            return 1 / 0
+
+    async with bench(run_url, spec_of(run_name)) as run:
+        with pytest.raises(ZeroDivisionError):
+            await asyncio.to_thread(train, run.url, tmp_path, dataset(16), callbacks=[Failing()])

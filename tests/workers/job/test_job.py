@@ -156,3 +156,21 @@ async def test_the_best_score_chooses_the_model_after_an_early_stop(run_url, run
 def test_a_job_without_a_length_or_a_loader_is_refused(loader, options, complaint):
     with pytest.raises(UsageError, match=complaint):
         anabranch.Job(None, loader, **options)
+
+
+async def test_a_second_job_in_one_session_is_refused(run_url, run_name):
+    def again(job):
+        with pytest.raises(UsageError, match="has had a job"):
+            anabranch.Job(job._session, DataLoader(rows(8), 4), epochs=1)
+
+    async with bench(run_url, spec_of(run_name)) as run:
+        _, job, _ = await asyncio.to_thread(train, run.url, DataLoader(rows(8), 4), epochs=1, after=again)
+    assert job.finished
+
+
+async def test_a_job_begins_at_the_step_of_the_weights_that_the_run_has(run_url, run_name):
+    async with bench(run_url, spec_of(run_name)) as run:
+        supplier = await asyncio.to_thread(anabranch.join, run.url, tiny(), name="resumed", step=7)
+        await asyncio.to_thread(supplier.close, final_s=0)
+        _, _, steps = await asyncio.to_thread(train, run.url, DataLoader(rows(40), 4), epochs=1)
+    assert steps == [list(range(first, first + 4)) for first in (28, 32, 36)]

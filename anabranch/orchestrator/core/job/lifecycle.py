@@ -57,6 +57,7 @@ def review(state: State, now: float) -> Iterator[Instruction]:
         return
     if reason := evaluations.out_of_patience(state):
         yield from _stop_early(state, job, reason)
+    _note_evaluations(state, now)
     if any(member.live and member.idle for member in state.members.values()):
         for member in [m for m in state.members.values() if m.leases and _is_stuck(m, state, now)]:
             state.changed.add(member.incarnation)
@@ -64,13 +65,22 @@ def review(state: State, now: float) -> Iterator[Instruction]:
     yield from finish_training(state, now)
 
 
-def _is_stuck(member: Member, state: State, now: float) -> bool:
-    """Whether a worker still sends heartbeats, but holds back ranges that others wait for.
+def _note_evaluations(state: State, now: float) -> None:
+    if state.revision >= 6:
+        evaluating = ((member.incarnation, member.steps) for member in state.members.values() if member.evaluating)
+        since = state.job_end.evaluating_since
+        state.job_end.evaluating_since = {
+            number: since[number] if since.get(number, (-1,))[0] == steps else (steps, now)
+            for number, steps in evaluating
+        }
 
-    An evaluation is no excuse: it may hang, and a worker has sent its updates before it evaluates.
-    """
-    if not member.live or member.idle or (member.evaluating and state.revision < 6):
+
+def _is_stuck(member: Member, state: State, now: float) -> bool:
+    """Whether a worker still sends heartbeats, but holds back ranges that others wait for."""
+    if not member.live or member.idle:
         return False
+    if member.evaluating:  # It may hang, and has sent its updates before it began.
+        return now - state.job_end.evaluating_since.get(member.incarnation, (0, now))[1] > STUCK_S
     if member.stepped_at is None:
         return now - member.joined_at > FIRST_STEP_S
     return now - member.stepped_at > max(STUCK_S, eligibility.stuck_after_s(member, state))

@@ -7,6 +7,7 @@ import pytest
 
 from anabranch.orchestrator.core import stored_state
 from anabranch.orchestrator.core.job import division, progress
+from anabranch.orchestrator.core.state import Member
 from anabranch.orchestrator.core.status.view import view
 from anabranch.queue.protocol.messages import Capacity, Recipe
 from tests.support.core.job_fleet import Fleet
@@ -184,3 +185,15 @@ def test_extreme_reports_leave_the_job_finite():
     assert view(state, 2)["job"]["discount"] == division.LEAST_DISCOUNT
     with pytest.raises(ValueError, match="a start within the job"):
         Recipe(steps=1, batch=1, start=2**53)
+
+
+@pytest.mark.parametrize(("revision", "ends"), [(5, False), (6, True)])
+def test_an_evaluation_that_hangs_holds_up_the_end_only_in_old_journals(revision, ends, monkeypatch):
+    fleet = Fleet(steps=60)
+    fleet.join("a")
+    fleet.join("hangs")
+    fleet.world.engine.elapse(10)
+    fleet.world.state.revision, fleet.world.sharing["hangs"].seconds = revision, lambda items: 1e9
+    monkeypatch.setattr(Member, "evaluating", property(lambda member: member.name == "hangs"))
+    fleet.world.engine.elapse(150)
+    assert (set(fleet.trained) == set(range(480))) == ends
