@@ -123,12 +123,12 @@ class JobEnd:
     """The parts of a job's end that a new leader begins again, and the latest `evaluations`, which are stored."""
 
     trained_at: float | None = None
-    evaluating_since: dict[int, tuple[int, float]] = field(default_factory=dict)  # by incarnation: steps, time
     evaluations: list[ScriptEvaluation] = field(default_factory=list)
     best: Literal["unwanted", "wanted", "publishing", "answered"] = "unwanted"
     best_claim: Claim | None = None
     no_best: str = ""
     unmerged: tuple[int, float] | None = None  # the merge count, and since when the last steps wait for another merge
+    evaluating_since: dict[int, tuple[int, float]] = field(default_factory=dict)  # by incarnation: steps, time
 
 
 @dataclass

@@ -48,7 +48,7 @@ STATE_NOT_STORED = {
     "committing": "relative to the old leader's clock",
 }
 JOB_END_NOT_STORED = {
-    **dict.fromkeys(("trained_at", "unmerged"), "the timeout restarts with the new leader"),
+    **dict.fromkeys(("trained_at", "unmerged", "evaluating_since"), "the timeout restarts with the new leader"),
     **dict.fromkeys(("best", "best_claim", "no_best"), "workers ask for the best model again"),
 }
 FRAGMENT_NOT_STORED = {"in_hand": "its inbox entries are read again"}

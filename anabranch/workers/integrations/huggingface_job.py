@@ -10,9 +10,11 @@ are alone. Only the content of a step changes, through `get_batch_samples` and `
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -66,6 +68,20 @@ def share(train: partial[Any], trainer: Any) -> Any:
 
 class _Padding(dict[str, Any]):
     """An empty micro-batch."""
+
+
+@dataclass
+class _Early:
+    """A step whose gradient was computed ahead of its turn."""
+
+    losses: list[torch.Tensor]  # of the micro-batches that the Trainer has yet to ask for
+    gradients: list[tuple[torch.nn.Parameter, torch.Tensor]]
+
+    def resume(self) -> torch.Tensor:
+        while self.gradients:
+            parameter, gradient = self.gradients.pop()
+            parameter.grad = gradient if parameter.requires_grad else None
+        return self.losses.pop(0)
 
 
 class _SharedLoop:
@@ -148,6 +164,8 @@ class _SharedLoop:
         self._norm: Any = None
         self._has_only_skipped = self._has_own_step = False  # in this epoch
         self._failed: set[str] = set()
+        self._early: _Early | None = None
+        self._fetch = trainer.get_batch_samples
         wrap(stack, trainer, "get_batch_samples", self._get_batch_samples)
         wrap(stack, trainer, "training_step", self._training_step)
         wrap(stack, trainer.accelerator, "clip_grad_norm_", self._clip_grad_norm)
@@ -177,6 +195,8 @@ class _SharedLoop:
         elif share.must_leave:
             self._leave()
         else:
+            if not share.has_trained and not self._early and _has_own_step_hooks(self._trainer):
+                self._compute_early()
             replace(self._skipping, self._trainer.optimizer, "step", lambda *_, **__: None)
             self._trainer.optimizer._opt_called = True  # Otherwise the scheduler warns that it comes first.
         self._has_own_step |= bool(self._batches)
@@ -186,13 +206,28 @@ class _SharedLoop:
         self._padding = count - len(self._batches)
         return [*[self._empty] * self._padding, *self._batches], items
 
+    def _compute_early(self) -> None:
+        """Compute a late joiner's first gradient now, and apply it once the joiner has caught up.
+
+        The script's callbacks expect that a batch has run before any `on_step_end`, and this costs no extra batch.
+        """
+        if batches := self._share.peek():
+            # A loss may remove the labels from its batch, which the Trainer counts again later.
+            losses = self._accumulate([copy.copy(batch) for batch in batches])
+            gradients = [(one, one.grad) for one in self._trainer.model.parameters() if one.grad is not None]
+            self._trainer.model_wrapped.zero_grad()
+            self._early, self._batches, self._loss = _Early(losses, gradients), [], 0 * self._loss
+
     def _training_step(self, original: Callable[..., Any], model: Any, inputs: Any, *more: Any, **named: Any) -> Any:
         """The Trainer averages the returned losses over all steps, so a skipped step repeats the last own loss."""
         self._is_padding = isinstance(inputs, _Padding)
         if self._is_padding:
             return torch.zeros_like(self._loss) if self._batches else self._last_loss / self._padding
         self._trainer.current_gradient_accumulation_steps = len(self._batches)
-        loss = original(model, inputs, *more, **named)
+        if self._early and self._early.losses:
+            loss = self._early.resume()
+        else:
+            loss = original(model, inputs, *more, **named)
         self._loss = self._loss + loss
         return loss * (1 + self._unknown_losses) if self._unknown_losses else loss
 
@@ -232,13 +267,7 @@ class _SharedLoop:
         """Make optimizer steps without the Trainer's loop, until the job has done `step` steps."""
         trainer, accelerator, model = self._trainer, self._trainer.accelerator, self._trainer.model_wrapped
         for batches in self._share.extra_steps(step):
-            model.zero_grad()
-            fetch = partial(type(trainer).get_batch_samples, trainer)
-            self._batches, items = fetch(iter(batches), len(batches), trainer.args.device)
-            for number, inputs in enumerate(self._batches, 1):
-                accelerator.sync_gradients = number == len(self._batches)
-                with nullcontext() if accelerator.sync_gradients else accelerator.no_sync(model):
-                    trainer.training_step(model, inputs, items)
+            self._accumulate(batches)
             if (trainer.args.max_grad_norm or 0) > 0:
                 accelerator.clip_grad_norm_(model.parameters(), trainer.args.max_grad_norm)
             trainer.callback_handler.on_pre_optimizer_step(trainer.args, trainer.state, trainer.control)
@@ -248,6 +277,18 @@ class _SharedLoop:
             self._note_own_step()
         if self._share.must_leave:
             self._leave()
+
+    def _accumulate(self, batches: list[Any]) -> list[torch.Tensor]:
+        """Compute a step's gradient outside the Trainer's loop, and return the losses of its micro-batches."""
+        trainer, accelerator, model = self._trainer, self._trainer.accelerator, self._trainer.model_wrapped
+        model.zero_grad()
+        self._batches, items = self._fetch(iter(batches), len(batches), trainer.args.device)
+        losses = []
+        for number, inputs in enumerate(self._batches, 1):
+            accelerator.sync_gradients = number == len(self._batches)
+            with nullcontext() if accelerator.sync_gradients else accelerator.no_sync(model):
+                losses.append(trainer.training_step(model, inputs, items))
+        return losses
 
     def _on_step_end(self, emit: Emit) -> Any:
         scheduler = self._trainer.lr_scheduler
@@ -350,6 +391,11 @@ class _Totals:
         self._trainer.state.num_input_tokens_seen += int(others[0] - self._added[0])
         self._trainer.current_flos += others[1] - self._added[1]
         self._added = [float(one) for one in others]
+
+
+def _has_own_step_hooks(trainer: Any) -> bool:
+    modules = (getattr(one.on_step_end, "__module__", "") or "" for one in trainer.callback_handler.callbacks)
+    return any(module.partition(".")[0] not in ("transformers", "trl", "anabranch") for module in modules)
 
 
 def _emptied(batch: Any) -> _Padding:

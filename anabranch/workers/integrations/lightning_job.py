@@ -34,6 +34,8 @@ from anabranch.workers.launch.options import with_launch_options
 
 LATE_STEPS = 2  # by which the job may be further when a worker still trains an epoch's last step
 
+_SCHEDULED = {"lr", "momentum", "betas"}
+
 
 class _Fetcher:
     """Hands Lightning one batch."""
@@ -316,23 +318,26 @@ class SharedLoop:
         ]
 
     def _counters(self) -> list[Any]:
-        return [copy.deepcopy(progress.state_dict()) for progress in self._progress()]
+        """Return the counters, and then the scheduled values of each parameter group."""
+        scheduled = [{key: copy.copy(group[key]) for key in group.keys() & _SCHEDULED} for group in self._groups()]
+        return [*(copy.deepcopy(progress.state_dict()) for progress in self._progress()), scheduled]
+
+    def _groups(self) -> list[dict[str, Any]]:
+        return [group for optimizer in self._trainer.optimizers for group in optimizer.param_groups]
 
     def _load_counters(self, counters: list[Any]) -> None:
-        for progress, state in zip(self._progress(), counters, strict=True):
+        for progress, state in zip(self._progress(), counters[:-1], strict=True):
             progress.load_state_dict(state)
+        for group, scheduled in zip(self._groups(), counters[-1], strict=False):
+            group.update(scheduled)
 
     def _train_extra(self, batches: list[Any], counters: list[Any] | None) -> None:
-        """Train a step under the `counters` of the one that has just been passed."""
+        """Train a step under the `counters` and rates of the one that has just been passed."""
         trainer, loop = self._trainer, self._loop
         with ExitStack() as stack:
             stack.callback(self._load_counters, self._counters())
             for config in trainer.lr_scheduler_configs if self._is_manual else ():
                 stack.callback(config.scheduler.load_state_dict, copy.deepcopy(config.scheduler.state_dict()))
-            for group in (group for optimizer in trainer.optimizers for group in optimizer.param_groups):
-                stack.callback(
-                    group.update, {key: copy.copy(group[key]) for key in group.keys() & {"lr", "momentum"}}
-                )
             if counters is not None:
                 self._load_counters(counters)
             # Lightning clears the gradients where the batch index is a multiple of the accumulation.

@@ -61,6 +61,7 @@ class Share:
         self._source, self._recipe, self._link = admission.source, admission.recipe, admission.link
         self._size = 0  # items of the reserved or current step
         self._reserved = self.has_trained = False
+        self._loaded: list[Any] = []
         self._timed, self._read_at = True, time.monotonic()
         self._over = self._lead(lambda _: self._link is None)  # no more steps will come
         # The session of a run that stopped after its job has loaded the final model.
@@ -156,8 +157,9 @@ class Share:
         return link.turn(self._source.ahead, timed=self._timed, with_held=isinstance(self._source, StreamSource))
 
     def _drop(self) -> None:
-        self._source.drop()
-        self._reserved = self._timed = False
+        if not self._loaded:
+            self._source.drop()
+        self._reserved, self._timed, self._loaded = False, False, []
 
     def _end(self) -> None:
         self._over, self._reserved = True, False
@@ -176,13 +178,20 @@ class Share:
             self._read_progress()
         if not self.reserve() or step + late < self.step:
             return False
-        return self._source.count() <= most
+        return (len(self._loaded) or self._source.count()) <= most
+
+    def peek(self) -> list[Any]:
+        """Load the micro-batches that `take` will return, if any, before the script has caught up with the job."""
+        if not self._loaded and self.reserve():
+            self._loaded, self._timed = self._source.load(), False
+        return self._loaded
 
     def take(self) -> list[Any]:
         """Load the micro-batches of the reserved step."""
         self._reserved, self.has_trained = False, True
         self._rates.take_used()
-        return self._source.load()
+        batches, self._loaded = self._loaded, []
+        return batches or self._source.load()
 
     @property
     def part(self) -> float:

@@ -98,7 +98,7 @@ def a_job() -> Job:
 
 def a_job_end() -> JobEnd:
     evaluation = ScriptEvaluation(3, 300, (a_register(), None, -0.5), ranked=True)
-    return JobEnd(NOW - 1.0, [evaluation], "answered", claim("a"), "none", (4, NOW - 2.0))
+    return JobEnd(NOW - 1.0, [evaluation], "answered", claim("a"), "none", (4, NOW - 2.0), {1: (3, NOW - 3.0)})
 
 
 def a_report() -> msg.Progress:
