@@ -224,10 +224,8 @@ class _SharedLoop:
         if self._is_padding:
             return torch.zeros_like(self._loss) if self._batches else self._last_loss / self._padding
         self._trainer.current_gradient_accumulation_steps = len(self._batches)
-        if self._early and self._early.losses:
-            loss = self._early.resume()
-        else:
-            loss = original(model, inputs, *more, **named)
+        early = self._early
+        loss = early.resume() if early and early.losses else original(model, inputs, *more, **named)
         self._loss = self._loss + loss
         return loss * (1 + self._unknown_losses) if self._unknown_losses else loss
 
@@ -335,6 +333,8 @@ class _SharedLoop:
                 "set num_train_epochs instead of max_steps"
             )
         self._step += share.epoch_steps - share.place(self._step).index
+        if self._early and share.step < self._step:  # Its batches are among the skipped ones.
+            self._early = _Early([], [])
         share.skip_to(self._step)
         self._train_until(self._step)
 
