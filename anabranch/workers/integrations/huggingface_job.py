@@ -332,10 +332,8 @@ class _SharedLoop:
                 "a callback set should_epoch_stop, which a job can follow only if its length is in whole epochs: "
                 "set num_train_epochs instead of max_steps"
             )
-        self._step += share.epoch_steps - share.place(self._step).index
-        if self._early and share.step < self._step:  # Its batches are among the skipped ones.
-            self._early = _Early([], [])
-        share.skip_to(self._step)
+        cut, self._step = self._step, self._step + share.epoch_steps - share.place(self._step).index
+        share.skip(cut, self._step)
         self._train_until(self._step)
 
     def _on_save(self, emit: Emit) -> Any:

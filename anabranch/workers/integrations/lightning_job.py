@@ -154,8 +154,8 @@ class SharedLoop:
                 "max_epochs instead of max_steps"
             )
         share.agree(f"end of epoch {place.epoch}", share.point(self._step))
-        self._step = (place.epoch + 1) * share.epoch_steps
-        share.skip_to(self._step)
+        cut, self._step = self._step, (place.epoch + 1) * share.epoch_steps
+        share.skip(cut, self._step)
         for batches in share.extra_steps(self._step):
             self._train_extra(batches, None)
         self._leave_if_necessary()
@@ -205,19 +205,19 @@ class SharedLoop:
     def _batches_of(self, place: Place) -> tuple[list[Any], bool]:
         """Return this worker's batches of the step, and whether they are a rehearsal."""
         share = self.share
+        cut = share.known(f"end of epoch {place.epoch}")
+        if cut is not None and share.point(self._step) >= cut:  # Another worker's hook has returned -1 here.
+            self._loop.batch_progress.is_last_batch = True
+            self._loop.update_lr_schedulers("step", update_plateau_schedulers=False)
+            self._loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+            raise StopIteration
         if share.has_turn(self._step, place.size, late=LATE_STEPS * place.is_last):
             return share.take(), False
         self._leave_if_necessary()
-        cut = share.known(f"end of epoch {place.epoch}")
-        is_cut = cut is not None and share.point(self._step) >= cut
-        ends = place.is_last or is_cut or (share.complete and self._step + 1 >= share.step)
-        if is_cut and self._has_batch:
-            self._loop.batch_progress.is_last_batch = True
-            self._loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
-            raise StopIteration
+        ends = place.is_last or cut is not None or (share.complete and self._step + 1 >= share.step)
         steps_schedulers = self._is_manual and self._trainer.lr_scheduler_configs
         is_irregular = steps_schedulers and (place.is_last or len(self._scheduler_steps) != 1)
-        if (ends and not self._has_batch) or is_irregular or (cut is not None and not self._has_batch):
+        if (ends and not self._has_batch) or is_irregular:
             return [share.sample()], True
         return [], False
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
@@ -25,6 +26,7 @@ from anabranch.workers.job.share import Share
 log = logging.getLogger("anabranch.worker")
 
 FEW_BATCHES = 2
+_SUFFIX = re.compile(r"(_epoch)?(/dataloader_idx_\d+)?$")  # that Lightning adds to a logged name
 
 # A scheduler's own attributes would end up in its `state_dict`.
 _plateaus: WeakKeyDictionary[Any, Callable[[Any], float | None]] = WeakKeyDictionary()
@@ -102,7 +104,9 @@ class Monitors:
         share, saver = self._share, self._savers[0] if self._savers else None
         if not self.is_for_job or self._is_before_the_job:
             return
-        validated = self._loop.val_loop._results.metrics(False)["callback"]
+        logged = {result.meta.name for result in self._loop.val_loop._results.values()}
+        everything = self._trainer.callback_metrics
+        validated = {name: value for name, value in everything.items() if {name, _SUFFIX.sub("", name)} & logged}
         monitor = getattr(saver, "monitor", None) or ""
         metrics = shareable({**validated, **self._monitored_metrics()}, monitor)
         if (

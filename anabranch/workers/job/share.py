@@ -124,10 +124,8 @@ class Share:
     def _advance(self, done: float) -> None:
         done += 0.5 * self.complete  # as the run rounds
         reached = int(done / (self._recipe.steps * self._recipe.batch) * self.total_steps + 1e-3)
-        self.step, self._read_at = (
-            max(self.step, min(reached, self.total_steps - (not self.complete))),
-            time.monotonic(),
-        )
+        self.step = max(self.step, min(reached, self.total_steps - (not self.complete)))
+        self._read_at = time.monotonic()
 
     # --- steps --------------------------------------------------------------------------------------------
 
@@ -157,9 +155,8 @@ class Share:
         return link.turn(self._source.ahead, timed=self._timed, with_held=isinstance(self._source, StreamSource))
 
     def _drop(self) -> None:
-        if not self._loaded:
-            self._source.drop()
-        self._reserved, self._timed, self._loaded = False, False, []
+        self._source.drop()
+        self._reserved = self._timed = False
 
     def _end(self) -> None:
         self._over, self._reserved = True, False
@@ -215,9 +212,10 @@ class Share:
         if self.complete and step >= self.step:
             self.finish()
 
-    def skip_to(self, step: int) -> None:
-        """Give up this worker's items until the job is at `step`, because the script skips the rest of an epoch."""
-        while self.reserve() and self.step < step:
+    def skip(self, step: int, stop: int) -> None:
+        """Train nothing from the positions of these steps, because the script skips the rest of an epoch."""
+        self._source.skip(range(self.point(step) * self._recipe.batch, self.point(stop) * self._recipe.batch))
+        if self._reserved and not self._loaded and self._source.is_empty():
             self._drop()
 
     def begin_epoch(self) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Protocol
@@ -46,13 +46,22 @@ class Source(Protocol):
     def load(self) -> list[Any]: ...
 
     def drop(self) -> None:
-        """Forget the next step."""
+        """Forget the next step, which is empty."""
+
+    def skip(self, positions: range) -> None:
+        """Treat these positions as empty from now on."""
 
     def begin_epoch(self) -> None:
         """Take note of what the script has changed in its dataset or sampler."""
 
     def sample(self) -> Any:
         """Return some micro-batch, outside the job."""
+
+
+def without(positions: Indices, skipped: Iterable[range]) -> Indices:
+    for one in skipped:
+        positions = positions[(positions < one.start) | (positions >= one.stop)]
+    return positions
 
 
 class _Planned:
@@ -92,6 +101,7 @@ class DatasetSource:
         self.ahead = loader.num_workers * (loader.prefetch_factor or 0)
         self.fingerprint = order.fingerprint
         self._least = 1
+        self._skipped: list[range] = []
         self._steps: deque[_Step] = deque()
         self._planned = _Planned(len(loader))
         self._loader = self._copy(self._planned, persistent_workers=loader.num_workers > 0)
@@ -127,6 +137,8 @@ class DatasetSource:
         return {} if self._own is not None else self.order.description(recipe.seed)
 
     def _plan(self, positions: Indices) -> Plan:
+        if not (positions := without(positions, self._skipped)).size:
+            return []
         recipe, parts = self._recipe, np.array_split(positions, -(-positions.size // self.micro))
         if self._own is not None:
             return [list(islice(self._own, max(part.size, self._least))) for part in parts]
@@ -161,8 +173,13 @@ class DatasetSource:
         return loaded
 
     def drop(self) -> None:
-        if self._steps.popleft().plan:
-            self._batches = None
+        self._steps.popleft()
+
+    def skip(self, positions: range) -> None:
+        self._skipped.append(positions)
+        for step in self._steps:
+            if without(step.positions, [positions]).size < step.positions.size:
+                step.plan, self._batches = self._plan(step.positions), None
 
     def begin_epoch(self) -> None:
         if (size := len(self.order.dataset)) != self.size:

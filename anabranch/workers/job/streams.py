@@ -46,6 +46,7 @@ class StreamSource:
         self.held: Sequence[tuple[int, int]] = ()  # the ranges of positions that this worker has yet to train
         self._steps: deque[list[int]] = deque()
         self._kept: dict[int, Any] = {}  # by position
+        self._skipped: list[range] = []
         self._ended: list[Epoch] = []
         self._batches: Iterator[Any] | None = None  # None between passes
         self._next: Any = _END
@@ -80,7 +81,9 @@ class StreamSource:
         if self._own_seed is not None:
             return self._steps[0]
         self._read_to(max(self._steps[0]) + 1)
-        return [one for one in self._steps[0] if not self._is_padding(one)]
+        return [
+            one for one in self._steps[0] if not self._is_padding(one) and not any(one in r for r in self._skipped)
+        ]
 
     def _is_padding(self, position: int) -> bool:
         epoch = self._epoch_of(position)
@@ -101,6 +104,9 @@ class StreamSource:
 
     def drop(self) -> None:
         self._steps.popleft()
+
+    def skip(self, positions: range) -> None:
+        self._skipped.append(positions)
 
     def begin_epoch(self) -> None:
         pass

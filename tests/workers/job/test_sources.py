@@ -143,3 +143,14 @@ def test_a_worker_that_lags_keeps_the_batches_that_it_holds_and_no_others():
     for source in (lagging, prompt):
         source.expect(np.array([1, 2]))
     assert lagging.load() == prompt.load()
+
+
+def test_skipping_the_rest_of_an_epoch_empties_its_positions_and_no_later_ones():
+    source, _ = source_of(DataLoader(list(range(70)), 32))
+    source.expect(np.arange(32, 64))
+    source.expect(np.arange(96, 98))
+    source.skip(range(32, 96))
+    assert source.is_empty()
+    source.drop()
+    assert source.load()[0].tolist() == [0, 1]
+    assert load(source, 30, 34) == [[30, 31]], "a dead worker's range, leased again"
