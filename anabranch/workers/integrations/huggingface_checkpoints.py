@@ -100,9 +100,11 @@ class Checkpoints:
         self._before = _complete(self._folder)  # Earlier runs' checkpoints are overwritten, as they are alone.
         self.has_trained = False  # since the last checkpoint
         self.has_saved = False  # the last checkpoint
-        best = re.search(r"checkpoint-(\d+)$", trainer.state.best_model_checkpoint or "")
-        self._best = int(best[1]) if best else None  # the step of the best checkpoint, whoever has saved it
-        self._resumed_best = self._best, trainer.state.best_model_checkpoint
+        state = trainer.state
+        best = re.search(r"checkpoint-(\d+)$", state.best_model_checkpoint or "")
+        # The step of the best checkpoint, whoever has saved it. The Trainer forgets a folder that this machine lacks.
+        self._best: int | None = int(best[1]) if best else state.best_global_step
+        self._resumed = {self._best: state.best_model_checkpoint} if best else {}
         wrap(stack, trainer, "_save_checkpoint", self._save)
 
     def _save(self, original: Callable[..., None], *args: Any, **named: Any) -> None:
@@ -125,10 +127,8 @@ class Checkpoints:
         return any(one >= step and self._before.get(one) != time for one, time in written)
 
     def _best_folder(self) -> str | None:
-        if self._best == self._resumed_best[0]:
-            resumed: str | None = self._resumed_best[1]
-            return resumed
-        return str(self._folder / f"checkpoint-{self._best}")
+        own = None if self._best is None else str(self._folder / f"checkpoint-{self._best}")
+        return self._resumed.get(self._best) or own
 
     def hide_best(self) -> None:
         """Keep the Trainer from loading the best checkpoint and deleting the others, which `settle_best` does."""
@@ -163,6 +163,10 @@ class Checkpoints:
             log.warning("the run has no best checkpoint to give (%s), so this worker uses its own", missing)
             if args.load_best_model_at_end:
                 trainer._load_best_model()
+        elif not args.load_best_model_at_end:
+            log.warning("the best checkpoint is neither in %s nor available from the run (%s)", folder, missing)
+            trainer.state.best_model_checkpoint = None
+            return
         else:
             raise CheckpointError(
                 f"the best checkpoint is neither in {folder} nor available from the run ({missing})"

@@ -122,7 +122,8 @@ class SharedLoop:
 
     def _run(self, original: Callable[[Any], None], fetcher: Any) -> None:
         trainer, loop, share = self._trainer, self._loop, self.share
-        if share.finished:
+        if share.finished:  # The epoch in which an average gets its BatchNorm statistics.
+            self._monitors.is_for_job = False
             return original(fetcher)
         if trainer.accumulate_grad_batches != share.script.accumulation:
             raise UsageError(
@@ -371,6 +372,7 @@ class SharedLoop:
             share.stop(self._step, "the script's last epoch has ended")
         self._leave_if_necessary()
         share.announce_end(self._step)
+        share.share_average()
         self._monitors.settle_checkpoints()
         with self._callback.ending(share):
             original()

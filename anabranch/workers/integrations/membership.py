@@ -22,7 +22,6 @@ from anabranch.workers.joining import join
 from anabranch.workers.member.final_model import FINAL_S
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
 from anabranch.workers.model.selection import AlsoSync
-from anabranch.workers.model.tensors import local
 from anabranch.workers.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
@@ -133,11 +132,10 @@ class Membership:
     @contextmanager
     def ending(self, share: Share) -> Iterator[None]:
         """Leave a finished job after the script's last hooks, which may replace the weights by an average."""
-        assert self.session is not None
-        session, before = self.session, _checksum(self.session._model)
+        session = self.session
+        assert session is not None
         yield
-        if share.on_rank_0(lambda: _checksum(session._model) != before):
-            share.agree_on_weights()
+        share.share_average(is_last_chance=True)
         if session.notice.reason is not None:  # A signal must still end the script.
             self.leave_job(share)
         self._end()
@@ -156,12 +154,6 @@ class Membership:
         self._heeding.close()
         session, self.session = self.session, None
         return session
-
-
-def _checksum(model: torch.nn.Module) -> list[str]:
-    """Identify the trained weights. Text makes a sum that is not a number equal to itself."""
-    trained = (local(parameter).detach() for parameter in model.parameters() if parameter.requires_grad)
-    return [repr(weights.sum(dtype=torch.float32).item()) for weights in trained]
 
 
 def _announce(session: Participation) -> None:

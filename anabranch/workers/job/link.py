@@ -143,30 +143,29 @@ class JobLink:
         """Whether the job's final model is ready, and this worker has not been asked to leave."""
         return self.is_trained and self._controls.stopped() in (None, self._controls.client.stopped)
 
-    def load_final(self) -> None:
-        self._load(None)
-
-    def _load(self, published: messages.Claim | None) -> None:
-        """Load the final or a published model, and wait for a host that is restarting."""
+    def load(self, published: Any = None) -> None:
+        """Load the final model, or the one of a `published` reference. Waits for a host that is restarting."""
+        claim = published and messages.Claim.model_validate(published)
         deadline = time.monotonic() + RESULT_S
         while True:
             try:
-                return self._controls.load_final(deadline - time.monotonic(), published)
+                return self._controls.load_final(deadline - time.monotonic(), claim)
             except ServerError:
                 if self._controls.stopped() or time.monotonic() + RETRY_S > deadline:
                     raise
                 time.sleep(RETRY_S)
 
+    @property
+    def can_publish(self) -> bool:
+        return self._controls.store is not None and self._controls.store.is_whole
+
     def publish(self) -> dict[str, Any]:
-        """Upload the local weights, and return the reference that `load_published` takes."""
+        """Upload the local weights, and return a reference for `load`."""
         store, layout, connection = self._controls.store, self._controls.layout, self._controls.client.connection
         assert store is not None
         assert layout is not None
         weights = (store.initial(fragment.index) for fragment in layout.fragments)
         return publish_fragments(connection, weights, 2 * RESULT_S).model_dump()
-
-    def load_published(self, reference: dict[str, Any]) -> None:
-        self._load(messages.Claim.model_validate(reference))
 
     def load_best(self) -> str:
         """Load the run's best checkpoint. Returns "", or why that is not possible."""
@@ -181,7 +180,7 @@ class JobLink:
             time.sleep(POLL_S)
         if status.best is not None:
             try:
-                self._load(status.best)
+                self.load(status.best)
             except AnabranchError as error:
                 return str(error)
         return status.no_best

@@ -7,7 +7,6 @@ are counted as the script counts them; `point` converts them to the recipe's, wh
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -21,16 +20,14 @@ from anabranch.workers.job.facts import JobFacts
 from anabranch.workers.job.link import JobLink, Turn
 from anabranch.workers.job.notes import is_rank_0, rank_and_size, show
 from anabranch.workers.job.rates import LoweredRates, rate_factor
+from anabranch.workers.job.result import Result
 from anabranch.workers.job.streams import StreamSource
 from anabranch.workers.member.outgoing import finite
 from anabranch.workers.participation import Participation
 
-log = logging.getLogger("anabranch.worker")
-
 T = TypeVar("T")
 
 FRESH_S = 0.5  # for which the job's progress is used without reading it again
-AVERAGE_S = 60.0  # that a late joiner waits for the averaged model of a worker that saw the whole job
 
 
 @dataclass(frozen=True)
@@ -64,9 +61,11 @@ class Share:
         self._loaded: list[Any] = []
         self._timed, self._read_at = True, time.monotonic()
         self._over = self._lead(lambda _: self._link is None)  # no more steps will come
-        # The session of a run that stopped after its job has loaded the final model.
-        self._has_final = self._lead(lambda c: c.client.current is None and c.client.job is not None)
-        self.step, self.complete, self.finished = 0, self._has_final, False
+        # A run that has stopped after its job admits nobody.
+        self.complete = self._lead(lambda controls: controls.client.current is None and bool(controls.client.job))
+        self.step, self.finished = 0, False
+        if is_rank_0():
+            self._result = Result(session._model, self._link, self._facts)
         self._read_progress()
         self._joined_at = self.step
         self.first_step = self._own_step(self.agree("first step", max(self.point(self.step), self._recipe.start)))
@@ -299,9 +298,9 @@ class Share:
 
     def finish(self) -> None:
         """Load the final model of a `complete` job."""
-        if not self._has_final:
-            self._on_link(JobLink.load_final)
-        self.finished = self._has_final = True
+        if not self.finished:
+            self.reload_final()
+        self.finished = True
 
     def announce_end(self, step: int) -> None:
         finished = (
@@ -313,24 +312,13 @@ class Share:
         """Load the run's best checkpoint. Returns "", or why that is not possible."""
         if not self.finished:
             return "the job is not finished"
-        return self._lead(lambda _: "the run has stopped" if self._link is None else self._link.load_best())
+        return self.on_rank_0(lambda: self._result.load_best())
 
     def reload_final(self) -> None:
-        self._on_link(JobLink.load_final)
+        self.on_rank_0(lambda: self._result.load_final())
 
-    def agree_on_weights(self) -> None:
-        """Give all workers one worker's weights, after the script has replaced the final model by an average."""
-
-        def agree(controls: Controls) -> None:
-            if self._link is None or not self._facts.are_shared:
-                log.warning("the averaged weights are this worker's own, because the run cannot pass them on")
-                return
-            is_late = self._joined_at > max(self.script.start, self.first_step) + self.epoch_steps
-            until = time.monotonic() + AVERAGE_S * is_late
-            while not (claim := self._facts.known("averaged model")) and time.monotonic() < until:
-                time.sleep(0.05)
-            if not claim and is_late:
-                log.warning("the weights are averaged only from step %d, where this worker joined", self._joined_at)
-            self._link.load_published(claim or self._facts.agree("averaged model", self._link.publish()))
-
-        self._lead(agree)
+    def share_average(self, *, is_last_chance: bool = False) -> None:
+        """Call this after hooks that may have replaced the final weights by their average."""
+        is_late = self._joined_at > max(self.script.start, self.first_step) + self.epoch_steps
+        missed_until = self._joined_at if is_late else None
+        self.on_rank_0(lambda: self._result.share_average(missed_until, is_last_chance=is_last_chance))

@@ -1,0 +1,63 @@
+"""The weights with which a finished job's workers end: the final model, the best one, or the script's own average.
+
+It runs in the training thread of rank 0.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from typing import Any
+
+import torch
+
+from anabranch.workers.job.facts import JobFacts
+from anabranch.workers.job.link import JobLink
+from anabranch.workers.model.tensors import local
+
+log = logging.getLogger("anabranch.worker")
+
+AVERAGE_S = 60.0  # that a late joiner waits for the average of a worker that saw the whole job
+
+
+class Result:
+    def __init__(self, model: torch.nn.Module, link: JobLink | None, facts: JobFacts) -> None:
+        """Without a `link` the run has stopped, and the session has loaded the final model when it joined."""
+        self._model, self._link, self._facts = model, link, facts
+        self._average: Any = None  # the reference to it, once it has replaced the final model
+        self._loaded: list[str] = []  # the checksum of the weights that were loaded last
+
+    def load_final(self) -> None:
+        if self._link is not None:
+            self._link.load(self._average)
+        self._loaded = self._checksum()
+
+    def load_best(self) -> str:
+        """Returns "", or why the run's best checkpoint cannot be loaded."""
+        missing = "the run has stopped" if self._link is None else self._link.load_best()
+        self._loaded = self._loaded if missing else self._checksum()
+        return missing
+
+    def share_average(self, missed_until: int | None, *, is_last_chance: bool) -> None:
+        """If the script has replaced the loaded weights, as by their average, give all workers one worker's.
+
+        `missed_until` is the step at which this worker joined, if it has missed more than an epoch.
+        """
+        is_changed = self._checksum() != self._loaded
+        if not is_changed and (self._average or not is_last_chance or not self._facts.known("averaged model")):
+            return
+        if self._link is None or not self._facts.are_shared or not self._link.can_publish or self._average:
+            log.warning("the script has changed the final weights, and the run cannot give them to the other workers")
+            return
+        until = time.monotonic() + (AVERAGE_S if missed_until else 0.0)
+        while not (average := self._facts.known("averaged model")) and time.monotonic() < until:
+            time.sleep(0.05)
+        if not average and missed_until:
+            log.warning("the weights are averaged only from step %d, where this worker joined", missed_until)
+        self._average = average or self._facts.agree("averaged model", self._link.publish())
+        self.load_final()
+
+    def _checksum(self) -> list[str]:
+        """Identify the trained weights. As text, a sum that is not a number equals itself."""
+        trained = (local(parameter).detach() for parameter in self._model.parameters() if parameter.requires_grad)
+        return [repr(weights.sum(dtype=torch.float32).item()) for weights in trained]
