@@ -1,9 +1,9 @@
-"""Runs one unchanged `trl sft` command alone, and launched on two workers of which one is killed and restarted.
+"""Runs one unchanged `trl sft` command alone, and launched on two workers that share its output folder.
 
     python -m benchmarks.quality.launched_job --data FOLDER
 
-The folder holds gsm8k_train.jsonl and gsm8k_test.jsonl. Every process has one CPU thread, and time is real. Each loss
-is the script's own evaluation after its last step.
+One worker gets SIGTERM after the first checkpoint and is restarted with `--resume_from_checkpoint`. The host is killed
+once. The folder holds gsm8k_train.jsonl and gsm8k_test.jsonl. Every process has one CPU thread, and time is real.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import re
 import signal
 import sys
 import tempfile
+import time
 from collections import Counter
 from pathlib import Path
 from subprocess import Popen
@@ -24,15 +25,16 @@ from benchmarks.common import live, machine
 
 RESULTS = Path(__file__).parents[2] / "docs/results/launched_job.json"
 LONGEST = 270  # characters of a problem
-EXAMPLES = {"train": 256, "test": 48}
-BATCH = 4
+EXAMPLES = {"train": 192, "test": 24}
+MODEL, BATCH, EVERY = "HuggingFaceTB/SmolLM2-135M", 4, 12
 SFT = (
-    "trl.cli.main sft --model_name_or_path HuggingFaceTB/SmolLM2-135M --use_peft --lora_r 16 --lora_alpha 32 "
+    f"trl.cli.main sft --model_name_or_path {MODEL} --use_peft --lora_r 16 --lora_alpha 32 "
     "--lora_target_modules all-linear --learning_rate 5e-4 --num_train_epochs 1 --per_device_train_batch_size 1 "
-    f"--gradient_accumulation_steps {BATCH} --eval_strategy epoch --save_strategy no --dtype float32 --use_cpu "
+    f"--gradient_accumulation_steps {BATCH} --eval_strategy steps --eval_steps {EVERY} --save_steps {EVERY} "
+    "--save_total_limit 2 --load_best_model_at_end --dtype float32 --use_cpu "
     "--bf16 false --gradient_checkpointing false --report_to none --disable_tqdm true --seed 42"
 )
-PATIENCE_S = 1800.0
+PATIENCE_S, DOWN_S = 1800.0, 10.0
 
 
 def write_dataset(data: Path, folder: Path) -> None:
@@ -45,17 +47,36 @@ def write_dataset(data: Path, folder: Path) -> None:
         (folder / f"{part}.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
 
 
-def start(work: Path, name: str, url: str = "") -> Popen[bytes]:
-    command = [*SFT.split(), "--dataset_name", str(work / "data"), "--output_dir", str(work / name)]
+def start(work: Path, name: str, url: str = "", *more: str) -> Popen[bytes]:
+    folder = "shared" if url else "alone"
+    command = [*SFT.split(), "--dataset_name", str(work / "data"), "--output_dir", str(work / folder), *more]
     launch = ["anabranch", "launch", url, "--name", name, "--", sys.executable, "-m"] if url else []
     return live.start([*launch, *command], work / f"{name}.log")
 
 
-def result(work: Path, name: str, process: Popen[bytes]) -> dict[str, float]:
+def result(work: Path, name: str, process: Popen[bytes]) -> dict[str, Any]:
     status, log = process.wait(PATIENCE_S), (work / f"{name}.log").read_text()
-    if status or not (work / name / "adapter_model.safetensors").exists():
-        raise RuntimeError(f"{name} failed:\n{log}")
-    return {key: float(re.findall(rf"'{key}': '?([\d.]+)", log)[-1]) for key in ("eval_loss", "train_runtime")}
+    losses = [float(loss) for loss in re.findall(r"'eval_loss': '?([\d.]+)", log)]
+    return {"status": status, "eval_losses": losses, "saved_the_model": "Model saved to" in log}
+
+
+def heldout_loss(work: Path, adapter: Path) -> float:
+    """Measure a saved adapter's loss per answer token, without any trainer."""
+    import peft
+    import torch
+    import transformers
+
+    tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
+    base = transformers.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
+    model, total, count = peft.PeftModel.from_pretrained(base, adapter).eval(), 0.0, 0
+    for row in map(json.loads, (work / "data/test.jsonl").read_text().splitlines()):
+        tokens = tokenizer(row["prompt"] + row["completion"] + tokenizer.eos_token, return_tensors="pt").input_ids
+        labels, asked = tokens.clone(), len(tokenizer(row["prompt"]).input_ids)
+        labels[:, :asked] = -100
+        with torch.no_grad():
+            total += model(input_ids=tokens, labels=labels).loss.item() * (tokens.numel() - asked)
+        count += tokens.numel() - asked
+    return round(total / count, 4)
 
 
 def merged_examples(run: live.Live) -> dict[str, int]:
@@ -73,19 +94,24 @@ def merged_examples(run: live.Live) -> dict[str, int]:
 
 def launched(work: Path) -> dict[str, Any]:
     with live.run_with({}) as run:
-        workers = {name: start(work, name, run.url) for name in "ab"}
+        workers, hosts = {name: start(work, name, run.url) for name in "ab"}, []
         try:
-            third = EXAMPLES["train"] // BATCH // 3
-            live.until(lambda: len(run.tape("leased")) > third, "a third is leased", PATIENCE_S, [*workers.values()])
-            killed = workers["b"]
-            os.killpg(killed.pid, signal.SIGKILL)
-            live.end([killed])
-            workers["b"] = start(work, "b", run.url)
-            found = {name: result(work, name, process) for name, process in workers.items()}
+            checkpoint = work / f"shared/checkpoint-{EVERY}"
+            live.until((checkpoint / "trainer_state.json").exists, "a checkpoint", PATIENCE_S, [*workers.values()])
+            os.kill(int((work / "b.log").read_text().split(maxsplit=1)[0]), signal.SIGTERM)  # the watchdog's line
+            workers["b"].wait(PATIENCE_S)
+            workers["b-again"] = start(work, "b-again", run.url, "--resume_from_checkpoint", str(checkpoint))
+            later = EXAMPLES["train"] // BATCH * 2 // 3
+            live.until(lambda: len(run.tape("leased")) > later, "two thirds", PATIENCE_S, [workers["a"]])
+            os.kill(run.pid, signal.SIGKILL)
+            time.sleep(DOWN_S)
+            hosts.append(live.start(["anabranch", "up", "--dir", str(run.directory / "run")], work / "up.log"))
+            found: dict[str, Any] = {name: result(work, name, process) for name, process in workers.items()}
+            found["host_status"] = hosts[0].wait(PATIENCE_S)
         finally:
-            live.end([*workers.values()])
-        saved = {(work / name / "adapter_model.safetensors").read_bytes() for name in workers}
-        return {**found, "examples": merged_examples(run), "same_adapter": len(saved) == 1}
+            live.end([*workers.values(), *hosts])
+        files = sorted(path.name for path in (work / "shared").glob("checkpoint-*"))
+        return found | {"examples": merged_examples(run), "checkpoints": files}
 
 
 def main() -> None:
@@ -98,6 +124,8 @@ def main() -> None:
         (work := arguments.keep or Path(folder) / "work").mkdir(parents=True)
         write_dataset(arguments.data, work / "data")
         found = {"launched": launched(work), "alone": result(work, "alone", start(work, "alone"))}
+        for name, folder in (("launched", "shared"), ("alone", "alone")):
+            found[name]["heldout_loss"] = heldout_loss(work, work / folder)
     setup = {"command": SFT, "examples": EXAMPLES, "processor": machine.processor(), "commit": machine.commit()}
     RESULTS.write_text(json.dumps({**setup, "cores": machine.cores(), **found}, indent=2) + "\n")
     sys.stdout.write(json.dumps(found, indent=2) + "\n")
