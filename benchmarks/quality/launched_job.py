@@ -2,8 +2,9 @@
 
     python -m benchmarks.quality.launched_job --data FOLDER
 
-One worker gets SIGTERM after the first checkpoint and is restarted with `--resume_from_checkpoint`. The host is killed
-once. The folder holds gsm8k_train.jsonl and gsm8k_test.jsonl. Every process has one CPU thread, and time is real.
+One worker gets SIGTERM after the first checkpoint and is restarted with `--resume_from_checkpoint`. The host is
+killed once. The folder holds gsm8k_train.jsonl and gsm8k_test.jsonl.
+Every process has one CPU thread, and time is real.
 """
 
 from __future__ import annotations

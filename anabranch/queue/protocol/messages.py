@@ -537,6 +537,7 @@ class Leases(Message):
     refused: Text = ""  # the dataset is not the run's
 
 
+JOB_RESOLUTION = 4096  # announcements per job that only report progress, at most
 JobStage = Literal["training", "stopping", "closing", "trained"]  # see `orchestrator/core/job/lifecycle.py`
 
 

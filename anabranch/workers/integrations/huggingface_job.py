@@ -96,6 +96,7 @@ class _SharedLoop:
         self._training = stack.enter_context(ExitStack())  # `auto_find_batch_size` may begin it again
         self._skipping = stack.enter_context(ExitStack())
         self._is_training = False
+        self._emit = trainer.callback_handler.call_event
         wrap(stack, trainer.callback_handler, "call_event", self._call_event)
 
     def _call_event(self, original: Callable[..., Any], event: str, *args: Any, **named: Any) -> Any:
@@ -253,7 +254,7 @@ class _SharedLoop:
             self._unknown_losses += 1
         self._epoch_is_over = share.place(self._step).is_last
         self._step += 1
-        self._train_until(self._step, emit)
+        self._train_until(self._step)
         self._loss = torch.zeros_like(self._loss)
         return control
 
@@ -261,7 +262,7 @@ class _SharedLoop:
         self._callback.count_step(self._trainer.optimizer)
         self._has_loss = self._evaluations.has_trained = self._checkpoints.has_trained = True
 
-    def _train_until(self, step: int, after_step: Emit | None = None) -> None:
+    def _train_until(self, step: int) -> None:
         """Make optimizer steps without the Trainer's loop, until the job has done `step` steps."""
         trainer, accelerator, model = self._trainer, self._trainer.accelerator, self._trainer.model_wrapped
         for batches in self._share.extra_steps(step):
@@ -270,8 +271,7 @@ class _SharedLoop:
                 accelerator.clip_grad_norm_(model.parameters(), trainer.args.max_grad_norm)
             trainer.callback_handler.on_pre_optimizer_step(trainer.args, trainer.state, trainer.control)
             trainer.optimizer.step()
-            if after_step is not None:
-                after_step()
+            self._emit("on_optimizer_step", trainer.args, trainer.state, trainer.control)
             self._note_own_step()
         if self._share.must_leave:
             self._leave()

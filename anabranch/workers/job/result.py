@@ -17,7 +17,8 @@ from anabranch.workers.model.tensors import local
 
 log = logging.getLogger("anabranch.worker")
 
-AVERAGE_S = 60.0  # that a late joiner waits for the average of a worker that saw the whole job
+AVERAGE_S = 30.0  # that a worker waits for another's average, if it has missed the whole job
+MISSED = 0.1  # the share of the job that an average may lack without a warning
 
 
 class Result:
@@ -38,10 +39,11 @@ class Result:
         self._loaded = self._loaded if missing else self._checksum()
         return missing
 
-    def share_average(self, missed_until: int | None, *, is_last_chance: bool) -> None:
+    def share_average(self, missed: float, *, is_last_chance: bool) -> None:
         """If the script has replaced the loaded weights, as by their average, give all workers one worker's.
 
-        `missed_until` is the step at which this worker joined, if it has missed more than an epoch.
+        `missed` is the longest share of the job that this worker has not seen. It waits in proportion, so that
+        the best average comes first.
         """
         is_changed = self._checksum() != self._loaded
         if not is_changed and (self._average or not is_last_chance or not self._facts.known("averaged model")):
@@ -49,11 +51,11 @@ class Result:
         if self._link is None or not self._facts.are_shared or not self._link.can_publish or self._average:
             log.warning("the script has changed the final weights, and the run cannot give them to the other workers")
             return
-        until = time.monotonic() + (AVERAGE_S if missed_until else 0.0)
+        until = time.monotonic() + AVERAGE_S * missed
         while not (average := self._facts.known("averaged model")) and time.monotonic() < until:
             time.sleep(0.05)
-        if not average and missed_until:
-            log.warning("the weights are averaged only from step %d, where this worker joined", missed_until)
+        if not average and missed > MISSED:
+            log.warning("the averaged weights lack %.0f %% of the job, which other workers trained", 100 * missed)
         self._average = average or self._facts.agree("averaged model", self._link.publish())
         self.load_final()
 

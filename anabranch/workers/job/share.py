@@ -67,7 +67,7 @@ class Share:
         if is_rank_0():
             self._result = Result(session._model, self._link, self._facts)
         self._read_progress()
-        self._joined_at = self.step
+        self._most_missed = 0  # steps in a row that other workers trained
         self.first_step = self._own_step(self.agree("first step", max(self.point(self.step), self._recipe.start)))
         self._rates = LoweredRates(session._optimizers, self._rate_factor, stack)
         if admission.status is not None and admission.status.stage == "trained":
@@ -167,6 +167,7 @@ class Share:
     def has_turn(self, step: int, most: int, *, late: int = 0) -> bool:
         """Whether this worker trains the step after `step`, with at `most` micro-batches. It does not if the job is
         more than `late` steps further."""
+        self._most_missed = max(self._most_missed, self.step - step)
         if step + late < self.step and self._session.stopped is None:
             return False
         # The script's hooks or a stall may have taken long. Ranks must not decide by their own clocks.
@@ -319,6 +320,5 @@ class Share:
 
     def share_average(self, *, is_last_chance: bool = False) -> None:
         """Call this after hooks that may have replaced the final weights by their average."""
-        is_late = self._joined_at > max(self.script.start, self.first_step) + self.epoch_steps
-        missed_until = self._joined_at if is_late else None
-        self.on_rank_0(lambda: self._result.share_average(missed_until, is_last_chance=is_last_chance))
+        missed = self._most_missed / self.total_steps
+        self.on_rank_0(lambda: self._result.share_average(missed, is_last_chance=is_last_chance))

@@ -1,18 +1,20 @@
 """A worker's share of the run's job: the items of its next step, and the progress of the whole job.
 
-The run announces its progress twice a second at most. In between, and during an outage, the worker extrapolates from
-its own steps. A worker that trains alone therefore counts exactly the recipe's steps.
+The run announces its progress twice a second at most. In between, the worker extrapolates from its own steps, and
+during an outage it counts only those. A worker that trains alone counts exactly the recipe's steps.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
-from anabranch.queue.protocol.messages import JobStatus
+from anabranch.queue.protocol.messages import JOB_RESOLUTION, JobStatus
 from anabranch.workers.member.data_ranges import DataFeed, Items
 from anabranch.workers.member.step_sizes import StepSizes
 
 LAG_S = 0.25  # by which an announcement may trail the training
+UNCONFIRMED = 3  # such lags of the other workers' work count without an announcement
 
 
 class JobShare:
@@ -29,12 +31,13 @@ class JobShare:
         self._done = 0.0
         self._since = 0.0  # the fleet's estimated work since the last announcement
         self._step = 0.0  # and during this worker's last step
+        self._own_since = 0.0  # this worker's own work since the last announcement
 
     @property
     def status(self) -> JobStatus | None:
         if (status := self._status()) is not None and status is not self._seen:
             self._done = max(self._done, status.done if self._seen is None else 0.0)
-            self._seen, self._since = status, 0.0
+            self._seen, self._since, self._own_since = status, 0.0, 0.0
             if (incarnation := self._incarnation()) in status.incarnations:
                 place = status.incarnations.index(incarnation)
                 self._part, self._gain = status.batches[place], status.gains[place]
@@ -77,5 +80,16 @@ class JobShare:
         announced = status.done if (status := self.status) is not None else 0.0
         self._step = self._gain * items.indices.size
         self._since += self._step
-        slack = max(self._step, LAG_S * self._gain * self.sizes.capacity.items_per_s)
-        self._done = max(self._done, min(self._done + self._step, announced + self._since + slack))
+        self._own_since += min(self._step, items.indices.size)
+        lag = LAG_S * self._gain * self.sizes.capacity.items_per_s
+        # The others may have stalled. A slow worker must not then pass evaluations that nobody has trained for.
+        credible = self._own_since + UNCONFIRMED * lag + _unannounced(status)
+        ahead = min(self._since + max(self._step, lag), credible)
+        self._done = max(self._done, min(self._done + self._step, announced + ahead))
+
+
+def _unannounced(status: JobStatus | None) -> float:
+    """Return the work that the run may not announce yet: a step, and its resolution. A task's length is unknown."""
+    if status is None or not status.recipe.steps:
+        return math.inf
+    return status.recipe.batch * (1 + status.recipe.steps / JOB_RESOLUTION)

@@ -13,13 +13,12 @@ from itertools import islice
 from anabranch.orchestrator.core.instructions import Instruction, Note, Tell
 from anabranch.orchestrator.core.job import division
 from anabranch.orchestrator.core.state import DataQueue, Job, Member, State
-from anabranch.queue.protocol.messages import Capacity, JobStatus, RangeRequest, Recipe
+from anabranch.queue.protocol.messages import JOB_RESOLUTION, Capacity, JobStatus, RangeRequest, Recipe
 
 RANGES = 1024  # per job, up to twice as many; a range has a whole number of the recipe's steps
 AHEAD_SHARE = 1 / 16  # of a worker's remaining work that it may hold, so that all workers end together
 AHEAD_STEPS, AHEAD_S = 2, 0.5  # It may always hold this much, to hide the time that a request takes.
 MOST_WORKERS = 2048  # as many as one announcement can list; later ones wait for a place
-RESOLUTION = 4096  # announcements per job that only report progress, at most
 
 
 def declare_script(state: State, member: Member, request: RangeRequest, recipe: Recipe) -> Iterator[Instruction]:
@@ -100,7 +99,7 @@ def announce(state: State, job: Job, *, always: bool = False) -> Iterator[Instru
     discount = 1.0 if exact else division.discount(oversize) if fleet else job.discount
     if (discount < 1) != (job.discount < 1) and job.stage == "training":
         yield Note(_explain(oversize, discount), "job", {"discount": discount})
-    advanced = abs(done - job.done) * RESOLUTION > (length(state, job) or job.dataset_items)
+    advanced = abs(done - job.done) * JOB_RESOLUTION > (length(state, job) or job.dataset_items)
     if always or advanced or (batches, discount) != (job.batches, job.discount):
         job.batches, job.discount, job.done = batches, discount, done
         yield Tell(f"the job has trained {done:,.0f} items", status(state, job))
