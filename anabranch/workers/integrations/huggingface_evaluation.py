@@ -95,7 +95,7 @@ class Evaluations:
         finally:
             self._events = None
         del history[length:]
-        return [*events, ("result", result)]
+        return [*events, ("result", result or {})]
 
     def _announce(self, results: list[Any], own: list[tuple[str, dict[str, Any]]] | None) -> dict[str, Any]:
         trainer, handler, state = self._trainer, self._trainer.callback_handler, self._trainer.state

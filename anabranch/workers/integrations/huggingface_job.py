@@ -24,6 +24,7 @@ from anabranch.errors import UsageError
 from anabranch.workers import data_order
 from anabranch.workers.integrations.huggingface_checkpoints import Checkpoints, resuming, save_in_turn
 from anabranch.workers.integrations.huggingface_evaluation import Evaluations
+from anabranch.workers.integrations.huggingface_totals import Totals
 from anabranch.workers.integrations.independence import has_independent_examples
 from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.patching import replace, wrap, wrap_class
@@ -88,7 +89,7 @@ class _SharedLoop:
     _share: Share
     _evaluations: Evaluations
     _checkpoints: Checkpoints
-    _totals: _Totals
+    _totals: Totals
 
     def __init__(self, trainer: Any, callback: Any, stack: ExitStack, loaded: Callable[[], None]) -> None:
         """`loaded` is called once the Trainer has read its checkpoint."""
@@ -105,7 +106,7 @@ class _SharedLoop:
             return self._on_train_begin(emit)
         if not self._is_training:
             return emit()
-        if self._share.must_leave:
+        if self._share.must_leave and event != "on_optimizer_step":  # A step that was made is counted first.
             self._leave()
         if self._evaluations.defers(event, named):
             return self._trainer.control
@@ -155,7 +156,7 @@ class _SharedLoop:
         self._step = script.start  # the job's steps that the Trainer has passed
         self._evaluations = Evaluations(trainer, self._share, lambda: self._step, self._stop_if_asked, stack)
         self._checkpoints = Checkpoints(trainer, self._share, lambda: self._step, stack)
-        self._totals = _Totals(trainer)
+        self._totals = Totals(trainer)
         self._batches: list[Any] = []  # this worker's own in the current step
         self._empty: _Padding | None = None
         self._is_padding = self._epoch_is_over = self._has_loss = False
@@ -362,33 +363,6 @@ class _SharedLoop:
         self._is_training = False
         self._training.close()
         self._callback.leave_job(self._share)
-
-
-class _Totals:
-    """Scales the Trainer's counts of tokens and operations from this worker's steps to the job's."""
-
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
-        self._before = self._read()
-        self._own, self._added = [0.0, 0.0], [0.0, 0.0]
-        self._parts, self._steps = 0.0, 0
-
-    def _read(self) -> list[float]:
-        return [self._trainer.state.num_input_tokens_seen, self._trainer.current_flos]
-
-    def begin_step(self) -> None:
-        self._before = self._read()
-
-    def end_step(self, part: float) -> None:
-        """Count a step of the job, of which this worker has trained this `part`."""
-        self._parts, self._steps = self._parts + part, self._steps + 1
-        self._own = [
-            own + now - before for own, now, before in zip(self._own, self._read(), self._before, strict=True)
-        ]
-        others = [round(own * (self._steps / self._parts - 1)) if self._parts else 0 for own in self._own]
-        self._trainer.state.num_input_tokens_seen += int(others[0] - self._added[0])
-        self._trainer.current_flos += others[1] - self._added[1]
-        self._added = [float(one) for one in others]
 
 
 def _has_own_step_hooks(trainer: Any) -> bool:
