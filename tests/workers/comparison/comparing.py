@@ -1,5 +1,7 @@
 """The two comparisons, as the tests call them."""
 
+from dataclasses import replace
+
 import pytest
 
 from tests.workers.comparison import differences
@@ -12,6 +14,8 @@ def with_one_worker(options, folder, packages=""):
 
 
 def with_a_fleet(options, folder, packages=""):
+    if options.trainer == "lightning":  # See test_intended_differences.py.
+        options = replace(options, skip=False)
     script = Script(options, folder, packages)
     alone = script.alone()
     order = script.one_worker() if differences.is_reshuffled(options) else alone

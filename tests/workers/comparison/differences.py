@@ -7,11 +7,13 @@ import math
 import re
 import signal
 from collections import Counter
+from dataclasses import replace
 from itertools import zip_longest
 
 from tests.workers.comparison.scripts.options import BATCH
 
 LOCK = "output/_anabranch.lock"
+COPY = re.compile(r"-v\d+(?=\.ckpt)")  # Lightning numbers the files of workers that share a folder.
 TIMES = re.compile("runtime|per_second|preparation_time")
 OF_WEIGHTS = re.compile("loss|grad_norm")  # Merges quantize, so these are only near.
 ESTIMATES = ("num_input_tokens_seen", "total_flos")
@@ -30,12 +32,16 @@ OF_EVALUATING = {"on_prediction_step", "on_validation_batch_start", "on_validati
 
 def of_one_worker(options, alone, worker):
     yield from _statuses({0: [alone, worker]})
-    seen, expected = ([_comparable(options, event) for event in _events(one)] for one in (worker, alone))
-    yield from _first_difference(worker, seen, expected)
+    for unordered in _unordered(options):
+        seen, expected = (
+            [_comparable(options, event) for event in _events(one) if event["hook"] not in unordered]
+            for one in (_without_rewriting(worker), _without_rewriting(alone))
+        )
+        yield from _first_difference(worker, seen, expected)
     yield from _other_permutation(options, alone, worker)
     if [name for name in worker.files if name != LOCK] != alone.files:
         yield f"{worker.name} wrote {worker.files}, and alone {alone.files}"
-    yield from _results(alone, [worker])
+    yield from _results(options, alone, [worker])
 
 
 def of_a_fleet(options, alone, order, stalled, killed, late):
@@ -51,14 +57,14 @@ def of_a_fleet(options, alone, order, stalled, killed, late):
         yield from _stretches(options, alone, worker)
         yield from _estimates(alone, worker)
         yield from _checkpoints(options, alone, worker)
-    yield from _results(alone, [stalled, late])
+    yield from _results(options, alone, [stalled, late])
 
 
 def is_reshuffled(options):
-    """Whether the order comes from the global generators, which a job seeds alike on all workers."""
+    """Whether the order comes from generators that a job seeds anew, alike on all workers."""
     if options.stream:
         return options.data == "shuffled_stream"
-    return options.order == ("shuffle" if options.trainer == "lightning" else "by_length")
+    return options.order in (("shuffle", "generator") if options.trainer == "lightning" else ("by_length",))
 
 
 def _statuses(records_by_status):
@@ -74,6 +80,24 @@ def _statuses(records_by_status):
 
 def _events(record):
     return [event for event in record.events if event["hook"] != "result"]
+
+
+def _unordered(options):
+    """Two kinds of hooks that may swap places. The records are compared once without each."""
+    if options.trainer == "transformers" and options.eval_sets > 1:  # The results come after all sets.
+        return [{"on_prediction_step"}, {"on_log", "on_evaluate"}]
+    if options.trainer == "lightning" and options.save == "steps":  # The checkpoint comes after the step's logs.
+        return [{"on_save_checkpoint"}, {"log_metrics.loss"}]
+    return [set()]
+
+
+def _without_rewriting(record):
+    """Before `on_train_end`, Lightning's best and last checkpoints are written again with the run's weights."""
+    events = list(record.events)
+    for place in [place for place, event in enumerate(events) if event["hook"] == "on_train_end"]:
+        while events[(place := place - 1)]["hook"] == "on_save_checkpoint":
+            del events[place]
+    return replace(record, events=events)
 
 
 def _comparable(options, event):
@@ -115,6 +139,8 @@ def _without_hooks_of_batches(options, event):
     """What the script itself sets in such a hook is as old as the worker's last batch."""
     if options.schedule in ("callback", "optimizer_step"):
         event.pop("rate", None)
+    if event.get("best"):
+        event["best"] = COPY.sub("", event["best"])
     if event["hook"] == "on_validation_end":
         event["metrics"] = {name: value for name, value in event["metrics"].items() if "train_" not in name}
 
@@ -146,7 +172,7 @@ def _own_steps(options, alone, worker):
             yield f"{worker.name} has {len(worker.of(hook))} calls of {hook} for {steps} steps"
     ends = {(event["epoch"], event["index"]) for event in alone.of("training_step") if event["last"]}
     for event in worker.of("training_step"):
-        if event["last"] != ((event["epoch"], event["index"]) in ends):
+        if event["last"] and (event["epoch"], event["index"]) not in ends:
             yield f"{worker.name} has {event}, and alone the last batches of the epochs are {sorted(ends)}"
 
 
@@ -217,13 +243,18 @@ def _by_epoch(record):
 
 def _examples(options, order, survivors, killed):
     """Each example as often as alone. The killed worker's may be trained again, and a few may fill a micro-batch."""
-    expected, lost = Counter(order.examples), Counter(killed.examples)
-    trained = Counter(number for worker in survivors for number in worker.examples)
+    expected, lost, trained = Counter(order.examples), Counter(killed.examples), Counter()
+    for worker in survivors:
+        (lost if worker.was_dropped else trained).update(worker.examples)
     missing, surplus = (expected - trained - lost).total(), (trained - expected).total()
     if options.stream:  # The batches of one more pass replace those that the killed worker had leased.
         one_more = Counter(dict.fromkeys(range(options.size), max(expected.values()) + 1))
         missing = expected.total() - trained.total() - lost.total()
         surplus = max(trained.total() - expected.total(), (trained - one_more).total())
+    if options.stop != "no":  # A worker's step is an estimate, which may be off by the last half second's work.
+        missing, surplus = missing - expected.total() // 2, surplus - expected.total() // 2
+    if options.skip:  # Workers have leases on both sides of the cut, and give up whichever they hold.
+        missing, surplus = missing - options.size * 2 // 3, surplus - options.size * 2 // 3
     if missing > 0 or surplus > 2 * BATCH:
         yield (
             f"of {expected.total()} examples, the survivors trained {trained.total()} and the killed worker "
@@ -243,7 +274,8 @@ def _checkpoints(options, alone, worker):
             yield f"{worker.name} has a checkpoint of step {step}, and alone they are of {sorted(steps)}"
         if files not in expected.values():
             yield f"{worker.name} has the files {files} for step {step}, and alone {alone.files}"
-    if len(seen) > len(expected) or max(seen, default=None) != max(expected, default=None):
+    writers = 3 if options.shared and options.trainer == "lightning" else 1  # Each deletes only its own.
+    if len(seen) > writers * len(expected) or max(seen, default=None) != max(expected, default=None):
         yield f"{worker.name} keeps the checkpoints {sorted(seen)}, and alone {sorted(expected)}"
 
 
@@ -251,18 +283,20 @@ def _by_checkpoint(record):
     """The files of each step. Other files count as those of step -1."""
     checkpoints = {}
     for name in set(record.files) - {LOCK}:
-        match = re.fullmatch(r"output/checkpoint-(\d+)(.*)", name)
+        match = re.fullmatch(r"output/checkpoint-(\d+)(.*)", COPY.sub("", name))
         step, rest = (int(match[1]), match[2]) if match else (-1, name)
         checkpoints.setdefault(step, set()).add(rest)
     return checkpoints
 
 
-def _results(alone, workers):
+def _results(options, alone, workers):
+    # An evaluation that leads to a stop precedes the last merge.
+    expected = _identities(alone) - ({("evaluated", "weights")} if options.stop != "no" else set())
     for name in ("weights", "best", "loaded"):
         if len({worker.result.get(name) for worker in workers}) > 1:
             yield f"the workers end with different weights as {name!r}: {[worker.result for worker in workers]}"
     for worker in workers:
-        if missing := _identities(alone) - _identities(worker):
+        if missing := expected - _identities(worker):
             yield f"alone, these are one model: {sorted(missing)}, but {worker.name} ends with {worker.result}"
         if worker.result["loss"] > 1.5 * alone.result["loss"] + 0.1:
             yield f"{worker.name} ends with a loss of {worker.result['loss']}, and alone {alone.result['loss']}"

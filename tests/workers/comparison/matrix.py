@@ -71,6 +71,8 @@ def _any_script_needs(now):
     if now().stream:
         yield {"length": "steps", "resume": False, "skip": False, "processes": min(now().processes, 1)}
         yield {"order": "shuffle", "limit_batches": None}
+    if now().optimizer == "sgd":
+        yield {"rate": 0.06}
     if now().skip:
         yield {"length": "epochs"}
     if now().evaluation == "no":
@@ -88,7 +90,8 @@ def _transformers_needs(now):
         yield {"save": now().evaluation}
     if now().subclass:
         yield {"order": "sequential"}
-    if now().stream and now().epoch_batches % now().accumulation:  # This has a test of its own.
+        yield {"resume": False} if now().save == "steps" else {}  # Within an epoch, Accelerate drops the subclass.
+    if now().stream and now().epoch_batches % now().accumulation:  # See test_intended_differences.py.
         yield {"size": 64, "accumulation": 2}
 
 

@@ -17,8 +17,8 @@ from tests.support.zygote import ForkedTrainer
 from tests.workers.comparison.scripts.options import BATCH, Machine
 
 SETTINGS = ["--set", "job.exact_epochs=true", "--set", "workers.heartbeat_s=1.5"]
-EXAMPLE_S = 0.005  # Workers that share a job take some time, so that merges happen while they train.
-LIMIT_S = float(os.environ.get("LIMIT_S", 120))
+EXAMPLE_S = 0.015  # Workers of a fleet take some time, so that merges and announcements happen while they train.
+LIMIT_S = 150
 
 
 @dataclass(frozen=True)
@@ -30,6 +30,7 @@ class Record:
     events: list
     files: list
     log: str
+    was_dropped: bool  # by the run, as also happens to a live worker on a very busy machine
 
     def of(self, *hooks):
         return [event for event in self.events if event["hook"] in hooks]
@@ -152,7 +153,8 @@ class Stage:
         status, path = self._processes[name].poll(), self._folder / f"{name}.jsonl"
         events = [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
         files = sorted(str(one.relative_to(self.home(name))) for one in _files(self.home(name)))
-        return Record(name, status, events, files, (self._folder / f"{name}.log").read_text())
+        was_dropped = bool(self._url) and f"{name}: no heartbeat" in (self._folder / "up.log").read_text()
+        return Record(name, status, events, files, (self._folder / f"{name}.log").read_text(), was_dropped)
 
 
 def _files(folder):

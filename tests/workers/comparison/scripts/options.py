@@ -38,7 +38,7 @@ class Options:
     averaging: str = "no"
     tokens: bool = False
     rate: float = 0.02
-    unsupported: str = ""  # an option that `launch` refuses
+    unsupported: str = ""  # something that `launch` refuses, in the words of its error
     # When a fleet meets its faults, in epochs of examples that it has trained.
     join_at: float = 1.1
     stall_at: float = 1.3
@@ -83,7 +83,7 @@ class Options:
 
     def score(self, step):
         """The monitored metric. It falls to a minimum and rises, after an early plateau. No two values are equal."""
-        lowest = self.stop_step - self.epoch_steps // 2
+        lowest = self.stop_step + (self.stop == "no") * self.epoch_steps - self.epoch_steps // 2
         plateau = self.stop != "early" and self.epoch_steps < step <= 2 * self.epoch_steps
         return (4 * abs(step - lowest) + (step > lowest) + plateau * (4 * self.steps + 2) + 4) / 1000
 

@@ -54,6 +54,10 @@ class Interventions(pl.Callback):
         if self._options.schedule == "callback":
             trainer.optimizers[0].param_groups[0]["lr"] = self._options.rate / (1 + trainer.global_step / 10)
 
+    def on_train_batch_end(self, trainer, *_):
+        if self._options.stop == "after_a_batch" and trainer.global_step >= self._options.stop_step:
+            trainer.should_stop = True
+
     def on_train_epoch_end(self, trainer, _):
         if self._options.data == "changing":
             self._data.edition += 1
@@ -203,7 +207,7 @@ def main(options, machine):
 
     recorder.position, recorder.cues.use_up_the_time = position, use_up_the_time
     recorder.cues.before_training()
-    loaders = [loader, loader] if options.unsupported == "loaders" else loader
+    loaders = [loader, loader] if options.unsupported == "one training DataLoader" else loader
     trainer.fit(module, loaders, validation, ckpt_path=machine.checkpoint)
 
     best = trainer.checkpoint_callback.best_model_path if options.best else None
