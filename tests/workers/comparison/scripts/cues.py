@@ -21,7 +21,7 @@ class Cues:
         self.use_up_the_time = None  # set by a script that has a time limit
 
     def before_training(self):
-        _until(lambda: self._examples() >= self._start)
+        self._until(lambda: self._examples() >= self._start)
 
     def trained(self, examples):
         with self._tally.open("ab") as tally:
@@ -29,19 +29,22 @@ class Cues:
         self._has_trained = True
         self._mark("trains")
 
+    def after_training(self):
+        self._mark("has finished")
+
     def follow(self):
         while self._has_trained and self._cues and self._examples() >= self._cues[0][0]:
             _, action, *arguments = self._cues.pop(0)
             getattr(self, f"_{action}")(*arguments)
 
     def _wait(self, mark):
-        _until((self._folder / f"{mark}.mark").exists)
+        self._until((self._folder / f"{mark}.mark").exists)
 
     def _stall(self, examples):
         """Do nothing while the others train so many examples."""
         end = self._examples() + examples
         self._mark("stalls")
-        _until(lambda: self._examples() >= end)
+        self._until(lambda: self._examples() >= end)
 
     def _signal(self, name):
         self._mark("leaves")
@@ -57,8 +60,7 @@ class Cues:
     def _examples(self):
         return self._tally.stat().st_size
 
-
-def _until(condition):
-    """The test has the time limit, and kills its scripts."""
-    while not condition():
-        time.sleep(0.01)
+    def _until(self, condition):
+        """A job that stops early may be over first. The test has the time limit, and kills its scripts."""
+        while not condition() and not any(self._folder.glob("* has finished.mark")):
+            time.sleep(0.01)

@@ -209,6 +209,7 @@ def main(options, machine):
     recorder.cues.before_training()
     loaders = [loader, loader] if options.unsupported == "one training DataLoader" else loader
     trainer.fit(module, loaders, validation, ckpt_path=machine.checkpoint)
+    recorder.cues.after_training()
 
     best = trainer.checkpoint_callback.best_model_path if options.best else None
     recorder.note("returned", lengths=[trainer.max_steps, trainer.max_epochs], best=best and Path(best).name)

@@ -126,6 +126,7 @@ def main(options, machine):
     recorder.position = position
     recorder.cues.before_training()
     output = trainer.train(machine.checkpoint)
+    recorder.cues.after_training()
 
     for entry in state().log_history:
         recorder.note("log_history.loss" if "loss" in entry else "log_history", metrics=entry)
