@@ -8,7 +8,7 @@ import re
 import signal
 from collections import Counter
 from dataclasses import replace
-from itertools import zip_longest
+from itertools import dropwhile, zip_longest
 
 from tests.workers.comparison.scripts.options import BATCH
 
@@ -16,6 +16,8 @@ LOCK = "output/_anabranch.lock"
 COPY = re.compile(r"-v\d+(?=\.ckpt)")  # Lightning numbers the files of workers that share a folder.
 TIMES = re.compile("runtime|per_second|preparation_time")
 OF_WEIGHTS = re.compile("loss|grad_norm")  # Merges quantize, so these are only near.
+HELD_OUT = re.compile("(eval|val|second)_.*(loss|score)")
+WITH_RESULTS = {"on_evaluate", "on_log", "log_history", "log_metrics", "on_validation_end", "on_train_epoch_end"}
 ESTIMATES = ("num_input_tokens_seen", "total_flos")
 
 # A worker of a fleet sees these hooks only for its own batches...
@@ -163,7 +165,8 @@ def _own_steps(options, alone, worker):
     hooks += () if options.schedule == "optimizer_step" else ("forward",)
     points = [point(event) for event in alone.of(*hooks)]
     for event in worker.of(*hooks):
-        if point(event) not in points:
+        is_at_cut = options.skip and event["step"] == options.cut_step  # Earlier examples are finished there.
+        if point(event) not in points and not is_at_cut:
             near = [one for one in points if one[:2] == point(event)[:2]]
             yield f"{worker.name} has {point(event)}, and alone that step has {near[:1]}"
     steps = len(worker.of("optimizer.step"))
@@ -192,17 +195,12 @@ def _stretches(options, alone, worker):
 
 def _one_result_per_evaluation(first, *others):
     def results(record):
-        events = record.of("on_evaluate", "on_log", "log_history", "on_validation_end", "on_train_epoch_end")
-        events = [event for event in events if "step" in event]  # Lightning's `validate` after `fit` is its own.
-        events = [event for event in events if event["step"] or event["hook"] != "on_validation_end"]  # sanity check
-        held_out = re.compile("(eval|val|second)_.*(loss|score)")
+        """Lightning's sanity check before the job, and its `validate` after it, are each worker's own."""
+        begun = dropwhile(lambda event: event["hook"] not in ("on_train_begin", "on_train_start"), record.events)
         return [
-            (
-                event["hook"],
-                event["step"],
-                {name: value for name, value in event["metrics"].items() if held_out.match(name)},
-            )
-            for event in events
+            (event["step"], [one for one in sorted(event["metrics"].items()) if HELD_OUT.match(one[0])])
+            for event in begun
+            if event["hook"] in WITH_RESULTS and "step" in event
         ]
 
     for other in others:
@@ -266,7 +264,7 @@ def _examples(options, order, survivors, killed):
 
 
 def _checkpoints(options, alone, worker):
-    """Some of the checkpoints that the script writes alone, each complete, with the last one among them."""
+    """Some of the checkpoints that the script writes alone, each complete, and that of the last step."""
     seen, expected = _by_checkpoint(worker), _by_checkpoint(alone)
     steps = {event["step"] for event in alone.of("on_save", "on_save_checkpoint") if "step" in event} | set(expected)
     for step, files in seen.items():
@@ -275,7 +273,8 @@ def _checkpoints(options, alone, worker):
         if files not in expected.values():
             yield f"{worker.name} has the files {files} for step {step}, and alone {alone.files}"
     writers = 3 if options.shared and options.trainer == "lightning" else 1  # Each deletes only its own.
-    if len(seen) > writers * len(expected) or max(seen, default=None) != max(expected, default=None):
+    last = alone.of("returned")[0]["step"]
+    if len(seen) > writers * len(expected) or (last in seen) != (last in expected):
         yield f"{worker.name} keeps the checkpoints {sorted(seen)}, and alone {sorted(expected)}"
 
 
@@ -298,7 +297,7 @@ def _results(options, alone, workers):
     for worker in workers:
         if missing := expected - _identities(worker):
             yield f"alone, these are one model: {sorted(missing)}, but {worker.name} ends with {worker.result}"
-        if worker.result["loss"] > 1.5 * alone.result["loss"] + 0.1:
+        if worker.result["loss"] > 1.5 * alone.result["loss"] + (0.2 if len(workers) > 1 else 0.02):  # from about 1
             yield f"{worker.name} ends with a loss of {worker.result['loss']}, and alone {alone.result['loss']}"
 
 

@@ -78,6 +78,11 @@ class Options:
         return self.epoch_steps * 3 // 4
 
     @property
+    def cut_step(self):
+        """After it, a script that skips gives up the rest of its third epoch."""
+        return 2 * self.epoch_steps + self.epoch_steps // 2
+
+    @property
     def stop_step(self):
         return (self.epochs - 2) * self.epoch_steps - 1
 

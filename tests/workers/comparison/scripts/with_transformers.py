@@ -42,7 +42,7 @@ class Interventions(transformers.TrainerCallback):
 
     def on_step_end(self, args, state, control, **_):
         options = self._options
-        if options.skip and state.global_step == 2 * options.epoch_steps + options.epoch_steps // 2:
+        if options.skip and state.global_step == options.cut_step:
             control.should_epoch_stop = True
         if options.stop == "callback" and state.global_step == options.stop_step:
             control.should_training_stop = True
