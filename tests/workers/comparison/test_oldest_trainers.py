@@ -1,0 +1,46 @@
+"""The comparison holds with the oldest supported transformers and Lightning, too."""
+
+import sys
+from dataclasses import replace
+
+import pytest
+
+from tests.support.tools import oldest_trainers_path, require
+from tests.support.zygote import ForkedTrainer
+from tests.workers.comparison import comparing
+from tests.workers.comparison.matrix import draw, seeds
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+TRAINERS = ["transformers", "lightning"]
+
+
+@pytest.fixture
+def packages():
+    return require(oldest_trainers_path(), "oldest-trainers (with --slow)")
+
+
+def drawn(trainer, number):
+    """Lightning 2.5 has no `WeightAveraging`."""
+    options = draw(trainer, number)
+    return replace(options, averaging="no") if options.averaging == "ema" else options
+
+
+def test_the_scripts_get_the_oldest_versions(packages, tmp_path):
+    (script := tmp_path / "versions.py").write_text(
+        "import pytorch_lightning, transformers\nprint(transformers.__version__, pytorch_lightning.__version__)"
+    )
+    with (tmp_path / "said").open("w") as said:
+        ForkedTrainer([sys.executable, script], env={}, packages=packages, stdout=said).wait()
+    assert (tmp_path / "said").read_text() == "4.56.2 2.5.0\n"
+
+
+@pytest.mark.parametrize("number", seeds([0, 2, 3]))
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_one_worker(trainer, number, packages, tmp_path):
+    comparing.with_one_worker(drawn(trainer, number), tmp_path, packages)
+
+
+@pytest.mark.parametrize("number", seeds([1]))
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_fleet(trainer, number, packages, tmp_path):
+    comparing.with_a_fleet(drawn(trainer, number), tmp_path, packages)
