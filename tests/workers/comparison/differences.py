@@ -247,7 +247,7 @@ def _examples(options, order, survivors, killed):
     missing, surplus = (expected - trained - lost).total(), (trained - expected).total()
     if options.stream:  # The batches of one more pass replace those that the killed worker had leased.
         one_more = Counter(dict.fromkeys(range(options.size), max(expected.values()) + 1))
-        missing = expected.total() - trained.total() - lost.total()
+        missing = expected.total() - trained.total() - lost.total() - BATCH  # One of them may be ragged.
         surplus = max(trained.total() - expected.total(), (trained - one_more).total())
     if options.stop != "no":  # A worker's step is an estimate, which may be off by the last half second's work.
         missing, surplus = missing - expected.total() // 2, surplus - expected.total() // 2
