@@ -86,6 +86,8 @@ def _any_script_needs(now):
 
 
 def _transformers_needs(now):
+    if now().resume and now().stop == "early":  # The checkpoint's score would come again, and stop it at once.
+        yield {"eval_on_start": False}
     if now().best:
         yield {"save": now().evaluation}
     if now().subclass:
