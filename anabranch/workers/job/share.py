@@ -17,7 +17,7 @@ from anabranch.workers.controls import Controls
 from anabranch.workers.job.admission import Admission, Script
 from anabranch.workers.job.departure import end_script
 from anabranch.workers.job.facts import JobFacts
-from anabranch.workers.job.link import JobLink, Turn
+from anabranch.workers.job.link import RESULT_S, JobLink, Turn
 from anabranch.workers.job.notes import is_rank_0, rank_and_size, show
 from anabranch.workers.job.rates import LoweredRates, rate_factor
 from anabranch.workers.job.result import Result
@@ -61,8 +61,7 @@ class Share:
         self._loaded: list[Any] = []
         self._timed, self._read_at = True, time.monotonic()
         self._over = self._lead(lambda _: self._link is None)  # no more steps will come
-        # A run that has stopped after its job admits nobody.
-        self.complete = self._lead(lambda controls: controls.client.current is None and bool(controls.client.job))
+        self.complete = self._over and self._lead(_load_from_a_stopped_run)
         self.step, self.finished = 0, False
         if is_rank_0():
             self._result = Result(session._model, self._link, self._facts)
@@ -322,3 +321,13 @@ class Share:
         """Call this after hooks that may have replaced the final weights by their average."""
         missed = self._most_missed / self.total_steps
         self.on_rank_0(lambda: self._result.share_average(missed, is_last_chance=is_last_chance))
+
+
+def _load_from_a_stopped_run(controls: Controls) -> bool:
+    """A run that has stopped after its job admits nobody, but has the final model. Returns whether that is so."""
+    client = controls.client
+    if client.job is None or client.job.stage != "trained" or controls.stopped() != client.stopped:
+        return False
+    if client.current is not None:  # Otherwise the session has loaded it instead of joining.
+        controls.load_final(RESULT_S, None)
+    return True

@@ -174,3 +174,15 @@ async def test_a_job_begins_at_the_step_of_the_weights_that_the_run_has(run_url,
         await asyncio.to_thread(supplier.close, final_s=0)
         _, _, steps = await asyncio.to_thread(train, run.url, DataLoader(rows(40), 4), epochs=1)
     assert steps == [list(range(first, first + 4)) for first in (28, 32, 36)]
+
+
+async def test_a_worker_that_has_joined_but_reaches_its_job_after_the_end_gets_the_model(run_url, run_name):
+    loader, late = DataLoader(rows(12), 4), tiny(seed=5)
+    async with bench(run_url, spec_of(run_name)) as run:
+        session = await asyncio.to_thread(anabranch.join, run.url, late, name="slow")
+        first, _, _ = await asyncio.to_thread(train, run.url, loader, epochs=1)
+        await wait_until(lambda: session.stopped, "the run has stopped")
+        job = await asyncio.to_thread(anabranch.Job, session, loader, epochs=1)
+        await asyncio.to_thread(session.close)
+    assert (job.step, job.finished) == (3, True)
+    assert equal(parameters(late), parameters(first))
