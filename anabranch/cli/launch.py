@@ -22,7 +22,10 @@ OwnData = Annotated[
     bool, typer.Option("--own-data", help="Train on this machine's dataset although it is not the first worker's.")
 ]
 WaitS = Annotated[
-    float, typer.Option("--wait-s", help="Seconds to wait for the host before the program starts.", min=0.0)
+    float,
+    typer.Option(
+        "--wait-s", help="Seconds to wait for the host, before the program starts and before it trains.", min=0.0
+    ),
 ]
 
 
@@ -71,7 +74,7 @@ def launch(
     if spot is not None:
         watch(spot, program.leave)
     run_async(program.await_run(url, wait_s))
-    options = {"own_data": own_data, "warm_start": warm_start, "offload_base": offload_base}
+    options = {"own_data": own_data, "warm_start": warm_start, "offload_base": offload_base, "wait_s": wait_s}
     program.exit_like(program.launch(str(url), command, name=name, label=label, duty=duty, **options))
 
 

@@ -34,7 +34,7 @@ from anabranch.workers.controls import Controls
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data_order import derive_seed
 from anabranch.workers.export.adapters import check_adapters
-from anabranch.workers.launch.options import launched
+from anabranch.workers.launch.options import launched, with_launch_options
 from anabranch.workers.leaving import send_last_contributions
 from anabranch.workers.local_model import LocalModel
 from anabranch.workers.member.adoption import ParameterStore
@@ -146,7 +146,7 @@ class Session(Participation):
             serving=serving,
             description=self._local.description if can_init else None,
             on_initialized=partial(setattr, self, "_first_record"),
-            awaits_server=timeout_s < math.inf or launched() is not None,  # `launch` has checked the URL.
+            server_wait_s=math.inf if timeout_s < math.inf else with_launch_options(wait_s=0.0)["wait_s"],
         )
         yields = serving is not None and serving.yields
         self._new_rests = partial(Rests, duty, yields=yields)

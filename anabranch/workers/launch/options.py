@@ -24,6 +24,7 @@ class LaunchOptions:
     own_data: bool = False
     warm_start: bool = False
     offload_base: bool = False
+    wait_s: float = 0.0  # for a host that does not answer when training begins
 
     def environment(self, url: str) -> dict[str, str]:
         paths = [str(STARTUP), *filter(None, [os.environ.get("PYTHONPATH")])]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import time
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
@@ -65,12 +66,12 @@ class Client:
         serving: Source | None = None,
         description: Mapping[str, Any] | None = None,
         on_initialized: Callable[[RunRecord], None] = lambda _: None,
-        awaits_server: bool = False,
+        server_wait_s: float = 0.0,
     ) -> None:
         """`on_change` is called when a call, a version or a stop arrives, and `on_initialized` when the run gets its
         initial model; both run in the I/O thread. `description` describes the model for exports.
-        `awaits_server` makes `open` wait for a server that is not up yet."""
-        self._awaits_server = awaits_server
+        `open` waits `server_wait_s` for a server that is not up yet."""
+        self._server_wait_s = server_wait_s
         self.identity = identity
         self.connection = RunConnection.to(url, identity.name)
         self.vitals = Vitals()
@@ -143,8 +144,7 @@ class Client:
         """Connect, check the server and read the run's definition; waits until a synchronizer has written it."""
         connection = self.connection
         connection.close_with(stack)
-        if self._awaits_server:
-            await self._await_server()
+        await self._await_server()
         await check_server(connection.redis, connection.url, patient=True)
         while (record := await connection.read_run()) is None:
             if not self.waiting.what or self.waiting.due:  # list other runs only when the line will be logged
@@ -158,7 +158,8 @@ class Client:
 
     async def _await_server(self) -> None:
         """Wait until the server answers. `check_server` reports the errors that waiting cannot fix."""
-        while True:
+        until = time.monotonic() + self._server_wait_s
+        while time.monotonic() < until:
             try:
                 async with asyncio.timeout(REPLY_S):
                     await self.connection.redis.ping()

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import socket
 from collections import Counter
 from pathlib import Path
 
@@ -10,8 +11,9 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 import anabranch
-from anabranch.errors import DatasetMismatch, UsageError
+from anabranch.errors import DatasetMismatch, ServerError, UsageError
 from anabranch.workers.launch.options import VARIABLE, LaunchOptions
+from anabranch.workers.member.log_lines import Waiting
 from tests.support.harness import bench
 from tests.support.training.sessions import equal, parameters, run_model, spec_of, tiny
 from tests.support.wait import wait_until
@@ -186,3 +188,15 @@ async def test_a_worker_that_has_joined_but_reaches_its_job_after_the_end_gets_t
         await asyncio.to_thread(session.close)
     assert (job.step, job.finished) == (3, True)
     assert equal(parameters(late), parameters(first))
+
+
+def test_a_launched_script_waits_for_a_host_that_is_down_but_not_for_ever(tmp_path, monkeypatch):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        url = f"redis://127.0.0.1:{closed.getsockname()[1]}/0?run=x"
+        monkeypatch.setenv(VARIABLE, LaunchOptions(str(tmp_path / "started"), wait_s=1.0).environment(url)[VARIABLE])
+        waits = []
+        monkeypatch.setattr(Waiting, "on", lambda self, what, so_far="": waits.append(what))
+        with pytest.raises(ServerError):
+            anabranch.join(url, tiny())
+    assert waits
