@@ -83,7 +83,7 @@ class Admission:
         self.status = lead(lambda controls: controls.client.job)
         self.recipe = self._own if self.status is None else self.status.recipe
         if isinstance(source, DatasetSource) and not script.own_data:
-            source.order.group_by(lead(lambda _: self.facts.agree("grouping", source.order.grouping)))
+            source.order.follow(lead(lambda _: self.facts.agree("order", source.order.style)))
         data = source.begin(self.recipe, least)
         if self.status is not None:
             lead(lambda _: self._compare(data))

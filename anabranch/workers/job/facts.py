@@ -4,7 +4,7 @@ The first value that reaches the run wins (`orchestrator/core/job/facts.py`). St
 
 | key | value |
 | --- | --- |
-| `settings`, `data`, `data on N ranks`, `grouping` | the first worker's settings and data (`admission.py`) |
+| `settings`, `data`, `data on N ranks`, `order` | the first worker's settings and data (`admission.py`) |
 | `first step` | the step from which the job's evaluations are stored |
 | `evaluation at STEP`, `… + N batches` | an evaluation's results |
 | `metrics of epoch N`, `plateau I, call N` | what Lightning's callbacks and plateau schedulers monitor |

@@ -12,11 +12,11 @@ import random
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import lru_cache
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, Subset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler, Subset
 
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
@@ -95,16 +95,31 @@ class BatchOrder:
         self._first: list[Any] = []
 
     @property
-    def grouping(self) -> int:
-        """The batch size by which a sampler sorts the examples by length, or 0."""
-        return int(self._sampler.batch_size) if type(self._sampler).__name__ == "LengthGroupedSampler" else 0
+    def style(self) -> int | str:
+        """Name what makes one script's order depend on the machine: the batch size by which it groups examples of
+        similar length, or the kind of its plain shuffle, which trainers replace on several GPUs. Otherwise ""."""
+        sampler = self._sampler
+        if type(sampler).__name__ == "LengthGroupedSampler":
+            return int(sampler.batch_size)
+        if type(sampler) is DistributedSampler and sampler.shuffle:
+            return "distributed"
+        if type(sampler) is RandomSampler and not sampler.replacement and len(sampler) == len(self.dataset):
+            return "global generator" if sampler.generator is None else "own generator"
+        return ""
 
-    def group_by(self, size: int) -> None:
-        """Draw the order of a worker whose `grouping` is `size`."""
-        if size and self.grouping not in (0, size):
+    def follow(self, style: int | str) -> None:
+        """Draw the order of a worker that has this `style`."""
+        if not style or not self.style or style == self.style or type(style) is not type(self.style):
+            return
+        if isinstance(style, int):
             self._sampler = copy.copy(self._sampler)
-            self._sampler.batch_size = size
-            self.forget()
+            self._sampler.batch_size = style
+        elif style == "distributed":
+            self._sampler = DistributedSampler(self.dataset, num_replicas=1, rank=0)
+        else:
+            generator = torch.Generator() if style == "own generator" else None
+            self._sampler = RandomSampler(self.dataset, generator=generator)
+        self.forget()
 
     def check(self, seed: int, at_least: int) -> None:
         """Refuse a sampler that yields only one rank's part, and warn about one that cannot be reproduced."""
@@ -211,6 +226,8 @@ def _plain(items: Any) -> Any:
 def _for_all_ranks(sampler: Any) -> Any:
     if not isinstance(sampler, DistributedSampler):
         return sampler
+    if type(sampler).__name__ == "DistributedSamplerWrapper":  # Lightning's, around the script's own sampler
+        return cast("Any", sampler.dataset)._sampler
     whole: Any = copy.copy(sampler)
     whole.rank, whole.num_replicas = 0, 1
     whole.num_samples = whole.total_size = len(whole.dataset)

@@ -1,5 +1,7 @@
 """Every worker reproduces the order of the script's sampler, and divides only what is safe."""
 
+from itertools import permutations
+
 import numpy as np
 import pytest
 import torch
@@ -87,3 +89,27 @@ def test_only_plain_gradient_descent_gets_a_lower_rate_for_a_part_of_the_batch()
     weights = [torch.nn.Parameter(torch.ones(1))]
     assert [rate_factor(torch.optim.SGD(weights), part, 16) for part in (4, 16, 32)] == [0.5, 1, 1]
     assert rate_factor(torch.optim.AdamW(weights), 4, 16) == 1
+
+
+@pytest.mark.parametrize(("first", "later"), list(permutations(["shuffled", "own generator", "distributed"], 2)))
+def test_machines_with_one_and_with_several_gpus_draw_the_first_ones_shuffle(first, later):
+    orders = [BatchOrder(LOADERS[name](), 1) for name in (first, later)]
+    assert orders[0].at(RECIPE, 7, np.arange(48)) != orders[1].at(RECIPE, 7, np.arange(48))
+    orders[1].follow(orders[0].style)
+    assert orders[0].at(RECIPE, 7, np.arange(48)) == orders[1].at(RECIPE, 7, np.arange(48))
+
+
+def test_a_sampler_that_lightning_has_wrapped_for_its_ranks_keeps_its_order():
+    from lightning_fabric.utilities.distributed import DistributedSamplerWrapper
+
+    wrapped = DistributedSamplerWrapper(LOADERS["weighted"]().sampler, num_replicas=2, rank=1)
+    orders = BatchOrder(DataLoader(DATA, 2, sampler=wrapped), 2), BatchOrder(LOADERS["weighted"](), 1)
+    assert orders[0].at(RECIPE, 7, np.arange(48)) == orders[1].at(RECIPE, 7, np.arange(48))
+
+
+def test_machines_with_different_batches_group_by_the_first_ones():
+    from transformers.trainer_pt_utils import LengthGroupedSampler
+
+    orders = [BatchOrder(DataLoader(DATA, 4, sampler=LengthGroupedSampler(n, lengths=DATA)), 1) for n in (2, 4)]
+    orders[1].follow(orders[0].style)
+    assert orders[0].at(RECIPE, 7, np.arange(48)) == orders[1].at(RECIPE, 7, np.arange(48))
