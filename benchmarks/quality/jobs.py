@@ -20,8 +20,9 @@ from anabranch.model import merger_for
 from anabranch.queue.protocol.messages import Recipe
 from anabranch.simulate.merge_time import merge_seconds
 from anabranch.workers.job.order import BatchOrder
+from anabranch.workers.job.rates import rate_factor
 from anabranch.workers.job.sources import DatasetSource
-from anabranch.workers.job.splitting import choose, rate_factor
+from anabranch.workers.job.splitting import choose
 from anabranch.workers.model.description import described
 from anabranch.workers.model.tensors import layout_of
 from anabranch.workers.model.torch_store import TorchStore
@@ -51,7 +52,8 @@ class Script:
         self.recipe = Recipe(steps=steps, batch=workload.batch, epoch_steps=len(loader), seed=trial.seed)
 
     def train(self, positions: Indices, done: float) -> tuple[int, float]:
-        if not (chosen := [self._examples[i] for part in self.source.plan(self.recipe, positions) for i in part]):
+        items = self.source.order.at(self.recipe, self.recipe.seed, positions)
+        if not (chosen := [self._examples[item] for item in items]):
             return 0, 0.0
         self._steps += 1
         factor = max(0.0, min(done / WARMUP, (1 - done) / (1 - WARMUP)))

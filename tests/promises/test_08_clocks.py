@@ -48,6 +48,7 @@ REMARKS = {
     ("serving/observer.py", "read"),  # whether a file was written again; compared with itself only
     ("workers/data/tokens.py", "_key"),  # whether a file is still the one that was tokenized, on this machine
     ("workers/data/chat_tokens.py", "_key"),  # the same, for conversations
+    ("workers/integrations/huggingface_checkpoints.py", "_complete"),  # whether a checkpoint was written again
 }
 WALL_CLOCKS = {
     "time": {"time", "time_ns", "localtime", "gmtime", "ctime", "asctime", "strftime", "clock_gettime"},

@@ -53,6 +53,7 @@ def test_a_session_is_made_as_join_was_told(made):
     options = {
         "name": "w", "label": "A100", "duty": 0.5, "offload_base": True, "warm_start": True, "timeout_s": 7.0,
         "on_adopt": print, "also_sync": ["backbone"], "processor": "tokenizer", "allow_differences": True,
+        "step": 90,
     }  # fmt: skip
     address = "http://localhost:8000/metrics"
     yields = Source(address, yields=True)

@@ -97,8 +97,9 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         with nullcontext() if own_loss or trainer.compute_loss_func else predicted_problem_type(model, loader):
             collator = getattr(trainer, "data_collator", None)
             of_collator = [getattr(collator, name, None) for name in ("processor", "tokenizer")]
-            processors, step = [kwargs.get("processing_class"), *of_collator], state.global_step
-            session = self._join(model, kwargs.get("optimizer"), processors, step=step if self.share_job else None)
+            processors = [kwargs.get("processing_class"), *of_collator]
+            step = state.global_step if self.share_job else None
+            session = self._join(model, kwargs.get("optimizer"), processors, step=step)
         self._factors = []
         self._counter = _Counter(model, self.tokens or predictions(model))
         if trainer is not None:
