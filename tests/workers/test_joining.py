@@ -62,9 +62,10 @@ def test_a_session_is_made_as_join_was_told(made):
         assert made.pop() == (("url", MODEL, "optimizer"), {**options, "device": "cpu", "serving": source})
 
 
-def test_only_the_options_that_were_passed_to_launch_override_the_script(made, monkeypatch):
+def test_only_the_options_that_were_passed_to_launch_override_the_script(made, monkeypatch, tmp_path):
     typed = {"label": "A100", "duty": 0.5, "offload_base": True}
-    monkeypatch.setenv(VARIABLE, LaunchOptions("started", **typed).environment("url")[VARIABLE])
+    options = LaunchOptions(str(tmp_path / "started"), **typed)
+    monkeypatch.setenv(VARIABLE, options.environment("url")[VARIABLE])
     anabranch.join("url", MODEL, name="w", duty=0.25, warm_start=True)
     assert made.pop()[1].items() >= {**typed, "name": "w", "warm_start": True}.items()
 
