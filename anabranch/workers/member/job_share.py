@@ -1,7 +1,8 @@
 """A worker's share of the run's job: the items of its next step, and the progress of the whole job.
 
 The run announces its progress twice a second at most. In between, the worker extrapolates from its own steps, and
-during an outage it counts only those. A worker that trains alone counts exactly the recipe's steps.
+during an outage it counts only those. A worker that trains alone counts exactly the recipe's steps, however late
+the announcements are.
 """
 
 from __future__ import annotations
@@ -32,16 +33,25 @@ class JobShare:
         self._since = 0.0  # the fleet's estimated work since the last announcement
         self._step = 0.0  # and during this worker's last step
         self._own_since = 0.0  # this worker's own work since the last announcement
+        self._certain = 0.0  # announced work plus this worker's own since then, which no delay puts in doubt
 
     @property
     def status(self) -> JobStatus | None:
         if (status := self._status()) is not None and status is not self._seen:
             self._done = max(self._done, status.done if self._seen is None else 0.0)
+            before_step = status.done - self._step
+            self._certain = max(self._certain, before_step) if self._continues_alone(status) else before_step
             self._seen, self._since, self._own_since = status, 0.0, 0.0
             if (incarnation := self._incarnation()) in status.incarnations:
                 place = status.incarnations.index(incarnation)
                 self._part, self._gain = status.batches[place], status.gains[place]
         return self._seen
+
+    def _continues_alone(self, status: JobStatus) -> bool:
+        """Whether only this worker has trained since the last announcement, and no work was taken back."""
+        if (seen := self._seen) is None or status.done < seen.done:
+            return False
+        return {*seen.incarnations, *status.incarnations} <= {self._incarnation()}
 
     @property
     def is_admitted(self) -> bool:
@@ -80,12 +90,14 @@ class JobShare:
         announced = status.done if (status := self.status) is not None else 0.0
         self._step = self._gain * items.indices.size
         self._since += self._step
-        self._own_since += min(self._step, items.indices.size)
+        own = min(self._step, items.indices.size)
+        self._own_since += own
+        self._certain += own
         lag = LAG_S * self._gain * self.sizes.capacity.items_per_s
         # The others may have stalled. A slow worker must not then pass evaluations that nobody has trained for.
         credible = self._own_since + UNCONFIRMED * lag + _unannounced(status)
         ahead = min(self._since + max(self._step, lag), credible)
-        self._done = max(self._done, min(self._done + self._step, announced + ahead))
+        self._done = max(self._done, self._certain, min(self._done + self._step, announced + ahead))
 
 
 def _unannounced(status: JobStatus | None) -> float:
