@@ -16,7 +16,7 @@ from redis.exceptions import ResponseError
 from anabranch._util.faults import fail_at
 from anabranch.errors import CommandRefused, MessageError, ReplyTooLong, ServerUnfit
 from anabranch.orchestrator.context import Context
-from anabranch.orchestrator.core.events import Event, Heard, MemorySeen, Troubled, Unreadable
+from anabranch.orchestrator.core.events import Event, MemorySeen, Received, Troubled, Unreadable
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.preflight import crowded, look, unfit
 from anabranch.queue.client.retries import LONGEST_S, REPLY_S, STALL
@@ -50,7 +50,7 @@ ALLOWED: dict[str, tuple[type[messages.Message], ...]] = {
 }
 
 
-def read_entry(entry: Entry, stream: str, sender: str, run: str) -> Heard | Unreadable:
+def read_entry(entry: Entry, stream: str, sender: str, run: str) -> Received | Unreadable:
     """Decode a stream entry. A malformed or disallowed one becomes `Unreadable`."""
     data = entry.fields.get(b"m", b"")
     number = entry.id if stream != "progress stream" else b""
@@ -62,7 +62,7 @@ def read_entry(entry: Entry, stream: str, sender: str, run: str) -> Heard | Unre
         return Unreadable(sender, number, str(error))
     if not isinstance(message, ALLOWED[stream]):
         return Unreadable(sender, number, f"a {message.type} message is not allowed in the {stream}")
-    return Heard(sender, number, message, data)
+    return Received(sender, number, message, data)
 
 
 MOST_PER_S = 200.0  # entries of one stream: a heartbeat comes ten times a second, a contribution with a round

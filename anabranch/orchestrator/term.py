@@ -22,7 +22,7 @@ from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.events import (
     Draining,
     Event,
-    Heard,
+    Received,
     Redefined,
     Reopened,
     Returned,
@@ -211,7 +211,7 @@ class Term:
                 now = self._clock.tick()
                 for event in events:
                     core.step(event, now)
-                    if isinstance(event, Heard) and isinstance(event.message, messages.Progress):
+                    if isinstance(event, Received) and isinstance(event.message, messages.Progress):
                         context.metrics.receive(event.message, now)
                 self._checkpoints.hold(core.state)
                 last = any(isinstance(event, Saved) and event.last for event in events)  # nothing is stored after it
@@ -301,7 +301,7 @@ class Term:
                     self.global_model.install_initial()
                 case do.CloseBooks(last_of_name=True, name=name) | do.ForgetInbox(name=name):
                     self._inbox.inboxes.forget(name)
-                case do.Tell(message=messages.Welcome(name=name)):
+                case do.Send(message=messages.Welcome(name=name)):
                     self._inbox.inboxes.follow(name, self._members())
                 case do.Checkpoint(command=command, last=last):
                     self._checkpoints.begin(command, last=last)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from anabranch.orchestrator.core.events import Event, Started
-from anabranch.orchestrator.core.instructions import AT_ONCE, Instruction, NewTimeline, SetTimer, Tell
+from anabranch.orchestrator.core.instructions import AT_ONCE, Instruction, NewTimeline, Send, SetTimer
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.timers import Timers
@@ -84,7 +84,7 @@ class Engine:
         broadcasts = []
         for instruction in batch.instructions:
             match instruction:
-                case Tell():
+                case Send():
                     self.broadcast += 1
                     broadcasts.append((self.broadcast, instruction))
                 case NewTimeline(jump=jump):
@@ -93,7 +93,7 @@ class Engine:
         for number, broadcast in broadcasts:
             self._world.receive(number, broadcast.message, broadcast.reason)
         for instruction in batch.instructions:
-            if not isinstance(instruction, (Tell, *AT_ONCE)):
+            if not isinstance(instruction, (Send, *AT_ONCE)):
                 self._world.store(instruction)
 
     # --- time ---------------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.orchestrator.core.events import Event, Heard
+from anabranch.orchestrator.core.events import Event, Received
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.replay.decisions import replay_decisions
 from anabranch.queue.protocol.messages import Progress
@@ -60,7 +60,11 @@ class Watcher:
     def watch(self, core: Core, what: Event | Decisions, now: float) -> None:
         self._began = now if self._began is None else self._began
         self.spec = core.state.spec
-        if not isinstance(what, Heard) or not isinstance(message := what.message, Progress) or message.load is None:
+        if (
+            not isinstance(what, Received)
+            or not isinstance(message := what.message, Progress)
+            or message.load is None
+        ):
             return
         member = core.state.members.get(message.incarnation)
         if member is None or (serving := member.serving) is None:

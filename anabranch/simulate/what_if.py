@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.orchestrator.core.events import Event, Heard, MergeFinished
-from anabranch.orchestrator.core.instructions import Merge, Tell
+from anabranch.orchestrator.core.events import Event, MergeFinished, Received
+from anabranch.orchestrator.core.instructions import Merge, Send
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.orchestrator.core.status.goodput import goodput
@@ -79,11 +79,11 @@ class Recording:
         self.state, self.last = state, now
         if isinstance(what, Decisions):
             for instruction in what.instructions:
-                if isinstance(instruction, Tell) and isinstance(instruction.message, messages.Call):
+                if isinstance(instruction, Send) and isinstance(instruction.message, messages.Call):
                     self._called.setdefault(instruction.message.round, now)
                 elif isinstance(instruction, Merge):
                     self._closed[instruction.round] = now
-        elif isinstance(what, Heard):
+        elif isinstance(what, Received):
             self._receive(state, what.message, now)
         elif isinstance(what, MergeFinished) and what.round in self._closed:
             self.merges_s.append(now - self._closed.pop(what.round))

@@ -21,7 +21,7 @@ from anabranch.merge.next_version import VersionData, next_version
 from anabranch.merge.version_parts import members_hold
 from anabranch.model import Float32, merger_for
 from anabranch.orchestrator.core import instructions as do
-from anabranch.orchestrator.core.events import Fetched, Heard, InitReady, MergeFinished, Offer
+from anabranch.orchestrator.core.events import Fetched, InitReady, MergeFinished, Offer, Received
 from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.state import State
 from anabranch.queue.protocol import messages
@@ -188,8 +188,8 @@ class World:
     def _entry(self) -> bytes:
         return b"%d-0" % next(self._entries)
 
-    def _arrival(self, worker: Worker, message: messages.Message, entry: bytes | None = None) -> Heard:
-        return Heard(worker.name, self._entry() if entry is None else entry, message)
+    def _arrival(self, worker: Worker, message: messages.Message, entry: bytes | None = None) -> Received:
+        return Received(worker.name, self._entry() if entry is None else entry, message)
 
     def _post(self, worker: Worker, message: messages.Message) -> None:
         self.engine.later(self.latency_s, self._arrival(worker, message))

@@ -14,7 +14,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from anabranch.orchestrator.core.events import Event, Fetched, Heard, InitReady, MergeFinished, Started
+from anabranch.orchestrator.core.events import Event, Fetched, InitReady, MergeFinished, Received, Started
 from anabranch.orchestrator.core.instructions import Fetch, Instruction, Merge
 from anabranch.orchestrator.core.port import Core
 from anabranch.orchestrator.core.state import State
@@ -111,7 +111,7 @@ class Fleet:
     def _say(self, index: int, message: messages.Message, *, consumed: bool = True) -> None:
         self.entries += 1
         entry = b"%d-0" % self.entries if consumed else b""
-        self.engine.feed(Heard(f"w{index}", entry, message, messages.encode(message, RUN)))
+        self.engine.feed(Received(f"w{index}", entry, message, messages.encode(message, RUN)))
 
     def _report(self, index: int, steps: int) -> None:
         said = messages.Progress(
@@ -141,7 +141,7 @@ def read_again(script: list[tuple[float, Event]]) -> float:
     entries = [
         (Entry("s", event.entry, {b"m": event.data}), event.sender, "inbox" if event.entry else "progress stream")
         for _, event in script
-        if isinstance(event, Heard)
+        if isinstance(event, Received)
     ]
     started = time.perf_counter()
     for entry, sender, stream in entries:
@@ -196,7 +196,7 @@ def main() -> None:
 
 
 def _kind(event: Event) -> str:
-    return event.message.type if isinstance(event, Heard) else type(event).__name__
+    return event.message.type if isinstance(event, Received) else type(event).__name__
 
 
 def _report(result: dict[str, Any]) -> None:

@@ -14,7 +14,7 @@ from redis.exceptions import ResponseError
 
 from anabranch.errors import CommandRefused, ReplyTooLong, ServerUnfit
 from anabranch.orchestrator import inbox as module
-from anabranch.orchestrator.core.events import Heard, MemorySeen, Troubled, Unreadable
+from anabranch.orchestrator.core.events import MemorySeen, Received, Troubled, Unreadable
 from anabranch.orchestrator.inbox import Inbox, InboxReader, read_entry
 from anabranch.orchestrator.term import _log_event
 from anabranch.queue.client.streams import Entry
@@ -49,7 +49,7 @@ def test_each_message_is_heard_where_it_belongs_and_nowhere_else(kind: str) -> N
         event = read_entry(Entry("x", b"1-0", {b"m": data}), stream, "w", "run")
         number = b"" if stream == "progress stream" else b"1-0"  # which nobody consumes
         if kind in heard:
-            assert isinstance(event, Heard)
+            assert isinstance(event, Received)
             assert (event.sender, event.entry, event.data) == ("w", number, data)
         else:
             assert event == Unreadable("w", number, f"a {kind} message is not allowed in the {stream}")

@@ -232,8 +232,8 @@ def test_what_follows_from_a_batch_once_it_is_stored():
     welcome = messages.Welcome(name="d", nonce=bytes(16), incarnation=4)
     decided = [
         do.Birth("", "0-a"), do.Commit("", 7, 1, 3), do.CloseBooks("", 1, "a", 0, (), last_of_name=False),
-        do.CloseBooks("", 2, "b", 0, (), last_of_name=True), do.ForgetInbox("", "c"), do.Tell("", welcome),
-        do.Tell("", messages.Pause()), do.Checkpoint("", "ab", last=True),
+        do.CloseBooks("", 2, "b", 0, (), last_of_name=True), do.ForgetInbox("", "c"), do.Send("", welcome),
+        do.Send("", messages.Pause()), do.Checkpoint("", "ab", last=True),
     ]  # fmt: skip
     Term._follow_up(term, SimpleNamespace(instructions=decided), 0.25)
     assert done == [
@@ -311,7 +311,7 @@ class Acting:
 
 
 async def test_a_term_begins_with_what_it_found_and_stores_figures_now_and_then():
-    heartbeat = ev.Heard("a", b"", messages.Progress.model_construct())
+    heartbeat = ev.Received("a", b"", messages.Progress.model_construct())
     events = [heartbeat, ev.MemorySeen(0.5), ev.MemorySeen(0.6), ev.MemorySeen(0.7), ev.Saved("here", last=True)]
     found = {
         "returned": "it went back", "redefined": "it was changed", "restored": (1, 2), "broadcast": 7,

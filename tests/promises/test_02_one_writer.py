@@ -122,18 +122,18 @@ def every_write(run: Bench) -> dict[str, list[do.Instruction]]:
     base = state.fragments[0].version
     call = msg.Call(round=99, fragment=0, timeline=state.timeline, base=base, called=[member.incarnation])
     return {
-        "call": [do.Tell("due", call)],
+        "call": [do.Send("due", call)],
         "reject": [
             do.Consume("refused", member.name, (b"1-1",)),
             do.Note("stale", "rejected"),
             do.Book("stale", member.incarnation, 0, "rejected", 64),
         ],
-        "abandon": [do.Tell("quorum 0/1", msg.Abandoned(round=99, fragment=0, base=0, reason="quorum 0/1"))],
+        "abandon": [do.Send("quorum 0/1", msg.Abandoned(round=99, fragment=0, base=0, reason="quorum 0/1"))],
         "clean-up": [do.CloseBooks("closed", member.incarnation, member.name, 0, ((0, 0, 0), (0, 0, 0)), True)],
-        "welcome": [do.Tell("joined", msg.Welcome(name="x", nonce=bytes(16), incarnation=77), "joined")],
-        "setting": [do.Tell("rounds.quorum = 9", msg.Setting(key="rounds.quorum", value=9), "set")],
+        "welcome": [do.Send("joined", msg.Welcome(name="x", nonce=bytes(16), incarnation=77), "joined")],
+        "setting": [do.Send("rounds.quorum = 9", msg.Setting(key="rounds.quorum", value=9), "set")],
         "timeline": [do.NewTimeline("lost", "9-x", 1_000_000)],
-        "stop": [do.Tell("stopped", msg.Stop(reason="stopped"))],
+        "stop": [do.Send("stopped", msg.Stop(reason="stopped"))],
         "commit": [do.Commit("all arrived", 99, 0, 1)],
         "nothing but figures": [],
     }

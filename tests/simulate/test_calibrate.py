@@ -13,7 +13,7 @@ import pytest
 
 from anabranch.commands.output.spreadsheets import write_rows
 from anabranch.errors import UsageError
-from anabranch.orchestrator.core.events import Heard
+from anabranch.orchestrator.core.events import Received
 from anabranch.queue.protocol.messages import Load, Progress
 from anabranch.simulate import calibrate as calibrating
 from anabranch.simulate import loads
@@ -106,7 +106,7 @@ def test_a_look_is_what_came_between_two_heartbeats(monkeypatch: pytest.MonkeyPa
 
     def heard(now: float, load: Load | None, tokens: int = 0, sent: int = 0, incarnation: int = 1) -> None:
         said = Progress.model_construct(incarnation=incarnation, load=load, processed=tokens, bytes_sent=sent)
-        watcher.watch(core, Heard("box", b"", said), now)
+        watcher.watch(core, Received("box", b"", said), now)
 
     with pytest.raises(UsageError, match="no machine of this run served requests"):
         watcher.loads()

@@ -201,7 +201,7 @@ class Live:
         fired: Counter[ev.TimerFired] = Counter()
         for now, event in script:
             match event:
-                case ev.Heard():
+                case ev.Received():
                     self._clock.move(now)
                     await self._send(event)
                 case ev.TimerFired():
@@ -212,7 +212,7 @@ class Live:
                     continue
             await wait_until(self._rests, f"{event!r:.80} is dealt with")
 
-    async def _send(self, event: ev.Heard) -> None:
+    async def _send(self, event: ev.Received) -> None:
         sender, message = event.sender, event.message
         stream = self._keys.progress(sender) if not event.entry else self._keys.contributions(sender)
         stream = stream if sender else self._keys.control

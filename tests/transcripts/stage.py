@@ -69,7 +69,7 @@ class Stage(Bench):
 
     def record(self, events: tuple[ev.Event, ...], said: list[do.Instruction]) -> None:
         for instruction in said:
-            if isinstance(instruction, do.Tell) and isinstance(instruction.message, msg.Welcome):
+            if isinstance(instruction, do.Send) and isinstance(instruction.message, msg.Welcome):
                 self._names[instruction.message.incarnation] = instruction.message.name
         shown = [i for i in said if not (isinstance(i, do.SetTimer) and i.name == "sweep")]
         if self._acts == 0 or not (shown or any(self._tells(event) for event in events)):
@@ -83,7 +83,7 @@ class Stage(Bench):
 
     def _tells(self, event: ev.Event) -> bool:
         """Whether it is worth a line even if nothing was decided."""
-        if isinstance(event, ev.Heard):
+        if isinstance(event, ev.Received):
             return not isinstance(event.message, msg.Progress)
         return not isinstance(event, ev.TimerFired)
 

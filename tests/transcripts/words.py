@@ -18,7 +18,7 @@ def event_line(event: ev.Event, name: Name) -> Line:
     """What the core hears, and from whom."""
     kind = type(event).__name__
     match event:
-        case ev.Heard(sender=sender, message=message):
+        case ev.Received(sender=sender, message=message):
             return sender or "operator", _CORE, type(message).__name__, message_words(message, name)
         case ev.TimerFired(name=timer, round=number):
             return _CLOCK, _CORE, kind, timer + (f" of round {number}" if number else "")
@@ -83,7 +83,7 @@ def instruction_line(instruction: do.Instruction, name: Name) -> Line:
     """What the core decides, and who acts on it."""
     kind = type(instruction).__name__
     match instruction:
-        case do.Tell(message=message):
+        case do.Send(message=message):
             return _CORE, _addressee(message, name), type(message).__name__, message_words(message, name)
         case do.Note(what=what, details=details):
             return _CORE, _LOG, kind, f"{what}: {details['name']}" if "name" in details else what

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from anabranch.orchestrator.core.events import Saved
-from anabranch.orchestrator.core.instructions import Checkpoint, Ended, Instruction, Note, Tell
+from anabranch.orchestrator.core.instructions import Checkpoint, Ended, Instruction, Note, Send
 from anabranch.orchestrator.core.state import State
 from anabranch.queue.protocol.messages import Stop
 
@@ -32,7 +32,7 @@ def _stop_if_done(state: State) -> Iterator[Instruction]:
 def stop(state: State, reason: str, command: str = "") -> Iterator[Instruction]:
     """The run is over once a last checkpoint is written."""
     state.stopped, state.finishing = True, False
-    yield Tell(reason, Stop(reason=reason), "announced", {"what": "stop", "command": command})
+    yield Send(reason, Stop(reason=reason), "announced", {"what": "stop", "command": command})
     yield Checkpoint(reason, command, last=True)
 
 

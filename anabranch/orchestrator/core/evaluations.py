@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from anabranch.orchestrator.core import ending
-from anabranch.orchestrator.core.events import Heard
-from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instruction, Note, Tell
+from anabranch.orchestrator.core.events import Received
+from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instruction, Note, Send
 from anabranch.orchestrator.core.rounds import outcomes
 from anabranch.orchestrator.core.state import HELDOUT_KEPT, EvaluationRequest, Member, Sample, State
 from anabranch.queue.protocol.messages import Evaluate, Evaluated, Register
@@ -58,10 +58,10 @@ def request(state: State, tokens: int, now: float) -> Iterator[Instruction]:
     state.evaluating = EvaluationRequest(now, member.incarnation, tokens)
     versions, prompt = [fragment.version for fragment in state.fragments], state.spec.evaluation.prompt
     message = Evaluate(incarnation=member.incarnation, tokens=tokens, versions=versions, prompt=prompt or "")
-    yield Tell(f"{member.name} is asked to evaluate the checkpoint at {tokens:,} tokens", message)
+    yield Send(f"{member.name} is asked to evaluate the checkpoint at {tokens:,} tokens", message)
 
 
-def answered(state: State, event: Heard, result: Evaluated) -> Iterator[Instruction]:
+def answered(state: State, event: Received, result: Evaluated) -> Iterator[Instruction]:
     yield Consume("evaluation read", event.sender, (event.entry,))
     member = yield from outcomes.speaker(state, result.incarnation, event.sender)
     asked = state.evaluating

@@ -11,7 +11,7 @@ TimerName = Literal["round deadline", "grace", "sweep"]
 
 
 @dataclass(frozen=True)
-class Heard:
+class Received:
     """A message was read from the stream of `sender`, which is empty for operators."""
 
     sender: str
@@ -191,7 +191,7 @@ class Reopened:
 
 
 Event = (
-    Heard
+    Received
     | Unreadable
     | Started
     | Returned

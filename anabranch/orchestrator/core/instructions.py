@@ -4,7 +4,7 @@
 | --- | --- |
 | immediately; any result returns as an event | `SetTimer`, `Fetch`, `FetchInit`, `Drop`, `Merge` |
 | in the write that stores it | `Consume`, `Book`, `Commit`, `Birth`, `NewTimeline`, `CloseBooks`, `ForgetInbox` |
-| in that write, for members to read | `Tell` |
+| in that write, for members to read | `Send` |
 | once it is stored | `Checkpoint`, `Ended` |
 """
 
@@ -27,7 +27,7 @@ class Instruction:
 
 
 @dataclass(frozen=True)
-class Tell(Instruction):
+class Send(Instruction):
     """Broadcast a message. If `on_tape` is set, also log it as an event of that kind, with `details`."""
 
     message: Message

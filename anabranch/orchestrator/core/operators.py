@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from anabranch.errors import SpecError
 from anabranch.orchestrator.core import ending
-from anabranch.orchestrator.core.events import Heard
-from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instruction, Note, Tell
+from anabranch.orchestrator.core.events import Received
+from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instruction, Note, Send
 from anabranch.orchestrator.core.members import agreement, joining
 from anabranch.orchestrator.core.rounds import closing, judgement
 from anabranch.orchestrator.core.state import COMMANDS_KEPT, DROPPED_KEPT, REVISION, State, keep
@@ -18,7 +18,7 @@ from anabranch.spec import SCHEDULE, check_mutable
 NAMED = 12  # members listed in an error message
 
 
-def commanded(state: State, event: Heard, message: Command, now: float) -> Iterator[Instruction]:
+def commanded(state: State, event: Received, message: Command, now: float) -> Iterator[Instruction]:
     """Execute a command. The resulting events carry its id, which the sender waits for in the event log."""
     yield Consume("command read", "", (event.entry,))
     if message.id in state.commands:
@@ -28,10 +28,10 @@ def commanded(state: State, event: Heard, message: Command, now: float) -> Itera
     match message.action:
         case "pause":
             state.paused, state.paused_for = True, message.value if isinstance(message.value, str) else ""
-            yield Tell(f"paused{by}", Pause(), "announced", {"what": "pause", "command": message.id})
+            yield Send(f"paused{by}", Pause(), "announced", {"what": "pause", "command": message.id})
         case "resume":
             state.paused = False
-            yield Tell(f"resumed{by}", Resume(), "announced", {"what": "resume", "command": message.id})
+            yield Send(f"resumed{by}", Resume(), "announced", {"what": "resume", "command": message.id})
         case "stop":
             yield from ending.stop(state, f"stopped{by}", message.id)
         case "checkpoint":
@@ -60,7 +60,7 @@ def _set(state: State, message: Command, by: str, now: float) -> Iterator[Instru
         reason += f"; only {live} live worker{'s' * (live != 1)}: no round opens until there are {quorum}"
     if message.key in SCHEDULE and (deaf := _own_schedule(state)):
         reason += f"; no effect on {several(deaf)}: custom training loops and older releases keep their own schedule"
-    yield Tell(reason, Setting(key=message.key, value=message.value), "set", {"command": message.id})
+    yield Send(reason, Setting(key=message.key, value=message.value), "set", {"command": message.id})
     if message.key.startswith("rounds.grace"):
         yield from closing.change_grace(state, now)
     yield from closing.review_all(state, now)  # quorum and grace act at once
@@ -79,7 +79,7 @@ def _drain(state: State, request: Command, by: str) -> Iterator[Instruction]:
     member.leave = f"drained{by}"
     state.changed.add(member.incarnation)
     message = Leave(incarnation=member.incarnation, reason=member.leave)
-    yield Tell(f"{member.name} is asked to leave{by}", message, "announced", {"what": "drain", "command": request.id})
+    yield Send(f"{member.name} is asked to leave{by}", message, "announced", {"what": "drain", "command": request.id})
 
 
 def _drop(state: State, message: Command, by: str, now: float) -> Iterator[Instruction]:
@@ -136,4 +136,4 @@ def later_interval(state: State) -> Iterator[Instruction]:
     reason = f"{settings.later_from_tokens:,} tokens are merged"
     for key, value in (("inner_steps", settings.later_inner_steps), ("later_inner_steps", None)):
         state.spec = state.spec.changed(f"rounds.{key}", value)
-        yield Tell(reason, Setting(key=f"rounds.{key}", value=value), "set")
+        yield Send(reason, Setting(key=f"rounds.{key}", value=value), "set")

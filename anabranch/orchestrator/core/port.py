@@ -4,7 +4,7 @@ The core makes every decision of a run. It never waits, reads a clock or does I/
 `orchestrator/term.py` (live), `simulate/engine.py` (virtual time) and `orchestrator/replay/decisions.py`. They must:
 
 1. Build a `Core` from a state (see `stored_state.py`) and first call `step(Started(…), now)`.
-2. Call `step(event, now)` for one or more events (`events.py`). Messages of members and operators are `Heard`.
+2. Call `step(event, now)` for one or more events (`events.py`). Messages of members and operators are `Received`.
 3. Call `take()` to get the decisions as a `Decisions`, or None. Only one batch may be outstanding.
 4. Start the `AT_ONCE` instructions. Their results (`Fetched`, `MergeFinished`, …) are events for step 2.
 5. If the batch `writes`, store its other instructions and the member records that it names in one atomic transaction.
@@ -28,11 +28,11 @@ from anabranch.orchestrator.core.events import (
     Event,
     Fetched,
     FetchFailed,
-    Heard,
     InitFailed,
     InitReady,
     MemorySeen,
     MergeFinished,
+    Received,
     Redefined,
     Reopened,
     Returned,
@@ -87,7 +87,7 @@ class Core:
         self._decided += self._dispatch(event, now)
         if isinstance(event, Started):
             return  # The inboxes have not been read yet.
-        if not isinstance(event, Heard) or opening.makes_due(self.state, event.message):
+        if not isinstance(event, Received) or opening.makes_due(self.state, event.message):
             self._decided += opening.open_due(self.state, now)
 
     def take(self, *, everything: bool = False) -> Decisions | None:
@@ -125,7 +125,7 @@ class Core:
     def _dispatch(self, event: Event, now: float) -> Iterator[Instruction]:
         state = self.state
         match event:
-            case Heard():
+            case Received():
                 yield from self._received(event, now)
             case Unreadable():
                 yield from self._unreadable(event.sender, event.entry, event.reason)
@@ -166,7 +166,7 @@ class Core:
             case Started():
                 yield from self._start(event, now)
 
-    def _received(self, event: Heard, now: float) -> Iterator[Instruction]:
+    def _received(self, event: Received, now: float) -> Iterator[Instruction]:
         state, message = self.state, event.message
         match message:
             case messages.Progress():

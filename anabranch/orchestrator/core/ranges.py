@@ -18,8 +18,8 @@ from functools import lru_cache
 
 from anabranch._util.shuffle import Indices, range_order
 from anabranch.orchestrator.core import ending, evaluations
-from anabranch.orchestrator.core.events import Heard
-from anabranch.orchestrator.core.instructions import Consume, Instruction, Note, Tell
+from anabranch.orchestrator.core.events import Received
+from anabranch.orchestrator.core.instructions import Consume, Instruction, Note, Send
 from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import DataQueue, LeasedRange, Member, State
@@ -31,7 +31,7 @@ MOST_WANTED = 64  # ranges per message (`messages.Leased`)
 FEWEST = 16  # minimum number of ranges, so that every worker gets part of a small dataset
 
 
-def asked(state: State, event: Heard, request: RangeRequest) -> Iterator[Instruction]:
+def asked(state: State, event: Received, request: RangeRequest) -> Iterator[Instruction]:
     """Grant ranges that are free. Grants that the worker has not confirmed are repeated: a repeat does no harm."""
     yield Consume("range request read", event.sender, (event.entry,))
     member = yield from outcomes.speaker(state, request.incarnation, event.sender)
@@ -54,7 +54,7 @@ def asked(state: State, event: Heard, request: RangeRequest) -> Iterator[Instruc
     data = state.data
     if reason := _refusal(state, data, request):
         message = Leases(incarnation=member.incarnation, timeline=state.timeline, refused=reason)
-        yield Tell(f"{member.name}: {reason}", message)
+        yield Send(f"{member.name}: {reason}", message)
         return
     if state.revision >= 2 and not member.shares_data and not request.own_data:
         member.shares_data = True
@@ -149,7 +149,7 @@ def _grant(state: State, member: Member, again: list[LeasedRange], *, answer: bo
         leases=[to_message(lease, state.data) for lease in [*again, *fresh]],
         exhausted=exhausted,
     )
-    yield Tell("no range is free" if exhausted else "ranges requested", message)
+    yield Send("no range is free" if exhausted else "ranges requested", message)
 
 
 def _next(state: State, data: DataQueue) -> LeasedRange | None:

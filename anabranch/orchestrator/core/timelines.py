@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 from zlib import crc32
 
-from anabranch.orchestrator.core.instructions import Instruction, NewTimeline, Tell
+from anabranch.orchestrator.core.instructions import Instruction, NewTimeline, Send
 from anabranch.orchestrator.core.rounds.closing import abandon
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.queue.protocol.messages import Born, Progress
@@ -38,7 +38,7 @@ def begin(state: State, reason: str) -> Iterator[Instruction]:
         member.adopted = [-1] * len(state.fragments)
         member.held = [0] * len(state.fragments)
     yield NewTimeline(reason, state.timeline, JUMP)
-    yield Tell(reason, Born(timeline=state.timeline))  # Members then reread `state`.
+    yield Send(reason, Born(timeline=state.timeline))  # Members then reread `state`.
 
 
 def number_of(timeline: str) -> int:

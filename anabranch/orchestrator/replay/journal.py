@@ -25,8 +25,8 @@ import msgpack
 from pydantic import TypeAdapter
 
 from anabranch._util.recordings import AGAIN_S, Segments
-from anabranch.orchestrator.core.events import Event, Heard, MergeFinished
-from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Instruction, Merge, Tell
+from anabranch.orchestrator.core.events import Event, MergeFinished, Received
+from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Instruction, Merge, Send
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.stored_state import image
@@ -35,8 +35,9 @@ from anabranch.queue.protocol import messages
 
 IMAGE, EVENT, TAKEN, STORED = range(4)
 
-#: The stored name of each event. `MergeFinished` keeps the name that released journals have.
-_NAMES: dict[type, str] = {kind: kind.__name__ for kind in get_args(Event)} | {MergeFinished: "Merged"}
+#: The stored name of each class. Renamed ones keep the names that released journals have.
+_RELEASED: dict[type, str] = {MergeFinished: "Merged", Received: "Heard", Send: "Tell"}
+_NAMES = {kind: _RELEASED.get(kind, kind.__name__) for kind in get_args(Event)}
 _EVENTS: dict[str, TypeAdapter[Any]] = {name: TypeAdapter(kind) for kind, name in _NAMES.items()}
 
 _pack = msgpack.Packer().pack  # shared, because creating a packer costs more than packing a frame
@@ -50,9 +51,9 @@ def image_frame(state: State, note: str, *, gap: bool = False) -> bytes:
 
 
 def event_frame(event: Event, now: float, run: str) -> bytes:
-    if isinstance(event, Heard):
+    if isinstance(event, Received):
         data = event.data or messages.encode(event.message, run)  # in simulations nothing was read
-        frame: bytes = _pack((EVENT, now, "Heard", event.sender, event.entry, data))
+        frame: bytes = _pack((EVENT, now, _RELEASED[Received], event.sender, event.entry, data))
     else:
         kind = _NAMES[type(event)]
         frame = _pack((EVENT, now, kind, _EVENTS[kind].dump_python(event)))
@@ -61,9 +62,9 @@ def event_frame(event: Event, now: float, run: str) -> bytes:
 
 def read_event(frame: list[Any], run: str) -> tuple[Event, float]:
     _, now, kind, *rest = frame
-    if kind == "Heard":
+    if kind == _RELEASED[Received]:
         sender, entry, data = rest
-        return Heard(sender, entry, messages.decode(data, run), data), now
+        return Received(sender, entry, messages.decode(data, run), data), now
     event: Event = _EVENTS[kind].validate_python(rest[0])
     return event, now
 
@@ -82,8 +83,8 @@ def decision_record(instruction: Instruction, reword: Callable[[str], str] = lam
     """Return the journal's record of an instruction. The checksum covers all free text as `reword` returns it."""
     kind = type(instruction).__name__
     match instruction:
-        case Tell(message=message):
-            kind, fields = f"Tell {message.type}", message.model_dump()
+        case Send(message=message):
+            kind, fields = f"{_RELEASED[Send]} {message.type}", message.model_dump()
             for part in (fields, *fields.get("verdicts", ())):
                 if "reason" in part:
                     part["reason"] = reword(part["reason"])

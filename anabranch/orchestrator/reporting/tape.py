@@ -17,7 +17,7 @@ from typing import Any, BinaryIO
 
 from pydantic import BaseModel
 
-from anabranch.orchestrator.core.instructions import Instruction, Note, Tell
+from anabranch.orchestrator.core.instructions import Instruction, Note, Send
 from anabranch.orchestrator.options import MB, LeadOptions
 from anabranch.queue.protocol.messages import Claim
 
@@ -42,7 +42,7 @@ def tape_event(instruction: Instruction) -> Event | None:
     match instruction:
         case Note():
             return {"kind": instruction.what, "reason": reason, **plain(instruction.details)}
-        case Tell():
+        case Send():
             if not instruction.on_tape:
                 return None
             fields = {**plain(instruction.message), **plain(instruction.details), "reason": reason}

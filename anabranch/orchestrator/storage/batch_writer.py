@@ -143,7 +143,7 @@ class BatchWriter:
     def _write(self, instruction: do.Instruction, transaction: Transaction, state: State) -> None:
         keys = self.keys
         match instruction:
-            case do.Tell():
+            case do.Send():
                 self._broadcast(instruction.message, transaction, state)
             case do.Consume():
                 stream = keys.contributions(instruction.sender) if instruction.sender else keys.control

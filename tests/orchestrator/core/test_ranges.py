@@ -289,7 +289,7 @@ def test_a_lease_is_stored_before_its_worker_is_told() -> None:
     bench.worker("a")
     core = bench.engine.core
     request = msg.RangeRequest(incarnation=1, items=ITEMS, fingerprint=PRINT, wanted=1, after=0)
-    core.step(ev.Heard("a", bench.entry(), request), bench.now)
+    core.step(ev.Received("a", bench.entry(), request), bench.now)
     batch = core.take()
     assert batch is not None
     assert granted(batch.instructions)
@@ -315,7 +315,7 @@ def test_out_of_data_is_neither_stuck_nor_pacing_but_called() -> None:
     bench.puppets["a"].train(1)
     bench.puppets["a"].extra = {"idle": True}
     log = bench.elapse(1.0)
-    [opened] = [tell for tell in only(do.Tell, log) if tell.on_tape == "opened"][:1]
+    [opened] = [tell for tell in only(do.Send, log) if tell.on_tape == "opened"][:1]
     assert "no worker is training" in opened.reason
     assert told(msg.Call, [opened])[0].called == [bench.puppets["a"].incarnation]
     shown = view(bench.state, bench.now + 100)

@@ -212,7 +212,7 @@ def test_between_full_dumps_only_members_whose_durable_part_changed_are_dumped()
     bench.elapse(0.5)  # heartbeats only
     assert bench.state.changed == set()
     b = bench.puppets["b"]
-    core.step(ev.Heard("b", bench.entry(), msg.Farewell(incarnation=b.incarnation)), bench.now)
+    core.step(ev.Received("b", bench.entry(), msg.Farewell(incarnation=b.incarnation)), bench.now)
     batch = core.take()
     assert batch is not None
     assert batch.changed == {b.incarnation}

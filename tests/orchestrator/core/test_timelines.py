@@ -155,7 +155,7 @@ def test_who_drains_opens_nothing_more() -> None:
     bench.worker("a")
     bench.send(ev.Draining())
     bench.elapse(1.0)
-    assert not [t for t in only(do.Tell, bench.steps(a=8)) if isinstance(t.message, msg.Call)]
+    assert not [t for t in only(do.Send, bench.steps(a=8)) if isinstance(t.message, msg.Call)]
 
 
 def test_that_the_server_is_full_is_on_the_tape_once_and_so_is_room() -> None:
@@ -173,8 +173,8 @@ def test_with_room_on_the_server_rounds_open_again() -> None:
     bench = Bench()
     bench.worker("a")
     bench.send(ev.MemorySeen(0.9))
-    assert not [t for t in only(do.Tell, bench.steps(a=4)) if isinstance(t.message, msg.Call)]
+    assert not [t for t in only(do.Send, bench.steps(a=4)) if isinstance(t.message, msg.Call)]
     bench.send(ev.MemorySeen(0.78))
-    assert not [t for t in only(do.Tell, bench.steps(a=2)) if isinstance(t.message, msg.Call)], "not yet enough"
+    assert not [t for t in only(do.Send, bench.steps(a=2)) if isinstance(t.message, msg.Call)], "not yet enough"
     bench.send(ev.MemorySeen(0.5))
     assert told_one(msg.Call, bench.steps(a=2)).called == [1]

@@ -181,7 +181,7 @@ def test_closing_twice_does_no_harm(tmp_path: Path) -> None:
 
 def test_an_event_of_the_tape_says_what_and_why() -> None:
     said = msg.Abandoned(round=3, fragment=1, base=4, reason="quorum 1/2")
-    assert tape_event(do.Tell("quorum 1/2", said, "abandoned")) == {
+    assert tape_event(do.Send("quorum 1/2", said, "abandoned")) == {
         "kind": "abandoned",
         "reason": "quorum 1/2",
         "round": 3,
@@ -192,7 +192,7 @@ def test_an_event_of_the_tape_says_what_and_why() -> None:
 
 def test_an_event_has_the_whole_reason_though_members_get_a_short_one() -> None:
     said = msg.Abandoned(round=3, fragment=1, base=4, reason="x" * 160)
-    event = tape_event(do.Tell("x" * 1000, said, "abandoned"))
+    event = tape_event(do.Send("x" * 1000, said, "abandoned"))
     assert event is not None
     assert len(event["reason"]) == 1000
 
@@ -211,13 +211,13 @@ def test_mechanics_are_not_on_the_tape() -> None:
         do.SetTimer("", "sweep", 0.5),
         do.Consume("", "a", ()),
         do.Merge("", 1, 0, 0, ()),
-        do.Tell("asked for", leases),
+        do.Send("asked for", leases),
     ):
         assert tape_event(instruction) is None
 
 
 INSTRUCTIONS: list[do.Instruction] = [
-    *(do.Tell("why", message, message.type) for message in MESSAGES),
+    *(do.Send("why", message, message.type) for message in MESSAGES),
     do.Birth("", "0-x"),
     do.NewTimeline("", "1-x", 1000),
     do.CloseBooks("closed", 7, "a", 5, ((10, 0, 2), (0, 3, 0)), True),

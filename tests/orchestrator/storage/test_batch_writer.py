@@ -242,7 +242,7 @@ def test_while_the_file_cannot_be_written_the_stream_keeps_its_events() -> None:
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: str(message.type))
 def test_what_members_are_told(message: msg.Message) -> None:
-    assert heard(do.Tell("why", message)) == [message]
+    assert heard(do.Send("why", message)) == [message]
 
 
 def test_what_only_the_synchronizer_needs_is_not_broadcast() -> None:
@@ -286,7 +286,7 @@ def test_what_the_core_decides_in_a_round_can_be_described() -> None:
     bench.worker("a")
     bench.steps(a=2)
     bench.merge(one(do.Merge, bench.contribute("a")))
-    tells = only(do.Tell, bench.log)
+    tells = only(do.Send, bench.log)
     assert [message.type for message in heard(*tells)] == ["born", "welcome", "call", "merged"]
     assert all(len(msg.encode(tell.message, "run")) < 2048 for tell in tells)
     assert only(do.Consume, bench.log)

@@ -66,7 +66,7 @@ def one(kind: type[I], instructions: Iterable[do.Instruction]) -> I:
 
 def told(kind: type[M], instructions: Iterable[do.Instruction]) -> list[M]:
     """The messages of one kind that members are told."""
-    return [tell.message for tell in only(do.Tell, instructions) if isinstance(tell.message, kind)]
+    return [tell.message for tell in only(do.Send, instructions) if isinstance(tell.message, kind)]
 
 
 def told_one(kind: type[M], instructions: Iterable[do.Instruction]) -> M:
@@ -77,7 +77,7 @@ def told_one(kind: type[M], instructions: Iterable[do.Instruction]) -> M:
 
 def why(kind: type[msg.Message], instructions: Iterable[do.Instruction]) -> str:
     """Why the only message of this kind is told."""
-    [tell] = [tell for tell in only(do.Tell, instructions) if isinstance(tell.message, kind)]
+    [tell] = [tell for tell in only(do.Send, instructions) if isinstance(tell.message, kind)]
     return tell.reason
 
 
@@ -138,8 +138,8 @@ class Puppet:
         }
         return msg.Progress.model_validate({**said, **self.extra})
 
-    def heartbeat(self) -> ev.Heard:
-        return ev.Heard(self.name, b"", self.progress())
+    def heartbeat(self) -> ev.Received:
+        return ev.Received(self.name, b"", self.progress())
 
 
 class Bench:
@@ -189,7 +189,7 @@ class Bench:
 
     def say(self, name: str, message: msg.Message, entry: bytes | None = None) -> list[do.Instruction]:
         """A message in this member's inbox ("": the operators'), read now."""
-        return self.send(ev.Heard(name, self.entry() if entry is None else entry, message))
+        return self.send(ev.Received(name, self.entry() if entry is None else entry, message))
 
     def command(self, action: str, key: str = "", value: Any = None, by: str = "") -> list[do.Instruction]:
         """An operator's command."""
@@ -275,7 +275,7 @@ class Bench:
 
     def send_offer(self, offer: ev.Offer) -> list[do.Instruction]:
         """Its envelope is read."""
-        return self.send(ev.Heard(offer.sender, offer.entry, offer.message))
+        return self.send(ev.Received(offer.sender, offer.entry, offer.message))
 
     def fetched(self, offer: ev.Offer, length: float | None = None) -> list[do.Instruction]:
         """Its payload is verified. `length`: as it was measured."""

@@ -63,7 +63,7 @@ class World:
         self.engine = Engine(State(spec, NONCE), self)
         self.seen: Counter[str] = Counter()
         self.after_each: Callable[[State], object] = lambda _: None  # event
-        self.inboxes: dict[str, dict[bytes, ev.Heard | ev.Unreadable]] = {"": {}, **{name: {} for name in NAMES}}
+        self.inboxes: dict[str, dict[bytes, ev.Received | ev.Unreadable]] = {"": {}, **{name: {} for name in NAMES}}
         self.broadcast: list[tuple[int, msg.Message]] = []  # number, entry
         self.lives: dict[str, Life] = {}
         self.versions = [0] * FRAGMENTS
@@ -100,13 +100,13 @@ class World:
         self._numbers += 1
         return self._numbers
 
-    def put(self, event: ev.Heard | ev.Unreadable) -> None:
+    def put(self, event: ev.Received | ev.Unreadable) -> None:
         """An entry is added to an inbox and read at once."""
         self.inboxes[event.sender][event.entry] = event
         self.feed(event)
 
     def say(self, name: str, message: msg.Message) -> None:
-        self.put(ev.Heard(name, self.entry(), message))
+        self.put(ev.Received(name, self.entry(), message))
 
     def entry(self) -> bytes:
         return b"%d-0" % self.number()
@@ -170,7 +170,7 @@ class World:
             assert [o.sender for o, _ in order.parts] == sorted(o.sender for o, _ in order.parts)
         for instruction in instructions:
             self._count(instruction)
-            if not isinstance(instruction, do.Tell):
+            if not isinstance(instruction, do.Send):
                 continue
             if isinstance(instruction.message, msg.Merged):
                 self._check_merged(instruction.message)
@@ -211,7 +211,7 @@ class World:
                 assert not (what == "ledger mismatch" and details.get("name") != "mallory"), reason
                 if what == "rejected":
                     self.seen[reason.partition(":")[0]] += 1
-            case do.Tell(on_tape=kind, message=message, reason=reason):
+            case do.Send(on_tape=kind, message=message, reason=reason):
                 self.seen[kind] += 1
                 if isinstance(message, msg.Merged):
                     self.seen[message.closed] += 1
@@ -342,7 +342,7 @@ class World:
             msg.Decline(incarnation=victim, fragment=fragment, round=self.state.next_round - 1, reason=""),
         ]
         if amount >= len(junk):
-            self.feed(ev.Heard("mallory", b"", self._nonsense(victim)))
+            self.feed(ev.Received("mallory", b"", self._nonsense(victim)))
         elif (message := junk[amount]) is not None:
             self.say("mallory", message)
         else:
@@ -409,7 +409,7 @@ class World:
             said = {"incarnation": life.incarnation, "timeline": life.timeline}
             measured = {"step_s": STEP_S[life.name], "transfer_s": life.transfer_s}
             figures: dict[str, Any] = {**said, **measured, **life.books.report()}
-            self.feed(ev.Heard(life.name, b"", msg.Progress.model_validate(figures)))
+            self.feed(ev.Received(life.name, b"", msg.Progress.model_validate(figures)))
 
     def catch_up(self, life: Life) -> None:
         """Read the broadcast from this life's own cursor."""

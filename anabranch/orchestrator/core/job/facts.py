@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from anabranch.orchestrator.core import evaluations
-from anabranch.orchestrator.core.events import Heard
-from anabranch.orchestrator.core.instructions import Consume, Instruction, Tell
+from anabranch.orchestrator.core.events import Received
+from anabranch.orchestrator.core.instructions import Consume, Instruction, Send
 from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.rounds import outcomes
 from anabranch.orchestrator.core.state import Job, Member, State
@@ -21,7 +21,7 @@ ENTRY_BYTES = 8  # msgpack's own, at most
 MOST_PAGES = 256  # The first page has the job's settings and stays; the second is dropped to make room.
 
 
-def asked(state: State, event: Heard, message: Proposal | FactsRequest) -> Iterator[Instruction]:
+def asked(state: State, event: Received, message: Proposal | FactsRequest) -> Iterator[Instruction]:
     yield Consume("request about facts read", event.sender, (event.entry,))
     member = yield from outcomes.speaker(state, message.incarnation, event.sender)
     if member is None or member.capacity is None or (job := state.job) is None:
@@ -29,14 +29,14 @@ def asked(state: State, event: Heard, message: Proposal | FactsRequest) -> Itera
     if isinstance(message, FactsRequest):
         page = dict(job.facts[message.page]) if message.page < len(job.facts) else {}
         answer = Facts(facts=page, page=message.page, pages=len(job.facts))
-        yield Tell(f"{member.name} asked for the job's facts", answer)
+        yield Send(f"{member.name} asked for the job's facts", answer)
         return
     value = next((page[message.key] for page in job.facts if message.key in page), None)
     if value is None:
         if message.comparable_only and _should_leave_it_to_others(state, member):
             return
         _store(job, message.key, value := message.value)
-    yield Tell(f"{member.name} proposed a fact of the job", Facts(facts={message.key: value}))
+    yield Send(f"{member.name} proposed a fact of the job", Facts(facts={message.key: value}))
 
 
 def _should_leave_it_to_others(state: State, member: Member) -> bool:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from anabranch.orchestrator.core import ending, evaluations, ranges
-from anabranch.orchestrator.core.events import Heard
+from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note
 from anabranch.orchestrator.core.job import progress, scores
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
@@ -23,7 +23,7 @@ FIRST_STEP_S = 600.0  # likewise for a first step, which may compile the model
 LINGER_S = 1800.0  # for the workers' last evaluation and download
 
 
-def reported(state: State, event: Heard, report: JobReport) -> Iterator[Instruction]:
+def reported(state: State, event: Received, report: JobReport) -> Iterator[Instruction]:
     yield Consume("job report read", event.sender, (event.entry,))
     member = yield from outcomes.speaker(state, report.incarnation, event.sender)
     if member is None or member.capacity is None or (job := state.job) is None or not job.recipe.steps:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from anabranch.orchestrator.core.instructions import Instruction, Note, Tell
+from anabranch.orchestrator.core.instructions import Instruction, Note, Send
 from anabranch.orchestrator.core.job import division
 from anabranch.orchestrator.core.state import DataQueue, Job, Member, State
 from anabranch.queue.protocol.messages import JOB_RESOLUTION, Capacity, JobStatus, RangeRequest, Recipe
@@ -102,7 +102,7 @@ def announce(state: State, job: Job, *, always: bool = False) -> Iterator[Instru
     advanced = abs(done - job.done) * JOB_RESOLUTION > (length(state, job) or job.dataset_items)
     if always or advanced or (batches, discount) != (job.batches, job.discount):
         job.batches, job.discount, job.done = batches, discount, done
-        yield Tell(f"the job has trained {done:,.0f} items", status(state, job))
+        yield Send(f"the job has trained {done:,.0f} items", status(state, job))
 
 
 def _explain(oversize: float, discount: float) -> str:

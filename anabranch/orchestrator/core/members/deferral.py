@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from anabranch.merge.codecs import encoded_bytes
-from anabranch.orchestrator.core.instructions import Instruction, Note, Tell
+from anabranch.orchestrator.core.instructions import Instruction, Note, Send
 from anabranch.orchestrator.core.members.leaving import who
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.state import Member, Serving, State
@@ -203,7 +203,7 @@ def begin(state: State, member: Member, why: str) -> Instruction:
 def _recall(member: Member, reason: str, stage: Literal["free", "synchronizing"]) -> Instruction:
     assert member.serving is not None
     member.serving.stage = stage
-    return Tell(reason, Recall(incarnations=[member.incarnation]), "recalled", who(member))
+    return Send(reason, Recall(incarnations=[member.incarnation]), "recalled", who(member))
 
 
 def _count(serving: Serving, load: Load, earlier: Load | None, passed_s: float) -> None:

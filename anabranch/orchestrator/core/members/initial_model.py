@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from anabranch.orchestrator.core.events import Heard, InitFailed, InitReady
-from anabranch.orchestrator.core.instructions import Birth, Consume, FetchInit, Instruction, Note, Tell
+from anabranch.orchestrator.core.events import InitFailed, InitReady, Received
+from anabranch.orchestrator.core.instructions import Birth, Consume, FetchInit, Instruction, Note, Send
 from anabranch.orchestrator.core.members import joining, leaving
 from anabranch.orchestrator.core.state import FragmentState, State
 from anabranch.queue.protocol.messages import Born, Init
@@ -25,7 +25,7 @@ def ask_another(state: State, now: float) -> Iterator[Instruction]:
         yield leaving.request_init(state, others[0])
 
 
-def offered(state: State, event: Heard, message: Init) -> Iterator[Instruction]:
+def offered(state: State, event: Received, message: Init) -> Iterator[Instruction]:
     asked = state.speaker(message.incarnation, event.sender)
     requested = message.incarnation in (state.asked_init, *state.init_requests)
     if state.initialized or asked is None or not requested:
@@ -71,7 +71,7 @@ def ready(state: State, event: InitReady) -> Iterator[Instruction]:
         reason += f" (rounds.fragments = {wished}, but the model has only {len(state.fragments)} tensors)"
     yield Birth(reason, state.timeline)
     yield from joining.model_initialized(state)  # Expel mismatched members before they fetch the model.
-    yield Tell(reason, Born(timeline=state.timeline))
+    yield Send(reason, Born(timeline=state.timeline))
 
 
 def _read(state: State, incarnation: int, entry: bytes | None) -> Iterator[Instruction]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from anabranch.orchestrator.core.events import Heard
-from anabranch.orchestrator.core.instructions import Consume, ForgetInbox, Instruction, Note, Tell
+from anabranch.orchestrator.core.events import Received
+from anabranch.orchestrator.core.instructions import Consume, ForgetInbox, Instruction, Note, Send
 from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.members import leaving
 from anabranch.orchestrator.core.state import Departed, Joiner, Member, Standing, State
@@ -18,7 +18,7 @@ BOOTSTRAP_S = 10.0
 OTHER_LAYOUT = "the model's tensors differ from the run's (layout hash)"
 
 
-def join(state: State, event: Heard, message: messages.Register, now: float) -> Iterator[Instruction]:
+def join(state: State, event: Received, message: messages.Register, now: float) -> Iterator[Instruction]:
     yield Consume("registration read", message.name, (event.entry,))
     namesakes = [m for m in state.members.values() if m.name == message.name]
     again = next((m for m in namesakes if m.register.nonce == message.nonce), None)
@@ -56,17 +56,17 @@ def _let_in(state: State, message: messages.Register, now: float) -> Iterator[In
     yield from leaving.ask_for_init(state)
 
 
-def _welcome(reason: str, member: Member) -> Tell:
+def _welcome(reason: str, member: Member) -> Send:
     request = member.register
     message = messages.Welcome(name=request.name, nonce=request.nonce, incarnation=member.incarnation)
-    return Tell(reason, message, "joined", {"role": request.role, "label": request.label, "device": request.device})
+    return Send(reason, message, "joined", {"role": request.role, "label": request.label, "device": request.device})
 
 
-def _turn_away(reason: str, request: messages.Register, *, retry: bool) -> Tell:
+def _turn_away(reason: str, request: messages.Register, *, retry: bool) -> Send:
     message = messages.Refused(
         name=request.name, nonce=request.nonce, reason=reason[: messages.REASON_LIMIT], retry=retry
     )
-    return Tell(reason, message, "turned away")
+    return Send(reason, message, "turned away")
 
 
 def _refusal(state: State, message: messages.Register, namesakes: list[Member]) -> tuple[str, bool] | None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from anabranch.orchestrator.core import ranges
-from anabranch.orchestrator.core.events import Heard
-from anabranch.orchestrator.core.instructions import Book, CloseBooks, Consume, Drop, Instruction, Note, Tell
+from anabranch.orchestrator.core.events import Received
+from anabranch.orchestrator.core.instructions import Book, CloseBooks, Consume, Drop, Instruction, Note, Send
 from anabranch.orchestrator.core.ledger import COLUMNS, imbalance, weighted
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.state import DROPPED_KEPT, Departed, Member, State
@@ -17,7 +17,7 @@ def who(member: Member) -> dict[str, object]:
     return {"incarnation": member.incarnation, "name": member.name}
 
 
-def leave(state: State, event: Heard, message: messages.Farewell) -> Iterator[Instruction]:
+def leave(state: State, event: Received, message: messages.Farewell) -> Iterator[Instruction]:
     yield Consume("farewell read", event.sender, (event.entry,))
     member = state.speaker(message.incarnation, event.sender)
     if member is None or member.left:
@@ -68,10 +68,10 @@ def init_candidates(state: State) -> list[Member]:
     return [m for m in state.members.values() if m.live and m.register.can_init and m.is_worker]
 
 
-def request_init(state: State, member: Member) -> Tell:
+def request_init(state: State, member: Member) -> Send:
     state.asked_init = member.incarnation
     message = messages.SendInit(incarnation=member.incarnation)
-    return Tell(f"the initial model is requested from {member.name}", message, "init asked")
+    return Send(f"the initial model is requested from {member.name}", message, "init asked")
 
 
 def mismatch(state: State, member: Member, fragment: int, difference: int) -> Note:
@@ -146,7 +146,7 @@ def _close(state: State, member: Member) -> Iterator[Instruction]:
         tuple(zip(account.applied, account.rejected, account.lost, strict=True)),
         not shared,
     )
-    yield Tell(reason, messages.Closed(incarnations=[member.incarnation], reason=reason))
+    yield Send(reason, messages.Closed(incarnations=[member.incarnation], reason=reason))
 
 
 def _forget_lost_outcomes(member: Member) -> None:

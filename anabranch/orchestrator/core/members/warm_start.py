@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from anabranch.orchestrator.core.events import Heard
-from anabranch.orchestrator.core.instructions import Consume, Instruction, Note, Tell
+from anabranch.orchestrator.core.events import Received
+from anabranch.orchestrator.core.instructions import Consume, Instruction, Note, Send
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import Member, State
 from anabranch.queue.protocol.messages import PeerState, SendState, StateOffer, StateRequest
@@ -16,7 +16,7 @@ from anabranch.queue.protocol.messages import PeerState, SendState, StateOffer, 
 WARM_STEPS = 20  # steps after which a peer's optimizer moments are useful
 
 
-def asked(state: State, event: Heard, message: StateRequest, now: float) -> Iterator[Instruction]:
+def asked(state: State, event: Received, message: StateRequest, now: float) -> Iterator[Instruction]:
     """Ask the peer that has made the most steps, if there is one."""
     yield Consume("optimizer state request read", event.sender, (event.entry,))
     joiner = yield from outcomes.speaker(state, message.incarnation, event.sender)
@@ -27,12 +27,12 @@ def asked(state: State, event: Heard, message: StateRequest, now: float) -> Iter
     peers = [m for m in peers if _can_give(m, eligibility.condition(m, state, now, longest_s))]
     if state.full or not peers:
         reason = "the server is full" if state.full else "no other worker has a warm optimizer"
-        yield Tell(reason, PeerState(to=joiner.incarnation, incarnation=0, reason=reason), "state given")
+        yield Send(reason, PeerState(to=joiner.incarnation, incarnation=0, reason=reason), "state given")
         return
     peer = max(peers, key=lambda m: (m.steps, -m.incarnation))
     joiner.state_from = peer.incarnation
     request = SendState(incarnation=peer.incarnation, to=joiner.incarnation)
-    yield Tell(f"{joiner.name} starts with the optimizer state of {peer.name}", request, "state asked")
+    yield Send(f"{joiner.name} starts with the optimizer state of {peer.name}", request, "state asked")
 
 
 def _can_give(member: Member, condition: str) -> bool:
@@ -40,7 +40,7 @@ def _can_give(member: Member, condition: str) -> bool:
     return healthy and member.is_worker and member.steps >= WARM_STEPS
 
 
-def offered(state: State, event: Heard, request: StateOffer) -> Iterator[Instruction]:
+def offered(state: State, event: Received, request: StateOffer) -> Iterator[Instruction]:
     """Pass a peer's answer on, if it was asked and the joiner is still there."""
     yield Consume("optimizer state offer read", event.sender, (event.entry,))
     peer = yield from outcomes.speaker(state, request.incarnation, event.sender)
@@ -58,4 +58,4 @@ def offered(state: State, event: Heard, request: StateOffer) -> Iterator[Instruc
         reason = f"{peer.name} has no optimizer state for {joiner.name}: {request.reason}"
         short = outcomes.shortened(reason)
     message = PeerState(to=joiner.incarnation, incarnation=peer.incarnation, claim=request.claim, reason=short)
-    yield Tell(reason, message, "state given")
+    yield Send(reason, message, "state given")

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Literal
 
 from anabranch.orchestrator.core.events import MergeFinished
-from anabranch.orchestrator.core.instructions import Commit, Drop, Instruction, Merge, SetTimer, Tell
+from anabranch.orchestrator.core.instructions import Commit, Drop, Instruction, Merge, Send, SetTimer
 from anabranch.orchestrator.core.members import agreement
 from anabranch.orchestrator.core.rounds import credit, eligibility, outcomes, standstill, weighting
 from anabranch.orchestrator.core.rounds.grace import average
@@ -132,7 +132,7 @@ def abandon(state: State, round_: Round, reason: str) -> Iterator[Instruction]:
     message = messages.Abandoned(
         round=round_.number, fragment=round_.fragment, base=round_.base, reason=outcomes.shortened(reason)
     )
-    yield Tell(reason, message, "abandoned")
+    yield Send(reason, message, "abandoned")
 
 
 def merged(state: State, event: MergeFinished, now: float) -> Iterator[Instruction]:
@@ -175,7 +175,7 @@ def merged(state: State, event: MergeFinished, now: float) -> Iterator[Instructi
         "waited_s": round(round_.closed_at - quorum_at, 4),  # the grace window
         "merge_s": round(now - round_.closed_at, 4),  # including the upload
     }
-    yield Tell(round_.reason, message, "merged" if round_.parts else "abandoned", {"weights": weights, **lasted})
+    yield Send(round_.reason, message, "merged" if round_.parts else "abandoned", {"weights": weights, **lasted})
     credit.merged(state, fragment, round_.parts)
     yield from agreement.merged(state, round_)
     yield from weighting.choose(state)

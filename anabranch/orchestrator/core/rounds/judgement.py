@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from anabranch.orchestrator.core.events import Fetched, FetchFailed, Heard, Offer
+from anabranch.orchestrator.core.events import Fetched, FetchFailed, Offer, Received
 from anabranch.orchestrator.core.instructions import Consume, Drop, Fetch, Instruction, Note
 from anabranch.orchestrator.core.rounds import closing, credit, outcomes
 from anabranch.orchestrator.core.state import FragmentState, Member, State
 from anabranch.queue.protocol.messages import Contribution, Decline
 
 
-def offered(state: State, event: Heard, message: Contribution) -> Iterator[Instruction]:
+def offered(state: State, event: Received, message: Contribution) -> Iterator[Instruction]:
     """Fetch or refuse a contribution whose envelope was read."""
     offer = Offer(event.sender, event.entry, message)
     member = state.speaker(message.incarnation, event.sender)
@@ -142,7 +142,7 @@ def _still_wanted(state: State, event: Fetched | FetchFailed) -> tuple[Member | 
     return member, member.fetching.pop(event.entry, None) if member is not None else None
 
 
-def declined(state: State, event: Heard, message: Decline, now: float) -> Iterator[Instruction]:
+def declined(state: State, event: Received, message: Decline, now: float) -> Iterator[Instruction]:
     yield Consume("decline read", event.sender, (event.entry,))
     member = state.speaker(message.incarnation, event.sender)
     round_ = state.rounds.get(message.round)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from anabranch.orchestrator.core.instructions import Instruction, Note, SetTimer, Tell
+from anabranch.orchestrator.core.instructions import Instruction, Note, Send, SetTimer
 from anabranch.orchestrator.core.members import distance
 from anabranch.orchestrator.core.rounds import closing, eligibility
 from anabranch.orchestrator.core.rounds.grace import average
@@ -133,7 +133,7 @@ def _call_also(state: State, round_: Round, members: Iterable[Member], now: floa
     if new:
         round_.called |= {m.incarnation for m in new}
         reason = "can answer now: " + ", ".join(m.name for m in new[:8])
-        yield Tell(reason, call_of(round_, state, new), "called")
+        yield Send(reason, call_of(round_, state, new), "called")
 
 
 def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
@@ -176,7 +176,7 @@ def _open(
     state.next_fragment = (fragment.index + 1) % len(state.fragments)
     state.rounds[round_.number] = round_
     keep(fragment.recent, (round_.number, round_.base), ROUNDS_KEPT)
-    yield Tell(reason, call_of(round_, state), "opened")
+    yield Send(reason, call_of(round_, state), "opened")
     yield SetTimer("round deadline", "round deadline", round_.deadline_s, round_.number)
     yield from closing.review(state, round_, now)  # An abandoned round may have left buffered contributions.
 

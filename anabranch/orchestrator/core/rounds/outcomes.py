@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 
 from anabranch.orchestrator.core.events import Offer
-from anabranch.orchestrator.core.instructions import Book, Consume, Drop, Instruction, Note, Tell
+from anabranch.orchestrator.core.instructions import Book, Consume, Drop, Instruction, Note, Send
 from anabranch.orchestrator.core.ledger import Column
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.state import FragmentState, Member, Refusal, Round, State
@@ -36,7 +36,7 @@ def ask_again(member: Member, offer: Offer, reason: str) -> Iterator[Instruction
     fragment, base, parcel = offer.message.key
     resend = Resend(incarnation=member.incarnation, fragment=fragment, base=base, parcel=parcel)
     yield Consume("its payload is gone", member.name, (offer.entry,))
-    yield Tell(f"payload of {member.name} is gone: {reason}", resend, "resend")
+    yield Send(f"payload of {member.name} is gone: {reason}", resend, "resend")
 
 
 # --- invalid contributions --------------------------------------------------------------------------------
@@ -96,10 +96,10 @@ def superseded(state: State, member: Member, fragment: FragmentState, offer: Off
     yield from _book_rejected(state, member, offer, reason)
 
 
-def repeat_outcome(member: Member, message: Contribution, outcome: Outcome) -> Tell:
+def repeat_outcome(member: Member, message: Contribution, outcome: Outcome) -> Send:
     _, applied, tokens = outcome
     verdict = _verdict(message, tokens, "outcome repeated", applied=applied)
-    return Tell("outcome repeated", Verdicts(verdicts=[verdict]), "settled")
+    return Send("outcome repeated", Verdicts(verdicts=[verdict]), "settled")
 
 
 # --- with a commit ----------------------------------------------------------------------------------------
@@ -164,7 +164,7 @@ def unknown_sender(state: State, incarnation: int, sender: str) -> Iterator[Inst
     """Tell a sender that its incarnation has ended. If that belongs to another member, only refuse the message."""
     if (owner := state.members.get(incarnation)) is None:
         reason = f"{sender} sent a message as incarnation {incarnation}, which has ended"
-        yield Tell(reason, Closed(incarnations=[incarnation], reason=reason), "told closed")
+        yield Send(reason, Closed(incarnations=[incarnation], reason=reason), "told closed")
         return
     state.count("messages refused")
     yield Note(f"message of {sender} refused: incarnation {incarnation} is {owner.name}", "refused", {"name": sender})
@@ -192,7 +192,7 @@ def _book_rejected(state: State, member: Member, offer: Offer, reason: str) -> I
     message = offer.message
     verdict = _verdict(message, _dropped(state, message), reason, applied=False)
     yield from _settle(state, verdict, reason)
-    yield Tell(reason, Verdicts(verdicts=[verdict]), "settled")
+    yield Send(reason, Verdicts(verdicts=[verdict]), "settled")
 
 
 def _dropped(state: State, message: Contribution) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from anabranch.orchestrator.core.instructions import Instruction, Tell
+from anabranch.orchestrator.core.instructions import Instruction, Send
 from anabranch.orchestrator.core.members import agreement, datasets
 from anabranch.orchestrator.core.state import State
 from anabranch.orchestrator.core.status.findings import several
@@ -36,7 +36,7 @@ def choose(state: State) -> Iterator[Instruction]:
         value, names = balanced(state), several(sorted(drowned))
         state.spec = state.spec.changed("merge.weighting", value)
         reason = f"merge.weighting = {value}: the data of {names} differs from that of faster workers"
-        yield Tell(reason, Setting(key="merge.weighting", value=value), "set")
+        yield Send(reason, Setting(key="merge.weighting", value=value), "set")
 
 
 def balanced(state: State) -> str:

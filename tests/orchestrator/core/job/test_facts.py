@@ -3,8 +3,8 @@
 import pytest
 
 from anabranch.orchestrator.core import stored_state
-from anabranch.orchestrator.core.events import Heard
-from anabranch.orchestrator.core.instructions import Tell
+from anabranch.orchestrator.core.events import Received
+from anabranch.orchestrator.core.instructions import Send
 from anabranch.orchestrator.core.job import facts
 from anabranch.queue.protocol.messages import FACT_LIMIT, FactsRequest, Proposal, encode
 from tests.support.core.job_fleet import Fleet
@@ -22,8 +22,8 @@ def state():
 def ask(state, name, kind, **fields):
     number = next(member.incarnation for member in state.members.values() if member.name == name)
     message = kind(incarnation=number, **fields)
-    told = facts.asked(state, Heard(name, b"1-0", message, b""), message)
-    return next((one.message for one in told if isinstance(one, Tell)), None)
+    told = facts.asked(state, Received(name, b"1-0", message, b""), message)
+    return next((one.message for one in told if isinstance(one, Send)), None)
 
 
 def test_the_first_value_wins_also_under_a_new_leader(state):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from anabranch.orchestrator.core import stored_state
-from anabranch.orchestrator.core.instructions import Merge, Tell
+from anabranch.orchestrator.core.instructions import Merge, Send
 from anabranch.orchestrator.core.members.agreement import KNOWN
 from anabranch.orchestrator.core.status.findings import KINDS
 from anabranch.queue.protocol.messages import Call, Capacity, Setting
@@ -159,7 +159,7 @@ def test_a_new_run_balances_the_weights_when_a_slow_site_has_other_data(size, we
     crew = Crew(own=ALL)
     report_sizes(crew, size)
     assert slow_site(crew, -0.3).weight() == 1.0
-    [choice] = [one for one in only(Tell, crew.log) if isinstance(one.message, Setting)]
+    [choice] = [one for one in only(Send, crew.log) if isinstance(one.message, Setting)]
     assert choice.reason == f"merge.weighting = {weighting}: the data of {ODD} differs from that of faster workers"
     assert slow_site(crew, 0.3).state.spec.merge.weighting == weighting
 

@@ -47,7 +47,7 @@ def test_the_peer_with_most_steps_is_asked(bench: Bench) -> None:
     assert order.incarnation == bench.puppets["b"].incarnation
     assert order.to == bench.puppets["joiner"].incarnation
     assert one(do.Consume, said).sender == "joiner"
-    tell = one(do.Tell, said)
+    tell = one(do.Send, said)
     assert (tell.on_tape, tell.reason) == ("state asked", "joiner starts with the optimizer state of b")
 
 
@@ -81,7 +81,7 @@ def test_a_full_server_gets_no_more_payloads(bench: Bench) -> None:
 def test_an_answer_is_passed_on_once(bench: Bench) -> None:
     ask(bench, "joiner")
     answer = give(bench, "b", "joiner")
-    tell = one(do.Tell, answer)
+    tell = one(do.Send, answer)
     assert (tell.on_tape, tell.reason) == ("state given", "optimizer state of b for joiner")
     assert one(do.Consume, answer).sender == "b"
     said = told_one(msg.PeerState, answer)

@@ -35,7 +35,7 @@ def test_fast_networks_get_frequent_versions():
 def test_where_all_are_on_slow_networks_versions_live_longer_and_the_tape_says_why():
     bench = fleet(1.5, 1.5, 1.5)
     assert chosen(bench) == 16
-    changes = [tell for tell in only(do.Tell, bench.log) if isinstance(tell.message, Setting)]
+    changes = [tell for tell in only(do.Send, bench.log) if isinstance(tell.message, Setting)]
     assert "instead of 8: a round takes 1.5 s, and was due every 0.5" in changes[0].reason
     steps = [tell.message.value for tell in changes]
     assert steps == sorted(steps), "it does not swing"
@@ -79,7 +79,7 @@ def test_once_the_slow_ones_have_left_it_goes_back():
     for name in ("w0", "w1", "w2", "w3"):
         bench.puppets[name].silent = True
     assert chosen(bench) == 8
-    changes = [tell for tell in only(do.Tell, bench.log) if isinstance(tell.message, Setting)]
+    changes = [tell for tell in only(do.Send, bench.log) if isinstance(tell.message, Setting)]
     assert "links are fast enough" in changes[-1].reason
 
 

@@ -90,7 +90,7 @@ def test_who_has_answered_is_not_called_again_for_the_same_round(answer: str) ->
     assert told_one(msg.Call, bench.steps(a=2, b=2)).called == [1, 2]
     if answer == "declined":
         decline = msg.Decline(incarnation=b.incarnation, fragment=0, round=1, reason="no")
-        bench.send(ev.Heard("b", bench.entry(), decline))
+        bench.send(ev.Received("b", bench.entry(), decline))
     elif answer == "refused":
         bench.send_offer(bench.offer("b", base_digest=b"?" * 32))
     else:
@@ -274,7 +274,7 @@ def test_when_nobody_has_data_who_has_not_answered_is_asked_for_what_is_left() -
     bench.contribute("a", 0)
     asked = {call.fragment: call.called for call in told(msg.Call, bench.log[before:])}
     assert asked == {0: [2, 3], 1: [1, 2, 3]}
-    reasons = {tell.reason for tell in only(do.Tell, bench.log[before:]) if isinstance(tell.message, msg.Call)}
+    reasons = {tell.reason for tell in only(do.Send, bench.log[before:]) if isinstance(tell.message, msg.Call)}
     assert reasons == {"no worker is training: the remaining work is merged"}
 
 

@@ -110,7 +110,7 @@ def test_the_tape_says_of_a_merge_how_long_each_part_took_and_what_each_weighed(
     bench.elapse(0.25)
     bench.contribute("b")
     order = one(do.Merge, bench.elapse(3.0))  # the window is over 1.5 s after the quorum
-    [merged] = [tell for tell in only(do.Tell, bench.merge(order)) if tell.on_tape == "merged"]
+    [merged] = [tell for tell in only(do.Send, bench.merge(order)) if tell.on_tape == "merged"]
     assert merged.reason == "grace expired after 2.00 s: 2 of 3, without c"
     tokens, steps = 9 * TOKENS, 9
     weights = [[number, tokens, steps, token_weight(tokens, steps)] for number in (1, 2)]
@@ -680,7 +680,7 @@ def test_weights_are_tokens_times_tokens_per_step() -> None:
     order = one(do.Merge, bench.contribute("a", tokens=600, steps=3))
     assert [weight for _, weight in order.parts] == [600 * 600 / 3]
     result = bench.merge(order)
-    [tell] = [tell for tell in only(do.Tell, result) if isinstance(tell.message, msg.Merged)]
+    [tell] = [tell for tell in only(do.Send, result) if isinstance(tell.message, msg.Merged)]
     assert tell.details is not None
     assert tell.details["weights"] == [[1, 600, 3, 120_000.0]]
 
