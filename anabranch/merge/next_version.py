@@ -13,7 +13,7 @@ from anabranch.merge._blocks import Float32, MapBlocks
 from anabranch.merge.fragments import Fragment
 from anabranch.merge.merger import Merger
 from anabranch.merge.packed import Update
-from anabranch.merge.version_parts import differ, members_hold
+from anabranch.merge.version_parts import differ, worker_copy
 
 
 class VersionData(NamedTuple):
@@ -48,7 +48,7 @@ def next_version(
     advanced = advance()
     if broadcast == "int4" and not isinstance(advanced, str):
         theta, momentum = advanced
-        before = members_hold(old.theta, old.worker_weights, fragment.exact, map_blocks=map_blocks)
+        before = worker_copy(old.theta, old.worker_weights, fragment.exact, map_blocks=map_blocks)
         step = differ(before, theta, fragment.exact, in_place=bool(deltas), map_blocks=map_blocks)
         if step is not None:
             return VersionData(step.theta, momentum, step.worker_weights, step.difference)

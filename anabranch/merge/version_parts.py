@@ -113,7 +113,7 @@ class QuantizedStep(NamedTuple):
     difference: memoryview
 
 
-def members_hold(
+def worker_copy(
     theta: Float32, worker_weights: memoryview | None, exact: int = 0, *, map_blocks: MapBlocks = map
 ) -> memoryview:
     """Return the workers' copy of a version: `worker_weights`, or else Θ rounded to bfloat16."""

@@ -18,7 +18,7 @@ from anabranch.merge.codecs import decode
 from anabranch.merge.fragments import Layout
 from anabranch.merge.merger import norm
 from anabranch.merge.next_version import VersionData, next_version
-from anabranch.merge.version_parts import members_hold
+from anabranch.merge.version_parts import worker_copy
 from anabranch.model import Float32, merger_for
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.events import Fetched, InitReady, MergeFinished, Offer, Received
@@ -309,7 +309,7 @@ class World:
         version, exact = self._versions[fragment], self.layout.fragments[fragment].exact
         if self.spec.workers.broadcast == "fp32":
             return version.theta
-        return decode("bf16", members_hold(version.theta, version.worker_weights, exact), version.theta.size, exact)
+        return decode("bf16", worker_copy(version.theta, version.worker_weights, exact), version.theta.size, exact)
 
     def _call(self, call: messages.Call) -> None:
         def arrive() -> None:

@@ -33,7 +33,7 @@ from anabranch.merge.fragments import Layout
 from anabranch.merge.merger import Merger
 from anabranch.merge.names import Codec
 from anabranch.merge.next_version import VersionData, next_version
-from anabranch.merge.version_parts import Part, members_hold, stored_parts
+from anabranch.merge.version_parts import Part, stored_parts, worker_copy
 from anabranch.model import Float32, merger_for
 from anabranch.queue.payloads.blobs import make_claim
 from anabranch.queue.protocol.keys import SYNCHRONIZER
@@ -233,7 +233,7 @@ def _as_uploaded(old: VersionData, new: VersionData, exact: int, claims: list[li
         return new
     weights = new.theta.size - exact
     bits = np.frombuffer(new.worker_weights, "<u2").copy()
-    before = np.frombuffer(members_hold(old.theta, old.worker_weights, exact), "<u2", weights)
+    before = np.frombuffer(worker_copy(old.theta, old.worker_weights, exact), "<u2", weights)
     bits[:weights][(before == _NEGATIVE_ZERO) & (bits[:weights] == 0) & (new.theta[:weights] < 0)] = _NEGATIVE_ZERO
     data = bits.view(np.uint8).data
     theta = [claim for claim in claims if claim[0] == "theta"]
