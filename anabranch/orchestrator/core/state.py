@@ -92,7 +92,7 @@ class DataQueue:
 
 
 @dataclass
-class Job:
+class JobState:
     """The job that the workers share (`job/`). Work is counted in items, after any discount."""
 
     recipe: Recipe
@@ -522,7 +522,7 @@ class State:
     doubted: dict[str, Standing] = field(default_factory=dict)  # quarantine records of departed workers, by name
     commands: list[str] = field(default_factory=list)  # ids of executed commands
     data: DataQueue | None = None  # None before the first range request
-    job: Job | None = None
+    job: JobState | None = None
     job_end: JobEnd = field(default_factory=JobEnd)
     changed: set[int] = field(default_factory=set)  # members whose record has to be stored
     removed: set[int] = field(default_factory=set)  # members whose record is to be deleted

@@ -31,8 +31,8 @@ from anabranch.orchestrator.core.state import (
     Earlier,
     EvaluationRequest,
     FragmentState,
-    Job,
     JobEnd,
+    JobState,
     Joiner,
     Lately,
     LeasedRange,
@@ -71,7 +71,7 @@ BLANK: dict[type, Any] = {  # what each field has if nobody says anything
     Account: Account(),
     Serving: Serving(),
     Standing: Standing(),
-    Job: Job(msg.Recipe(steps=0, batch=1), 0),
+    JobState: JobState(msg.Recipe(steps=0, batch=1), 0),
     JobEnd: JobEnd(),
 }
 
@@ -89,8 +89,8 @@ def a_capacity() -> msg.Capacity:
     return msg.Capacity(least=2, most=16, grain=2, items_per_s=40.0, alone_per_s=50.0)
 
 
-def a_job() -> Job:
-    return Job(
+def a_job() -> JobState:
+    return JobState(
         msg.Recipe(steps=5, batch=5, epoch_steps=3, start=1, seed=9), dataset_items=14, settled=7.0, done=9.0,
         discount=0.5, batches={7: 4}, stage="stopping", reason="early", closed=True, evaluated_step=3,
     )  # fmt: skip

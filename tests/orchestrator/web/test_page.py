@@ -18,7 +18,7 @@ from playwright.async_api import Browser
 from anabranch.errors import MemberRefused
 from anabranch.model import Float32
 from anabranch.orchestrator.core.rounds.grace import Averages
-from anabranch.orchestrator.core.state import DataQueue, Job, Sample
+from anabranch.orchestrator.core.state import DataQueue, JobState, Sample
 from anabranch.orchestrator.core.status import diagnosis, goodput
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.reporting import history
@@ -599,7 +599,7 @@ async def test_a_finished_job_stays_a_success_after_the_host_has_exited(browser,
         address = await serving.enter_async_context(serve_page(run.synchronizer, PageOptions()))
         async with opened(browser, address) as shown:
             run.state.data, run.state.heldout = DataQueue(8, "a" * 16, 4, in_order=True), [(1, 2.0)]
-            run.state.job = Job(Recipe(steps=2, batch=4), 8, 8.0, 8.0, stage="trained", closed=True)
+            run.state.job = JobState(Recipe(steps=2, batch=4), 8, 8.0, 8.0, stage="trained", closed=True)
             await shown.until("#phase", "the job is finished")
             run.state.heldout.append((2, 0.25))
             await serving.aclose()

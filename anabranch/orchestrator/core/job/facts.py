@@ -13,7 +13,7 @@ from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Send
 from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.rounds import outcomes
-from anabranch.orchestrator.core.state import Job, Member, State
+from anabranch.orchestrator.core.state import JobState, Member, State
 from anabranch.queue.protocol.messages import Facts, FactsRequest, Proposal
 
 PAGE_BYTES = 16 * 1024  # A page takes no further fact beyond this size.
@@ -44,7 +44,7 @@ def _should_leave_it_to_others(state: State, member: Member) -> bool:
     return bool(comparable) and member.incarnation not in comparable
 
 
-def _store(job: Job, key: str, value: bytes) -> None:
+def _store(job: JobState, key: str, value: bytes) -> None:
     last = job.facts[-1] if job.facts else {}
     if not last or sum(len(name.encode()) + len(data) + ENTRY_BYTES for name, data in last.items()) >= PAGE_BYTES:
         job.facts.append({})

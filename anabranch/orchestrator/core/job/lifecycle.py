@@ -15,7 +15,7 @@ from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note
 from anabranch.orchestrator.core.job import progress, scores
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
-from anabranch.orchestrator.core.state import DataQueue, Job, Member, State
+from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import JobReport
 
 STUCK_S = 30.0  # without a step, after which waiting workers take over a worker's ranges
@@ -39,7 +39,7 @@ def reported(state: State, event: Received, report: JobReport) -> Iterator[Instr
             yield from scores.best_wanted(state)
 
 
-def _stop_early(state: State, job: Job, reason: str) -> Iterator[Instruction]:
+def _stop_early(state: State, job: JobState, reason: str) -> Iterator[Instruction]:
     if job.stage == "training":
         job.stage, job.reason = "stopping", reason
         yield Note(reason, "job")
@@ -103,7 +103,7 @@ def finish_training(state: State, now: float) -> Iterator[Instruction]:
     yield from progress.announce(state, job, always=True)
 
 
-def _is_merged(state: State, data: DataQueue, job: Job, now: float) -> bool:
+def _is_merged(state: State, data: DataQueue, job: JobState, now: float) -> bool:
     holders, end = [member for member in state.members.values() if member.leases], state.job_end
     untrained = job.stage == "training" and (
         progress.needs_more(state, data, job)
@@ -124,7 +124,7 @@ def _is_merged(state: State, data: DataQueue, job: Job, now: float) -> bool:
     return now - end.unmerged[1] > 2 * max(eligibility.deadline_s(state), slowest_s)
 
 
-def _close(state: State, job: Job, now: float) -> Iterator[Instruction]:
+def _close(state: State, job: JobState, now: float) -> Iterator[Instruction]:
     end = state.job_end
     end.trained_at = now if end.trained_at is None else end.trained_at
     waiting = any(member.live and member.capacity is not None for member in state.members.values())

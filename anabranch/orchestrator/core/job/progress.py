@@ -12,7 +12,7 @@ from itertools import islice
 
 from anabranch.orchestrator.core.instructions import Instruction, Note, Send
 from anabranch.orchestrator.core.job import division
-from anabranch.orchestrator.core.state import DataQueue, Job, Member, State
+from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import JOB_RESOLUTION, Capacity, JobStatus, RangeRequest, Recipe
 
 RANGES = 1024  # per job, up to twice as many; a range has a whole number of the recipe's steps
@@ -27,7 +27,7 @@ def declare_script(state: State, member: Member, request: RangeRequest, recipe: 
     data = DataQueue(recipe.steps * recipe.batch, request.fingerprint, range_steps * recipe.batch, in_order=True)
     data.epoch, data.next = divmod(recipe.start // range_steps, data.ranges)
     before = float(data.epoch * data.items + data.next * data.range_items)
-    state.data, state.job = data, Job(recipe, request.items, before, before)
+    state.data, state.job = data, JobState(recipe, request.items, before, before)
     reason = f"{member.name} declared the job: {recipe.steps:,} steps with a batch of {recipe.batch:,}"
     if recipe.start:
         reason += f", resumed at step {recipe.start:,}"
@@ -42,7 +42,7 @@ def admit(state: State, data: DataQueue, member: Member, request: RangeRequest) 
         return
     if state.job is None:  # A task's dataset may have been in use before `job.global_batch` was set.
         before = float(data.done * data.items // data.ranges)
-        state.job = Job(request.recipe, data.items, before, before)
+        state.job = JobState(request.recipe, data.items, before, before)
     member.capacity = request.capacity
     state.changed.add(member.incarnation)
     yield from announce(state, state.job, always=True)
@@ -53,7 +53,7 @@ def workers(state: State) -> dict[int, Capacity]:
     return dict(islice(live, MOST_WORKERS))
 
 
-def length(state: State, job: Job) -> int | None:
+def length(state: State, job: JobState) -> int | None:
     """Return the job's work in items, or None for a task without an end."""
     if job.recipe.steps:
         return job.recipe.steps * job.recipe.batch
@@ -66,12 +66,12 @@ def count(state: State, items: int) -> None:
         job.settled += job.discount * items
 
 
-def trained(state: State, job: Job) -> float:
+def trained(state: State, job: JobState) -> float:
     held = (lease.delivered - lease.start for member in state.members.values() for lease in member.leases.values())
     return job.settled + job.discount * sum(held)
 
 
-def needs_more(state: State, data: DataQueue, job: Job) -> bool:
+def needs_more(state: State, data: DataQueue, job: JobState) -> bool:
     """Whether the job is longer than the ranges that have been leased."""
     held = (lease.stop - lease.start for member in state.members.values() for lease in member.leases.values())
     return job.settled + job.discount * sum(held) < data.items - 0.5
@@ -90,7 +90,7 @@ def may_lease(state: State, data: DataQueue, member: Member) -> bool:
     return bool(data.returned) or needs_more(state, data, job)
 
 
-def announce(state: State, job: Job, *, always: bool = False) -> Iterator[Instruction]:
+def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[Instruction]:
     """Divide the batch again, and broadcast the job's status if it has changed."""
     fleet, done = workers(state), trained(state, job)
     batches = division.divide(job.recipe.batch, fleet, job.batches)
@@ -115,7 +115,7 @@ def _explain(oversize: float, discount: float) -> str:
     )
 
 
-def status(state: State, job: Job) -> JobStatus:
+def status(state: State, job: JobState) -> JobStatus:
     fleet = {number: one for number, one in workers(state).items() if number in job.batches}
     shares, end = division.shares(fleet), state.job_end
     return JobStatus(
@@ -130,7 +130,7 @@ def status(state: State, job: Job) -> JobStatus:
     )
 
 
-def speedup(state: State, job: Job) -> float | None:
+def speedup(state: State, job: JobState) -> float | None:
     """Estimate how many times sooner the live workers finish than the fastest of them would alone."""
     fleet = workers(state).values()
     alone = max((one.alone_per_s for one in fleet), default=0.0)

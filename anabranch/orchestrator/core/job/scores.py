@@ -12,7 +12,7 @@ from anabranch.orchestrator.core import evaluations
 from anabranch.orchestrator.core.events import BestPublished
 from anabranch.orchestrator.core.instructions import Checkpoint, Instruction, PublishBest
 from anabranch.orchestrator.core.job import progress
-from anabranch.orchestrator.core.state import Job, Member, ScriptEvaluation, State
+from anabranch.orchestrator.core.state import JobState, Member, ScriptEvaluation, State
 from anabranch.queue.protocol.messages import REASON_LIMIT, JobReport
 
 OPEN_KEPT = 8  # evaluations without a result, whose workers may have died; each holds back a checkpoint
@@ -20,7 +20,7 @@ OPEN_KEPT_BEFORE_6 = 4
 RANKED_KEPT = 8  # whose results may not have reached their checkpoints yet
 
 
-def begun(state: State, job: Job, member: Member, step: int) -> Iterator[Instruction]:
+def begun(state: State, job: JobState, member: Member, step: int) -> Iterator[Instruction]:
     if step > job.evaluated_step and evaluations.is_comparable(state, member) and not state.stopped:
         job.evaluated_step = step
         state.job_end.evaluations.append(ScriptEvaluation(step))
