@@ -17,6 +17,7 @@ from functools import partial
 
 from anabranch._util.faults import fail_at
 from anabranch.errors import LeadershipLost, ServerChanged, ServerError
+from anabranch.orchestrator.background_work import BackgroundWork
 from anabranch.orchestrator.context import Context
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.events import (
@@ -38,7 +39,6 @@ from anabranch.orchestrator.housekeeping.payload_quotas import PayloadQuotas
 from anabranch.orchestrator.housekeeping.payload_slots import PayloadSlots
 from anabranch.orchestrator.housekeeping.retention import Retention
 from anabranch.orchestrator.inbox import BLOCK_S, Inbox
-from anabranch.orchestrator.jobs import Jobs
 from anabranch.orchestrator.model.version import Version
 from anabranch.orchestrator.replay.journal import JournaledCore
 from anabranch.orchestrator.reporting.bottleneck import Bottleneck
@@ -98,7 +98,7 @@ class Term:
         limits = loaded.state.spec.limits
         self._slots = PayloadSlots(context, loaded.global_model, loaded.replaced)
         self._inbox = Inbox(context, self._events, self._members, limits.max_members, lambda: self._slots.fullest)
-        self._jobs = Jobs(context, self._events, loaded.global_model, loaded.state)
+        self._background = BackgroundWork(context, self._events, loaded.global_model, loaded.state)
         self._checkpoints = CheckpointSchedule(context, self._events, self._single_use_snapshot, loaded.global_model)
 
     @property
@@ -203,7 +203,7 @@ class Term:
         if core.state.stopped:  # A stop during our standby applies to us too.
             self._checkpoints.begin(last=True)
         if context.init is not None and not core.state.initialized:
-            self._jobs.initialize_from_file(context.init)
+            self._background.initialize_from_file(context.init)
         stored_at = self._clock.now
         while True:
             events = await self._next_events()
@@ -276,7 +276,7 @@ class Term:
             case do.Drop(sender=sender, entry=entry):
                 self.global_model.drop(sender, entry)
             case do.Fetch() | do.Merge() | do.FetchInit():
-                self._jobs.begin(instruction)
+                self._background.begin(instruction)
 
     def _record(self, events: list[TapeEvent]) -> None:
         tape = self._context.tape

@@ -285,7 +285,7 @@ class Acting:
         self._clock = SimpleNamespace(now=10.0, tick=self.tick)
         self._batch_writer = SimpleNamespace(opening=lambda *given: given)
         self._checkpoints = SimpleNamespace(begin=self.note("checkpoint"), resume=AsyncMock(), hold=Mock())
-        self._jobs = SimpleNamespace(initialize_from_file=self.note("read"))
+        self._background = SimpleNamespace(initialize_from_file=self.note("read"))
         self._deciding, self._drained = asyncio.Lock(), asyncio.Event()
 
     def note(self, what):

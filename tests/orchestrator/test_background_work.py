@@ -9,32 +9,32 @@ from types import SimpleNamespace
 import pytest
 
 from anabranch.errors import BlobMissing, MalformedMessage, ServerError, UnusablePayload
-from anabranch.orchestrator import jobs
+from anabranch.orchestrator import background_work
+from anabranch.orchestrator.background_work import BackgroundWork
 from anabranch.orchestrator.core.events import FetchFailed, InitFailed, InitReady, MergeFinished
 from anabranch.orchestrator.core.instructions import Fetch, FetchInit, Merge
-from anabranch.orchestrator.jobs import Jobs
 from anabranch.orchestrator.model.backend import PartsUnread
 from anabranch.orchestrator.model.version import ModelVersions, Version
 from tests.support.core.bench import Bench, claim
 
 
 class Stage:
-    """Jobs with a model that does what a test says."""
+    """Background work with a model that does what a test says."""
 
     def __init__(self, state, **model):
         self.events, self.tasks = asyncio.Queue(), []
         context = SimpleNamespace(spawn=self.spawn, persist=lambda action, what, bounded: action())
         self.model = SimpleNamespace(**model)
-        self.jobs = Jobs(context, self.events, self.model, state)
+        self.background = BackgroundWork(context, self.events, self.model, state)
 
     def spawn(self, work, name):
         self.tasks.append(asyncio.create_task(work, name=name))
 
     async def come_of(self, work):
         if isinstance(work, Path):
-            self.jobs.initialize_from_file(work)
+            self.background.initialize_from_file(work)
         else:
-            self.jobs.begin(work)
+            self.background.begin(work)
         await asyncio.gather(*self.tasks)
         return [self.events.get_nowait() for _ in range(self.events.qsize())]
 
@@ -61,7 +61,7 @@ async def test_a_merged_version_is_kept_on_its_nodes_before_the_core_hears_of_it
     async def keep(context, model, merged):
         order.append((merged, stage.events.qsize()))
 
-    monkeypatch.setattr(jobs, "persist_in_other_slots", keep)
+    monkeypatch.setattr(background_work, "persist_in_other_slots", keep)
     stage = Stage(SimpleNamespace(rounds={7: None}), merge=merge, prepared={7: version})
     assert len(await stage.come_of(Merge("", 7, 0, 0, ()))) == 1
     assert order == [(version, 0)]

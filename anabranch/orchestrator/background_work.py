@@ -1,4 +1,4 @@
-"""Background jobs that the core orders: fetches, merges and the initial model. Each ends with an event."""
+"""Background work that the core orders: fetches, merges and the initial model. Each ends with an event."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ FETCHES = 8  # payloads fetched at the same time
 
 
 @dataclass(eq=False, repr=False)
-class Jobs:
+class BackgroundWork:
     context: Context
     events: asyncio.Queue[Event]
     global_model: GlobalModel
