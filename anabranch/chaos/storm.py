@@ -79,7 +79,7 @@ class Storm:
     lines: dict[int, tuple[Relay, int]] = field(default_factory=dict)  # by worker, with the port to connect to
     url: RunUrl = field(default_factory=lambda: RunUrl.parse("redis://127.0.0.1/0"))
     began: float = 0.0
-    _restarting: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _restarting: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
 
     @property
     def now(self) -> float:

@@ -29,7 +29,7 @@ class BackgroundWork:
     events: asyncio.Queue[Event]
     global_model: GlobalModel
     state: State  # only read, to skip obsolete work
-    _slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FETCHES))
+    _slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FETCHES), init=False)
 
     def begin(self, work: Instruction) -> None:
         match work:

@@ -48,8 +48,8 @@ class LocalModel:
     buffers: dict[str, Buffer] = field(default_factory=dict)  # synchronized buffers
     layout: Layout | None = None
     store: TorchStore | None = None
-    _prepared: tuple[RunRecord, ParameterStore] | None = None
-    _state: StateStore | None = None  # created at the first warm-start exchange
+    _prepared: tuple[RunRecord, ParameterStore] | None = field(default=None, init=False)
+    _state: StateStore | None = field(default=None, init=False)  # created at the first warm-start exchange
 
     def prepare(self, record: RunRecord) -> tuple[ParameterStore, Layout]:
         """Select the tensors to synchronize. Runs in the background thread while the training thread waits."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from anabranch.workers.member.heartbeat import Vitals
 
@@ -26,7 +26,7 @@ class Rests:
     boundary: Callable[[], bool]  # called whenever `wake` is set; returns whether training continues
     yields: bool
     hurried: bool = False
-    _usual_s: float = 0.0  # average step time
+    _usual_s: float = field(default=0.0, init=False)  # average step time
 
     def hurry(self) -> None:
         """Stop idling. Can be called from any thread."""

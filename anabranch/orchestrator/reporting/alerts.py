@@ -41,7 +41,7 @@ class Alerts:
     """Deduplicates alerts by kind of finding."""
 
     run: str
-    _seen: dict[str, _Seen] = field(default_factory=dict)  # by kind
+    _seen: dict[str, _Seen] = field(default_factory=dict, init=False)  # by kind
 
     @property
     def notified(self) -> list[Finding]:

@@ -55,8 +55,8 @@ class BatchWriter:
     outages: Outages | None = None
     retention: Retention | None = None
     shown: dict[str, Any] | None = None  # the latest status snapshot
-    _records: Records = field(default_factory=lambda: Records(stored_state.pack_record))
-    _decided: bool = False  # whether anything was decided since the last full write
+    _records: Records = field(default_factory=lambda: Records(stored_state.pack_record), init=False)
+    _decided: bool = field(default=False, init=False)  # whether anything was decided since the last full write
 
     # --- a term's first and last write --------------------------------------------------------------------
 

@@ -44,8 +44,8 @@ class CheckpointSchedule:
     events: asyncio.Queue[Event]
     snapshot: Callable[[], Snapshot | None]  # captures the current state, or returns None without a model
     global_model: GlobalModel
-    _running: set[asyncio.Task[None]] = field(default_factory=set)
-    _last_location: str | None = None  # the last result; None: none yet
+    _running: set[asyncio.Task[None]] = field(default_factory=set, init=False)
+    _last_location: str | None = field(default=None, init=False)  # the last result; None: none yet
     _stand_ins: dict[int, int] = field(default_factory=dict, init=False)  # tokens, by those of a lost checkpoint
 
     def begin(self, command: str = "", *, last: bool = False) -> None:

@@ -38,7 +38,7 @@ class RunConnection:
     reading: Redis  # the broadcast
     blobs: RedisBlobs
     outages: Outages
-    _second: dict[str, Redis] = field(default_factory=dict)  # by address
+    _second: dict[str, Redis] = field(default_factory=dict, init=False)  # by address
 
     @classmethod
     def to(cls, url: RunUrl, name: str) -> Self:

@@ -66,12 +66,12 @@ class DataFeed:
     job: JobRequest | None = None
     clock: Callable[[], float] = lambda: time.monotonic()
     exhausted: bool = False  # the run has nothing more to give, for now
-    _changed: Condition = field(default_factory=Condition)
-    _open: list[_Open] = field(default_factory=list)
-    _batch: int = 1  # items that were asked for last
-    _item_s: float = 0.0  # seconds per item; 0 if unknown
-    _taken: tuple[float, int] = (0.0, 0)  # when items were taken last, and how many
-    _refused: str = ""
+    _changed: Condition = field(default_factory=Condition, init=False)
+    _open: list[_Open] = field(default_factory=list, init=False)
+    _batch: int = field(default=1, init=False)  # items that were asked for last
+    _item_s: float = field(default=0.0, init=False)  # seconds per item; 0 if unknown
+    _taken: tuple[float, int] = field(default=(0.0, 0), init=False)  # when items were taken last, and how many
+    _refused: str = field(default="", init=False)
 
     def __post_init__(self) -> None:
         self._in_order = self.job is not None and self.job.recipe.steps > 0  # positions in a script's job

@@ -56,12 +56,13 @@ class Fetcher:
     prepare: Callable[[NewVersion], None] = lambda version: None  # runs in another thread, before delivery
     deferred: bool = False
     coming: int | None = None  # the fragment that is fetched now
-    _wanted: dict[int, FragmentRecord] = field(default_factory=dict)
-    _held: dict[int, _Held] = field(default_factory=dict)
-    _differing: dict[int, list[FragmentRecord]] = field(default_factory=dict)  # those with a difference, oldest first
-    _running: dict[int, asyncio.Task[None]] = field(default_factory=dict)
-    _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
-    _there: set[int] = field(default_factory=set)  # fragments of which a version was fetched
+    _wanted: dict[int, FragmentRecord] = field(default_factory=dict, init=False)
+    _held: dict[int, _Held] = field(default_factory=dict, init=False)
+    # those with a difference, oldest first
+    _differing: dict[int, list[FragmentRecord]] = field(default_factory=dict, init=False)
+    _running: dict[int, asyncio.Task[None]] = field(default_factory=dict, init=False)
+    _turn: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
+    _there: set[int] = field(default_factory=set, init=False)  # fragments of which a version was fetched
 
     def want(self, fragment: int, record: FragmentRecord) -> None:
         """Fetch this version: now, after the download that is under way, or once the worker is no longer deferred."""

@@ -42,10 +42,11 @@ class Outbox:
     on_sent: Callable[[int], None]  # receives the size of each upload
     on_free: Callable[[], None]  # called when the queue becomes empty
     transfers: Transfers
-    _queue: asyncio.Queue[int | DeclinedCall] = field(default_factory=asyncio.Queue)  # an int is a key of `_waiting`
-    _waiting: dict[int, Outgoing] = field(default_factory=dict)  # by fragment
-    _under_way: tuple[int, int] | None = None  # fragment and base of the current upload
-    _unsettled: dict[tuple[int, int, int], _Sent] = field(default_factory=dict)  # by contribution key
+    # an int is a key of `_waiting`
+    _queue: asyncio.Queue[int | DeclinedCall] = field(default_factory=asyncio.Queue, init=False)
+    _waiting: dict[int, Outgoing] = field(default_factory=dict, init=False)  # by fragment
+    _under_way: tuple[int, int] | None = field(default=None, init=False)  # fragment and base of the current upload
+    _unsettled: dict[tuple[int, int, int], _Sent] = field(default_factory=dict, init=False)  # by contribution key
 
     def submit(self, item: Outgoing | DeclinedCall) -> None:
         """Queue an item from the learner. Must be called in the I/O thread."""
