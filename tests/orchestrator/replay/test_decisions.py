@@ -163,7 +163,7 @@ def decided(found: list[list[Any]], kind: str) -> list[Any]:
     ("what", "kind", "words"),
     [
         ("kind", "Merge", "”, but the replay decides Merge “all arrived"),
-        ("content", "Tell call", "Tell call “b made 2 steps (H/P = 2)” has different content in the replay: Tell("),
+        ("content", "Tell call", "Tell call “b made 2 steps (H/P = 2)” has different content in the replay: Send("),
         ("missing", "Tell merged", "Tell merged “all arrived after"),
         ("invented", "Tell merged", "the journal has Tell stop “no”, which the replay does not decide"),
         ("unasked", "", "at 0.000 s the replay decides nothing, but the journal has 1 decisions"),
