@@ -24,21 +24,22 @@ class Splitting:
     most: int
     grain: int
     micro: int
-    how: str
+    why: str = ""  # the reason for a limit that the script's batch size does not explain
 
     def sizes(self) -> StepSizes:
         return StepSizes(self.least, self.most, self.grain, max(self.micro, self.least))
 
     def describe(self, recipe: Recipe, unit: str, others: int) -> str:
-        useful = max(1, recipe.batch // self.least)
-        limit = f"Beyond {useful} workers, or once smaller steps are no faster," if useful > 1 else "With several,"
+        """Return the start-up message: the job, and how much further machines would help."""
         count = "one micro-batch" if recipe.batch == 1 else f"{recipe.batch:,} micro-batches"
         batch = f"with a batch of {recipe.batch:,}" if unit == "example" else f"of {count}"
-        return (
-            f"sharing a job of {recipe.steps:,} steps {batch} with {others} other "
-            f"worker{'s' * (others != 1)}: {self.how}. {limit} the run makes extra passes to keep the quality, and "
-            "it takes four times as many machines to halve the time"
-        )
+        company = f"together with {others} other worker{'s' * (others != 1)}" if others else "alone so far"
+        useful, why = recipe.batch // self.least, f" ({self.why})" if self.why else ""
+        if useful > 1:
+            gain = f"Up to {useful:,} workers can split each batch{why}; further ones help less"
+        else:
+            gain = f"Workers cannot split a batch{why}, so it takes about four of them to halve the time"
+        return f"training a job of {recipe.steps:,} steps {batch}, {company}. {gain}"
 
 
 def choose(
@@ -53,17 +54,19 @@ def choose(
     """Divide gradient accumulation always, and a micro-batch where that is safe. `setting` is `job.micro_batch`."""
     micro, ranks = source.micro, rank_and_size()[1]
     if whole_steps:
-        return Splitting(batch, batch, batch, batch, "each worker trains whole steps")
-    whole = "gradient accumulation is divided" if batch > micro else "each worker trains the whole batch"
-    if micro <= ranks or setting == "keep":
-        return Splitting(micro, batch, micro, micro, whole)
+        return Splitting(batch, batch, batch, batch, "the script needs whole steps")
+    if micro <= ranks:
+        return Splitting(micro, batch, micro, micro)
+    if setting == "keep":
+        return Splitting(micro, batch, micro, micro, 'job.micro_batch is "keep"')
     if setting == "divide":
-        return Splitting(ranks, batch, ranks, micro, "micro-batches are divided (job.micro_batch)")
+        return Splitting(ranks, batch, ranks, micro)
     normalizes = any(isinstance(module, _BatchNorm) for module in model.modules())
     least = min(micro, BATCH_NORM_LEAST * ranks) if normalizes else ranks
+    why = f"BatchNorm needs {least} examples at a time" if normalizes else ""
     if least == micro:
-        return Splitting(micro, batch, micro, micro, f"{whole}, because BatchNorm needs whole micro-batches")
+        return Splitting(micro, batch, micro, micro, why)
     if not (divisible() if callable(divisible) else divisible):
-        why = 'the loss may depend on the batch as a whole (job.micro_batch = "divide" overrides this)'
-        return Splitting(micro, batch, micro, micro, f"{whole}, because {why}")
-    return Splitting(least, batch, ranks, micro, f"micro-batches are divided into parts of at least {least}")
+        why = 'if your loss is a plain mean over examples, job.micro_batch = "divide" allows a finer split'
+        return Splitting(micro, batch, micro, micro, why)
+    return Splitting(least, batch, ranks, micro, why)

@@ -85,6 +85,21 @@ def test_the_smallest_step(model, micro, setting, divisible, least):
     assert choose(source, 4 * micro, model, setting, divisible, whole_steps=True).least == 4 * micro
 
 
+def test_the_start_up_message_says_how_many_workers_can_split_a_batch_and_what_limits_them():
+    loader = DataLoader(DATA, 32)
+    source, recipe = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None), Recipe(steps=1200, batch=32)
+    limited = choose(source, 32, torch.nn.BatchNorm1d(1), "auto", True, whole_steps=False)
+    assert limited.describe(recipe, "example", others=0) == (
+        "training a job of 1,200 steps with a batch of 32, alone so far. Up to 2 workers can split each batch "
+        "(BatchNorm needs 16 examples at a time); further ones help less"
+    )
+    whole = choose(source, 32, torch.nn.Linear(1, 1), "keep", True, whole_steps=False)
+    assert whole.describe(recipe, "example", others=2).endswith(
+        'with 2 other workers. Workers cannot split a batch (job.micro_batch is "keep"), so it takes about four of '
+        "them to halve the time"
+    )
+
+
 def test_only_plain_gradient_descent_gets_a_lower_rate_for_a_part_of_the_batch():
     weights = [torch.nn.Parameter(torch.ones(1))]
     assert [rate_factor(torch.optim.SGD(weights), part, 16) for part in (4, 16, 32)] == [0.5, 1, 1]
