@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,7 @@ from anabranch.orchestrator.core.state import DataQueue, JobState, Sample
 from anabranch.orchestrator.core.status import diagnosis, goodput
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.reporting import history
+from anabranch.orchestrator.web import answers
 from anabranch.orchestrator.web.app import serve_page
 from anabranch.queue.client.streams import send_command
 from anabranch.queue.protocol.messages import Recipe
@@ -31,7 +32,7 @@ from anabranch.workers.member.client import Client
 from anabranch.workers.member.registration import Identity
 from anabranch.workers.member.synthetic import Pace, SharedItems, SyntheticWorker
 from tests.support.attacker import Attacker
-from tests.support.browser import EVIL, PHONE, Shown, launched, opened
+from tests.support.browser import DESK, EVIL, PHONE, Shown, launched, opened
 from tests.support.harness import Bench, ScriptedStore, bench, each_life, make_spec
 from tests.support.wait import wait_until
 
@@ -609,3 +610,119 @@ async def test_a_finished_job_stays_a_success_after_the_host_has_exited(browser,
             assert await shown.page.locator("#phase-line").get_attribute("data-tone") == "good"
             assert await shown.page.locator("#banner").is_hidden()
             assert await shown.page.locator("#samples-title").is_hidden()
+
+
+# --- a host with several jobs -----------------------------------------------------------------------------
+
+
+@pytest.fixture
+def host(monkeypatch) -> dict[str, Any]:
+    """The `host` field of every snapshot, for the test to change."""
+    fields, status = {"job": 1, "stays": True, "revision": 1, "machines": []}, answers.current_status
+    monkeypatch.setattr(answers, "current_status", lambda *arguments: status(*arguments) | {"host": dict(fields)})
+    return fields
+
+
+def listed(number: int, **changes: Any) -> dict[str, Any]:
+    settings = {"script": "train.py", "model": "org/base", "batch": "8", "learning rate": f"{number}e-05"}
+    return {
+        "number": number, "state": "finished", "current": False, "began": 1.8e9 + 900 * number, "seconds": 312.4,
+        "speedup": 1.84, "metric": {"name": "held-out loss", "value": 1 / number}, "workers": ["a-3f2c", "b-91aa"],
+        "settings": settings, "change": f"learning rate is {number}e-05 here" if number > 1 else "",
+        "export": f"anabranch export runs/run/jobs/{number} weights",
+        "curve": [[tenth / 10, 1 / number + 2 * 0.6**tenth] for tenth in range(11)],
+        "heldout": [[0.5, 1.5 / number], [1.0, 1 / number]],
+    } | changes  # fmt: skip
+
+
+@asynccontextmanager
+async def jobs_page(browser, run_url, run_name, jobs, size=DESK) -> AsyncIterator[Shown]:
+    async with (
+        bench(run_url, small(run_name)) as run,
+        serve_page(run.synchronizer, PageOptions()) as address,
+        opened(browser, "about:blank", size) as shown,
+    ):
+        await shown.page.route("**/api/jobs", lambda route: route.fulfill(json={"jobs": jobs}))
+        await shown.page.goto(address)
+        await shown.page.get_by_role("link", name="Jobs").click()
+        yield shown
+        assert shown.complaints == []
+
+
+async def test_jobs_are_listed_and_the_chosen_ones_are_compared(browser, run_url, run_name, host) -> None:
+    jobs = [listed(number) for number in range(1, 8)]
+    async with jobs_page(browser, run_url, run_name, jobs) as shown:
+        await shown.until("#jobs-count", "7")
+        newest = (await shown.rows("#job-list tr"))[0]
+        assert newest.startswith("Job 7 ✓ finished")
+        assert newest.endswith(
+            "5 min 12 s 1.8× 0.143 held-out loss train.py · org/base · 2 workers learning rate is 7e-05 here "
+            "anabranch export runs/run/jobs/7 weights"
+        )
+        assert await shown.page.locator("#members-title").is_hidden()
+        assert await shown.rows("#differences [data-differs=true]") == ["learning rate 5e-05 6e-05 7e-05"]
+        assert "batch 8 8 8" in await shown.rows("#differences [data-differs=false]")
+
+        for number in (5, 6):
+            await shown.page.get_by_label(f"Compare job {number}").uncheck()
+        await shown.page.get_by_label("Compare job 2").check()
+        await shown.until("#compared-heldout .values", "progress 100 % job 2 0.500 job 7 0.143")
+        assert await shown.page.locator("#compared-own .line").count() == 2
+
+        jobs.append(listed(8, state="training", seconds=None, speedup=None, metric=None, export=None, settings={}))
+        host["revision"] += 1
+        await shown.until("#job-list tr", "Job 8 ● training")
+        assert await shown.rows("#differences-jobs") == ["Setting Job 2 Job 7"], "the reader's choice stays"
+        for number in (1, 3, 4, 8):
+            await shown.page.get_by_label(f"Compare job {number}").check()
+        assert "batch 8 8 8 8 8 –" in await shown.rows("#differences [data-differs=true]")
+        colors = "[...document.querySelectorAll('#compared-own .line')].map((one) => getComputedStyle(one).color)"
+        assert len(set(await shown.ask(colors))) == 6
+        assert await shown.page.get_by_label("Compare job 5").is_disabled(), "no color is left"
+
+
+async def test_jobs_and_machines_stay_text_and_fit_a_phone(browser, run_url, run_name, host) -> None:
+    texts = {"change": EVIL, "export": EVIL, "workers": [EVIL], "metric": {"name": EVIL, "value": 1.0}}
+    jobs = [listed(1), listed(2, settings={EVIL: EVIL, "script": LONG, "__proto__": "plain"}, **texts)]
+    machine = {"name": "gpu-a-3f2c", "machine": "gpu-a", "label": "", "seconds": 12.5, "detail": ""}
+    host["machines"] = [
+        machine | {"state": "loading"},
+        machine | {"state": "training", "machine": "busy"},
+        machine | {"state": "waiting", "machine": EVIL, "label": EVIL, "detail": EVIL},
+    ]
+    async with jobs_page(browser, run_url, run_name, jobs, (320, 700)) as shown:
+        await shown.until("#differences tr", f"{EVIL} – {EVIL}")
+        assert "__proto__ – plain" in await shown.rows("#differences tr")
+        assert (await shown.rows("#job-list tr"))[0].count(EVIL) == 3
+        assert await shown.rows("#machines li") == [
+            "gpu-a gpu-a-3f2c loading its script for 12.5 s",
+            f"{EVIL} gpu-a-3f2c · {EVIL} waiting for its turn: {EVIL} for 12.5 s",
+        ]
+        assert await shown.ask("[window.hacked, document.images.length]") == [None, 0]
+        assert await shown.ask("document.documentElement.scrollWidth") == 320
+        assert await shown.ask(OVERLAPS) == []
+        host["machines"] = []
+        await shown.page.locator("#machines-card").wait_for(state="hidden")
+
+
+async def test_the_page_follows_the_host_to_its_next_job(browser, run_url, run_name, host, server_factory) -> None:
+    past = {"time": [0, 60], "tokens": [0, 9], "trained": [0, 9], "loss": [3, 2], "live": [1, 1]}
+    told = {"run": past | {"participating": [1, 1], "goodput": [1, 1]}, "heldout": []}
+    async with opened(browser, "about:blank") as shown:
+        await shown.page.route("**/api/jobs", lambda route: route.fulfill(json={"jobs": []}))
+        await shown.page.route("**/api/history", lambda route: route.fulfill(json=told))
+        async with bench(run_url, small(run_name)) as run, serve_page(run.synchronizer, PageOptions()) as address:
+            run.add("earlier")
+            await shown.page.goto(address)
+            await shown.until("#events li", "earlier")
+            await shown.page.locator("#losses").wait_for()
+        host["job"], told["run"] = 2, {}
+        options = PageOptions(port=int(address.rsplit(":", 1)[1].rstrip("/")))
+        empty = f"{server_factory().url}?run={run_name}"
+        async with bench(empty, small(run_name)) as run, serve_page(run.synchronizer, options):
+            run.add("later")
+            await shown.until("#about", "job 2")
+            await shown.until("#events li", "later")
+            assert "earlier" not in " ".join(await shown.rows("#events li, #members tr"))
+            assert await shown.page.locator("#losses-empty").is_visible()
+            assert await shown.page.locator(".plot:visible").count() == 0

@@ -18,20 +18,21 @@ const [ACROSS, UP] = [60, 30]; // pixels from one mark to the next, at least
 export class Lines {
   constructor(node, series, read, across = duration, { label = "after", view = new View(), range = around } = {}) {
     Object.assign(this, { node, read, across, label, view, range, width: 0, places: [] });
-    this.lines = series.map((one) => this.makeLine(...one));
+    this.lines = [];
+    this.curves = svg("g");
     this.grid = svg("g", { class: "grid-lines" });
     this.chosen = svg("rect", { class: "chosen", y: TOP, height: FOOT - TOP });
     this.cursor = svg("path", { class: "cursor" });
     this.inside = svg("svg", { x: LEFT - RIM, height: HEIGHT }, svg("g", { transform: `translate(${RIM - LEFT})` },
-      this.chosen, this.cursor, ...this.lines.map((line) => line.drawn)));
+      this.chosen, this.cursor, this.curves));
     const name = node.parentNode.querySelector("figcaption").textContent;
     this.plot = make("div", { class: "plot", role: "slider", tabindex: 0, "aria-label": name },
       svg("svg", { height: HEIGHT, "aria-hidden": true }, this.grid, this.inside));
     this.place = make("b");
     this.whole = make("button", { type: "button" }, "show all");
     this.whole.addEventListener("click", () => view.show(null));
-    node.append(this.plot, make("ul", { class: "values" }, make("li", {}, `${label} `, this.place),
-      ...this.lines.map((line) => line.told), make("li", {}, this.whole)));
+    node.append(this.plot, make("ul", { class: "values" }, make("li", {}, `${label} `, this.place), make("li", {}, this.whole)));
+    this.setSeries(series);
     view.add(this);
     new ResizeObserver(([{ contentRect }]) => {
       this.width = contentRect.width;
@@ -39,12 +40,29 @@ export class Lines {
     }).observe(this.plot);
   }
 
+  /** Replace the series, before `draw`. Those that stay keep their nodes, and stay hidden if the reader has hidden them. */
+  setSeries(series) {
+    const before = this.lines;
+    this.lines = series.map(([name, color, weight]) =>
+      before.find((line) => line.name === name && line.color === color) ?? this.makeLine(name, color, weight));
+    if (before.length === this.lines.length && before.every((line, at) => line === this.lines[at])) return;
+    for (const line of before) line.told.remove();
+    this.curves.replaceChildren(...this.lines.map((line) => line.drawn));
+    this.whole.parentNode.before(...this.lines.map((line) => line.told));
+  }
+
+  /** Forget the curves, and the part of the axis that the reader has chosen. */
+  clear() {
+    this.draw(...this.lines.map(() => [[], []]));
+    Object.assign(this.view, { at: null, part: null });
+  }
+
   /** Its name, with its newest value, is a button that hides it. */
   makeLine(name, color, weight = "") {
     const [curve, dots, here] = [svg("path"), svg("path", { class: "points" }), svg("path", { class: "here" })];
     const drawn = svg("g", { class: `line ${weight}` }, curve, dots, here);
     const [button, value] = [make("button", { type: "button", "aria-pressed": true }, make("i"), name), make("b")];
-    const line = { name, weight, curve, dots, here, drawn, value, told: make("li", {}, button, " ", value), points: [], hidden: false };
+    const line = { name, color, weight, curve, dots, here, drawn, value, told: make("li", {}, button, " ", value), points: [], hidden: false };
     for (const node of [drawn, button.firstChild]) node.style.color = `var(--${color})`;
     button.addEventListener("click", () => {
       line.hidden = !line.hidden;
@@ -97,7 +115,7 @@ export class Lines {
 
   /** Show the values under the pointer, or else the newest. Like the lines, they continue across gaps. */
   tell() {
-    if (!this.x) return;
+    if (!this.x || this.node.hidden) return;
     const { at, from } = this.view;
     const place = at ?? this.places.at(-1);
     text(this.place, this.across(place));

@@ -15,16 +15,26 @@ const speed = new Lines($("speed"), [["merged", "accent"], ["trained", "muted", 
 const workers = new Lines($("workers"), [["participating", "accent"], ["live", "muted", "thin"]], count, duration, { view, range: fromZero });
 const useful = new Lines($("useful"), [["goodput", "good"]], percent, duration, { view, range: share });
 
+let newest = 0; // counts the requests, so that a late answer about the previous job is dropped
+let timer = 0;
+
 /** Poll the history. */
-export function followHistory() {
-  const look = async () => {
-    try {
-      const answer = await fetch("api/history");
-      if (answer.ok) draw(await answer.json());
-    } catch { /* the banner already reports the lost connection */ }
-    setTimeout(look, EVERY_MS);
-  };
-  look();
+export async function followHistory() {
+  clearTimeout(timer);
+  const mine = (newest += 1);
+  try {
+    const answer = await fetch("api/history");
+    const history = answer.ok && await answer.json();
+    if (history && mine === newest) draw(history);
+  } catch { /* the banner already reports the lost connection */ }
+  if (mine === newest) timer = setTimeout(followHistory, EVERY_MS);
+}
+
+/** Begin again with the host's next job. */
+export function restartHistory() {
+  for (const chart of [losses, speed, workers, useful]) chart.clear();
+  $("losses-empty").hidden = false;
+  followHistory();
 }
 
 function draw({ run, heldout }) {

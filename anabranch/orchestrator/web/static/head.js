@@ -23,7 +23,7 @@ export function drawHead(s) {
   text($("join"), s.script ? `anabranch launch ${s.address} -- python train.py` : `anabranch worker ${s.address}`);
   if (!s.members) return;
   const { data, pace, trains } = s;
-  text($("about"), [trains, s.parameters ? `${count(s.parameters)} parameters` : "", data ? `${count(data.items)} items of data` : "",
+  text($("about"), [s.host?.job > 1 ? `job ${s.host.job}` : "", trains, s.parameters ? `${count(s.parameters)} parameters` : "", data ? `${count(data.items)} items of data` : "",
     pace.elapsed_s ? `for ${duration(pace.elapsed_s)}` : ""].filter(Boolean).join(" · "));
   drawFigures(s);
 }

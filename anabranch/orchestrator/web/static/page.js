@@ -3,24 +3,44 @@
 import { follow } from "./connection.js";
 import "./control.js";
 import { drawClosed, drawData, drawSettings } from "./counts.js";
-import { followHistory } from "./curves.js";
+import { followHistory, restartHistory } from "./curves.js";
 import { drawHead } from "./head.js";
 import { drawJob } from "./job.js";
-import { enter, record, remember, rename } from "./known.js";
+import { followJobs } from "./jobs.js";
+import { enter, known, record, remember, rename } from "./known.js";
+import { drawMachines } from "./machines.js";
 import { drawSlots, forgetSlots } from "./rounds.js";
 import { drawFragments, drawLedger, drawMembers, drawServing } from "./tables.js";
 import "./tabs.js";
-import { drawEvents, readOlder } from "./tape.js";
+import { drawEvents, readOlder, restartEvents } from "./tape.js";
 import { drawTimeline } from "./timeline.js";
 
+/** Each job of a host has its own synchronizer, whose first events may come before its first snapshot. */
 function begin(from) {
-  if (enter(from)) forgetSlots();
+  if (!enter(from)) return;
+  forgetSlots();
+  if (!known.status?.host) return;
+  restartEvents();
+  restartHistory();
+}
+
+/** Hide the previous job's figures until a snapshot has those of the next. */
+function followHost({ host, members }) {
+  const { classList } = document.documentElement;
+  if (host && known.status?.host && host.job !== known.status.host.job) {
+    classList.add("between-jobs");
+    restartHistory();
+  }
+  if (members) classList.remove("between-jobs");
 }
 
 follow({
   status(picture, from) {
     begin(from);
+    followHost(picture);
     remember(picture);
+    followJobs(picture, from);
+    drawMachines(picture);
     drawHead(picture);
     drawJob(picture);
     drawSlots(picture);

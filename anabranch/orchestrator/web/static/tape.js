@@ -16,6 +16,7 @@ const chosen = new Map(); // kind: whether it is shown; routine kinds are hidden
 let held = false; // the list stands still for a reader
 let shownEvents = [];
 let older = ""; // where events begin that were not asked for yet
+let restarts = 0; // so that a late answer about the previous job is dropped
 
 const isShown = (event) => chosen.get(event.kind) ?? !isRoutine(event);
 
@@ -31,6 +32,13 @@ export function drawEvents() {
   text($("events-note"), (words.length ? `${found.length} of ${shownEvents.length} ` : "") + (held ? `held, ${news} newer` : ""));
   $("events-empty").hidden = found.length > 0;
   text($("events-empty"), shownEvents.length ? "No event matches the filter." : "Nothing has happened yet.");
+}
+
+function hold(holds) {
+  held = holds;
+  attr($("hold"), "aria-pressed", held);
+  text($("hold"), held ? "Follow" : "Hold");
+  drawEvents();
 }
 
 /** A button for each kind that there is, with how many. */
@@ -51,15 +59,24 @@ function drawKinds(events) {
   });
 }
 
+/** Begin again with the host's next job, whose event ids start anew. */
+export function restartEvents() {
+  [known.events, shownEvents, older] = [[], [], ""];
+  restarts += 1;
+  hold(false);
+  readOlder();
+}
+
 /** Events from before the page was there: those that are rare first. */
 export async function readOlder() {
-  const button = $("older");
+  const [button, asked] = [$("older"), restarts];
   button.disabled = true;
   let more = true; // a failed request can be retried
   try {
     const answer = await fetch(`api/events?rare=1&limit=100${older && `&before=${older}`}`);
     if (answer.ok) {
       const found = await answer.json();
+      if (asked !== restarts) return;
       older = found.older;
       record(found.events);
       drawEvents();
@@ -108,9 +125,4 @@ export function makeEvent(event) {
 
 $("filter")?.addEventListener("input", drawEvents);
 $("older")?.addEventListener("click", readOlder);
-$("hold")?.addEventListener("click", () => {
-  held = !held;
-  attr($("hold"), "aria-pressed", held);
-  text($("hold"), held ? "Follow" : "Hold");
-  drawEvents();
-});
+$("hold")?.addEventListener("click", () => hold(!held));
