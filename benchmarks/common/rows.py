@@ -13,6 +13,15 @@ from benchmarks.common import machine
 
 HEAD = "| measurement | details | relative to | result | target |\n| --- | --- | --- | --: | --: |"
 
+#: The quantities that are measured for each model and fleet: their column's heading, and how to write a stored row.
+_COLUMNS: dict[str, tuple[str, Callable[[Mapping[str, Any]], str]]] = {
+    "cycle": ("steps per cycle", lambda row: f"{row['value']:g} of {row['ratio_of'].removeprefix('a step, ')}"),
+    "training blocked": ("training blocked, %", lambda row: f"{row['value']:g}"),
+    "host CPU": ("host CPU, ns per parameter and cycle", lambda row: row["measured"].split()[0]),
+    "host memory": ("peak host memory, bytes per parameter", lambda row: f"{row['value']:g}"),
+    "disk writes": ("disk writes, TB per day", lambda row: f"{row['value']:g}"),
+}
+
 
 @dataclass(frozen=True)
 class Row:
@@ -43,14 +52,31 @@ def line(row: Row) -> str:
 
 
 def published(stored: Sequence[Mapping[str, Any]]) -> str:
-    """The manual's table of stored rows. It leaves out the targets, which concern developers only."""
-    commits = ", ".join(sorted({row["commit"] for row in stored}))
-    lines = [
-        f"| {row['name']} | {row['measured']} | {row['ratio_of']} | {_value(row['value'], row['unit'])} |"
-        for row in stored
+    """The manual's tables of stored rows, without the targets, which concern developers only."""
+    fleets: dict[str, dict[str, str]] = {}
+    merges, others = [], []
+    for row in stored:
+        fleet, _, quantity = row["name"].rpartition(": ")
+        if quantity in _COLUMNS:
+            fleets.setdefault(fleet, {})[quantity] = _COLUMNS[quantity][1](row)
+        elif row["measured"].endswith(" ns per parameter"):
+            merges.append([row["name"], row["measured"].split()[0]])
+        else:
+            value = f"{row['value']:g} ×" if row["unit"] == "ratio" else _value(row["value"], row["unit"])
+            others.append([row["name"], row["measured"], value, row["ratio_of"]])
+    by_fleet = [[name, *(cells.get(quantity, "–") for quantity in _COLUMNS)] for name, cells in fleets.items()]
+    tables = [
+        _table(["model", *(head for head, _ in _COLUMNS.values())], "--:", by_fleet),
+        _table(["merge", "ns per parameter"], "--:", merges),
+        _table(["measurement", "details", "result", "relative to"], "---", others),
     ]
-    head = "| measurement | details | relative to | result |\n| --- | --- | --- | --: |"
-    return "\n".join([head, *lines, "", f"Measured at {commits} ({stored[0]['machine']})."])
+    commits = ", ".join(sorted({row["commit"] for row in stored}))
+    return "\n\n".join([*filter(None, tables), f"Measured at {commits} ({stored[0]['machine']})."])
+
+
+def _table(head: list[str], alignment: str, rows: list[list[str]]) -> str:
+    lines = [head, ["---", *[alignment] * (len(head) - 1)], *rows] if rows else []
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 
 def _value(value: float, unit: str) -> str:

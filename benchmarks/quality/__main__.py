@@ -18,7 +18,7 @@ from pathlib import Path
 from anabranch.errors import SpecError
 from benchmarks.common.tables import rewrite
 from benchmarks.quality import results
-from benchmarks.quality.studies import STUDIES
+from benchmarks.quality.studies import PUBLISHED, STUDIES
 from benchmarks.quality.trials import METHODS, Trial, measure
 from benchmarks.quality.workloads import WORKLOADS, Folders
 
@@ -44,7 +44,7 @@ def main() -> None:
     parser.add_argument(
         "--fashion-mnist", type=Path, default=Folders.fashion_mnist, help="folder with its four files"
     )
-    parser.add_argument("--only", nargs="+", choices=STUDIES, default=list(STUDIES), help="tables to complete")
+    parser.add_argument("--only", nargs="+", choices=STUDIES, default=PUBLISHED, help="tables to complete")
     parser.add_argument("--try", dest="tried", type=parse_trial, metavar="JSON", help="print one trial, keep nothing")
     parser.add_argument("--processes", type=int, default=2, help="trials at a time")
     options = parser.parse_args()
@@ -59,7 +59,8 @@ def main() -> None:
     records = results.read(RESULTS)
     for name in options.only:
         table = f"{STUDIES[name].table(records)}\n\n{results.caption(STUDIES[name].trials(), records)}"
-        rewrite(PAGE, table, name)
+        if name in PUBLISHED:
+            rewrite(PAGE, table, name)
         sys.stdout.write(f"\n{name}\n{table}\n")
 
 

@@ -1,4 +1,4 @@
-"""The trials behind each table of docs/quality.md, the most important table first."""
+"""The trials behind the tables of docs/quality.md, and behind the conclusions that it lists."""
 
 from __future__ import annotations
 
@@ -204,3 +204,4 @@ STUDIES: dict[str, Comparison | Jobs | Rates | Staleness] = {
         staleness,
     )
 }  # fmt: skip
+PUBLISHED = ("jobs", "rates", "skew", "networks", "staleness")  # The other tables are only printed.

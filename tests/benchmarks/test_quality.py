@@ -12,7 +12,7 @@ from benchmarks.common import provenance
 from benchmarks.common.tables import rewrite
 from benchmarks.quality import results, workloads
 from benchmarks.quality.__main__ import PAGE, RESULTS, parse_trial
-from benchmarks.quality.studies import STUDIES, UNEQUAL
+from benchmarks.quality.studies import PUBLISHED, STUDIES, UNEQUAL
 from benchmarks.quality.tables import Comparison, Jobs, Row, Staleness
 from benchmarks.quality.trials import Trial, measure
 from benchmarks.quality.workloads import WORKLOADS, Folders
@@ -150,7 +150,7 @@ def test_a_table_replaces_only_its_own_block(tmp_path):
     assert [line for line in page.read_text().splitlines() if line.isalpha()] == ["Text", "new", "other"]
 
 
-@pytest.mark.parametrize("name", STUDIES)
+@pytest.mark.parametrize("name", PUBLISHED)
 def test_the_manual_shows_the_recorded_results(name):
     study, records = STUDIES[name], results.read(RESULTS)
     block = PAGE.read_text().partition(f"<!-- {name}: begin -->\n")[2]

@@ -6,6 +6,7 @@ import ast
 import re
 import shlex
 import tomllib
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -86,7 +87,7 @@ def test_every_command_in_the_documents_exists(document: str, line: str) -> None
     named = words[1:3] if words[1] == "replay" else words[1:2]  # it has commands of its own
     result = CliRunner().invoke(app, [*named, "--help"])
     assert result.exit_code == 0, f"{document}: {line}"
-    for option in (word for word in words[2:] if word.startswith("--")):
+    for option in (word for word in takewhile("--".__ne__, words[2:]) if word.startswith("--")):
         assert option in result.output, f"{document}: {option} in {line}"
 
 

@@ -39,7 +39,7 @@ LONG_S = 240.0  # several processes that each import torch, on a busy machine
 
 NOT_RUN = {  # the beginning of a line: why it is not run here
     "make ": "the suite runs inside of one, the others take minutes; test_docs.py knows the targets",
-    "python3 -m venv": "the tests run in an installed environment",
+    "python3 -m venv": "test_quick_start.py installs the package",
     ".venv/bin/pip install": "the same",
     "export PATH=": "the same",
     "ssh ": "there is nobody to log in at",
@@ -185,6 +185,7 @@ class Story:
             ("s3://bucket/", f"file://{self.folder}/bucket/"),
             ("task.options.context=512", "task.options.context=128"),  # the model here has 256 positions
             ("data.epochs=", "data.epochs=100"),  # the texts here are short
+            ("examples/train.py", "examples/train.py --examples 512 --epochs 9999"),
             ("torchrun ", "torchrun --standalone "),  # its fixed port may be somebody's
             ("--adapter", "--model models/base"),  # tests/commands/demo has the one that is fetched
             ("HuggingFaceTB/SmolLM2-135M-Instruct", "models/base"),
@@ -347,8 +348,6 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Path:
     goodput = (ROOT / "docs/goodput.md").read_text()
     [fleet] = [code for code in re.findall(r"```toml\n(.*?)```", goodput, re.DOTALL) if "fleet.toml" in code]
     (made / "fleet.toml").write_text(fleet)
-    script = "from tests.support.training.job_scripts import main\n"
-    (made / "train.py").write_text(script + """main("trainer", ".", "own", '{"epochs": 9999}')""")
     (made / "examples").symlink_to(ROOT / "examples")
     return made
 
@@ -377,6 +376,7 @@ def story_of(stage: Path, folder: Path, servers: ServerFactory) -> Iterator[Stor
 STORIES = {
     name_of(one): one for one in DOCUMENTS if any(not line.startswith(tuple(NOT_RUN)) for line in lines_of(one))
 }
+del STORIES["join.md"]  # test_quick_start.py types it
 
 
 class _Told:
@@ -407,10 +407,6 @@ class _Told:
 
 class TestReadme(_Told):
     document = "README.md"
-
-
-class TestJoin(_Told):
-    document = "join.md"
 
 
 class TestNetworking(_Told):

@@ -1,5 +1,4 @@
-"""deploy/ and compose.yaml: services that systemd and Docker start. What docs/join.md tells to type is typed in
-tests/docs/test_docs_run.py."""
+"""deploy/ and compose.yaml: services that systemd and Docker start."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-PAGE = Path(__file__).parents[3] / "docs/fine-tuning.md"
+PAGE = Path(__file__).parents[3] / "docs/independent.md"
 
 
 def snippet(words):
