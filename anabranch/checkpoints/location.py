@@ -141,6 +141,13 @@ class Folder:
         with suppress(FileNotFoundError):  # another leader removes it, too
             shutil.rmtree(folder)
 
+    def move_all(self, folder: str) -> None:
+        """Move the checkpoints into a folder below this one."""
+        for name in self.names():
+            (self._path / folder).mkdir(mode=0o700, parents=True, exist_ok=True)
+            (self._path / name).replace(self._path / folder / name)
+            _sync_folder(self._path / folder)
+
     def _listed(self) -> list[str]:
         try:
             return os.listdir(self._path)
@@ -249,6 +256,16 @@ class ObjectStore:
     def attach(self, name: str, file: str, data: bytes) -> None:
         with self._created(name, file) as opened:
             opened.write(data)
+
+    def move_all(self, folder: str) -> None:
+        """Copy each checkpoint with its manifest last, and only then remove it."""
+        for name in self.names():
+            with _as_os_errors(self.location(name)):
+                files = sorted(self._fs.find(self._key(name)), key=lambda path: path.endswith(MANIFEST))
+                self._fs.makedirs(self._key(folder, name), exist_ok=True)
+                for path in files:
+                    self._fs.cp_file(path, self._key(folder, name, path.rpartition("/")[2]))
+            self.remove(name)
 
     def _check_bucket(self) -> None:
         """Raise OSError for a missing bucket. Clients would create a mistyped one, and the run would start over."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 from typing import Annotated, Any
 
 import typer
@@ -21,6 +22,7 @@ Words = Annotated[
 OwnData = Annotated[
     bool, typer.Option("--own-data", help="Train on this machine's dataset although it is not the first worker's.")
 ]
+Again = Annotated[bool, typer.Option("--again", help="Train anew, even if a finished job has trained the same.")]
 WaitS = Annotated[
     float,
     typer.Option(
@@ -52,6 +54,7 @@ def launch(
     label: Label = "",
     duty: Duty = 1.0,
     own_data: OwnData = False,
+    again: Again = False,
     warm_start: WarmStart = False,
     wait_s: WaitS = 300.0,
     offload_base: OffloadBase = False,
@@ -61,6 +64,7 @@ def launch(
 ) -> None:
     """Run an unchanged Trainer, TRL or Lightning program as a worker that shares the run's job."""
     from anabranch.commands import launch as program
+    from anabranch.commands.presence import present
     from anabranch.workers.member.registration import Identity, name_for
     from anabranch.workers.spot import watch
 
@@ -70,12 +74,15 @@ def launch(
     if not 0 < duty <= 1:
         raise UsageError(f"--duty {duty}: expected a fraction above 0 and at most 1")
     url = running_url(where).limited(max_upload, max_download)
-    Identity(name_for(url, name), label)  # A bad name is refused before the program loads its model.
+    shown_as = Identity(name_for(url, name), label).name  # A bad name is refused before the program loads its model.
     if spot is not None:
         watch(spot, program.leave)
-    run_async(program.await_run(url, wait_s))
+    first_job, launch_id = run_async(program.await_run(url, wait_s)), secrets.token_hex(8)
     options = {"own_data": own_data, "warm_start": warm_start, "offload_base": offload_base, "wait_s": wait_s}
-    program.exit_like(program.launch(str(url), command, name=name, label=label, duty=duty, **options))
+    for_host = {"again": again, "id": launch_id, "first_job": first_job, "default_name": shown_as}
+    with present(url, shown_as, label, launch_id):
+        status = program.launch(str(url), command, name=name, label=label, duty=duty, **options, **for_host)
+    program.exit_like(status)
 
 
 def _names_a_run(word: str) -> bool:

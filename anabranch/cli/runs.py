@@ -7,9 +7,11 @@ import json
 import logging
 import os
 import re
+import shlex
 import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -35,8 +37,8 @@ from anabranch.cli.errors import require
 from anabranch.cli.lead_flags import OMITTED, LeadFlags, PagePort, leads
 from anabranch.commands.output.terminal import plain_console
 from anabranch.commands.signals import set_on_signals
-from anabranch.errors import AnabranchError, ServerError
-from anabranch.queue.client.url import URL_VARIABLE, RunUrl
+from anabranch.errors import AnabranchError, ServerError, UsageError
+from anabranch.queue.client.url import URL_VARIABLE, RunUrl, without_passwords
 from anabranch.spec import ID_PATTERN, JOB
 
 if TYPE_CHECKING:
@@ -84,7 +86,13 @@ ShareData = Annotated[
     bool, typer.Option("--share-data", help="Let members download the run's dataset, as `anabranch share` does.")
 ]
 Stay = Annotated[
-    bool, typer.Option("--stay", help="Keep running after the run stops, for its page, late scripts and `export`.")
+    bool, typer.Option("--stay", help="Keep running after a job: for the next jobs, the page and `export`.")
+]
+LingerS = Annotated[
+    float,
+    typer.Option(
+        "--linger-s", help="Seconds to wait after a job for launched programs that may train again.", min=0.0
+    ),
 ]
 
 
@@ -150,6 +158,7 @@ def up(
     public_url: PublicUrl = None,
     share_data: ShareData = False,
     stay: Stay = False,
+    linger_s: LingerS = 1800.0,
     write_budget_gb: WriteBudget = None,
     print_config: PrintConfig = False,
     model: job_flags.Model = None,
@@ -162,15 +171,15 @@ def up(
 ) -> None:
     """Start or resume a run: embedded server, synchronizer and status page.
 
-    The run directory remembers the options, except --init and --stay. `none` resets --alert-url, --sink and
-    --page-name.
+    The run directory remembers the options, except --init, --stay and --linger-s. `none` resets --alert-url, --sink
+    and --page-name.
     """
     from anabranch.commands.definition import named, run_in, warn_ignored
-    from anabranch.commands.job import Job, changes
+    from anabranch.commands.job import JobOptions, changes
     from anabranch.commands.remembered import Remembered
     from anabranch.commands.run_directory import has_begun
 
-    job = Job(model, data, lora, epochs, learning_rate, patience, prompt)
+    job = JobOptions(model, data, lora, epochs, learning_rate, patience, prompt)
     typed = job.typed(spec, overrides or ())
     settings = job.settings(spec, overrides or (), new=not has_begun(directory), before=Remembered(directory).job())
     if (run := name or run_in(directory)) is not None:
@@ -181,16 +190,19 @@ def up(
         typer.echo(settings.to_toml(), nl=False)
         return
     logs.about(run=settings.name)
-    goes_on = has_begun(directory) and spec is None and not overrides and job == Job()
+    goes_on = has_begun(directory) and spec is None and not overrides and job == JobOptions()
     if goes_on:
         warn_ignored(settings.name)
     implied = JOB.intersection(settings.explicit()).difference(typed.explicit())  # ignored without a warning
     applied = frozenset({*changes(directory, typed), *implied})
     options = replace(flags.options_of_up(directory, public_url), write_budget_gb=write_budget_gb, applied=applied)
-    options = replace(options, stay=stay)
     wanted = None if goes_on else settings
     keep_freed_memory()
-    run_async(_keep_up(_Start(directory, wanted, typed, settings.name, options, (host, port, tls), share_data)))
+    run_async(
+        _keep_up(
+            _Start(directory, wanted, typed, settings.name, options, (host, port, tls), share_data), stay, linger_s
+        )
+    )
 
 
 @dataclass(frozen=True)
@@ -206,21 +218,28 @@ class _Start:
     share_data: bool
 
 
-async def _keep_up(start: _Start) -> None:
+async def _keep_up(start: _Start, stay: bool, linger_s: float) -> None:
     """Run until a signal arrives or the run stops, and the model is on disk. Raises `ServerError` if the embedded
     server exits."""
+    from anabranch.commands.host.host import Host
     from anabranch.commands.job import store_result
     from anabranch.commands.local_socket import answering
     from anabranch.commands.safekeeping import Safekeeping
     from anabranch.commands.up import bring_up
 
     ending, printed = asyncio.Event(), list[str]()
+    host = Host(start.directory, stays=stay, linger_s=linger_s)
     with set_on_signals(ending):
-        async with bring_up(start.directory, start.settings, start.name, start.options, *start.address) as running:
+        async with bring_up(
+            start.directory, start.settings, start.name, start.options, *start.address, prepare=host.prepare
+        ) as running:
             safekeeping = Safekeeping(start.directory, running)
             async with answering(start.directory, safekeeping.move):
                 try:
-                    await _lead(start, running, ending, printed)
+                    async with host.serving(
+                        running.synchronizer, partial(_print_closing, running, printed)
+                    ) as hosting:
+                        await _lead(start, running, ending, host.done, hosting)
                 finally:
                     await safekeeping.finish(start.options.drain_s, ending)
             _print_closing(running, printed)
@@ -237,12 +256,14 @@ def _print_closing(running: Up, printed: list[str]) -> None:
             typer.echo(line)
 
 
-async def _lead(start: _Start, running: Up, ending: asyncio.Event, printed: list[str]) -> None:
+async def _lead(
+    start: _Start, running: Up, ending: asyncio.Event, done: asyncio.Event, hosting: asyncio.Task[None]
+) -> None:
     from anabranch.commands.job import applying
     from anabranch.commands.remembered import Remembered
     from anabranch.commands.up import members_left
 
-    synchronizer, works = running.synchronizer, (running.task, running.supervisor)
+    synchronizer, works = running.synchronizer, (running.task, running.supervisor, hosting)
     # Print the join command only after the run exists on the server.
     await _first_of(ending, synchronizer.known, *works)
     if start.share_data:
@@ -252,14 +273,11 @@ async def _lead(start: _Start, running: Up, ending: asyncio.Event, printed: list
     if synchronizer.loaded.is_set():  # Options that prevent a start are not kept.
         Remembered(start.directory).store_flags(start.options)
     async with applying(start.directory, synchronizer, running.url, start.typed if start.settings else None):
-        await _first_of(ending, synchronizer.stopped, *works)
-    if synchronizer.stopped.is_set():
-        if not start.options.stay:
-            await members_left(synchronizer)
-        else:
-            _print_closing(running, printed)
-            logging.getLogger("anabranch.run").info("the run has stopped; serving its checkpoints until Ctrl-C")
-            await _first_of(ending, asyncio.Event(), *works)
+        await _first_of(ending, done, *works)
+    if done.is_set():
+        await members_left(synchronizer)
+    if hosting.done():
+        hosting.result()
     if running.supervisor.done() and not ending.is_set():
         running.supervisor.result()
         raise ServerError(f"the embedded server exited unexpectedly; its log:\n{running.server.log_tail()}")
@@ -313,14 +331,35 @@ def url_(
     bare: Annotated[bool, typer.Option("--bare", help="Print only the URL, for scripts.")] = False,
 ) -> None:
     """Print the command that joins a run."""
+    from anabranch.commands.operate import has_task
     from anabranch.commands.remembered import Remembered
 
     if where or directory is None:
         where = where or os.environ.get(URL_VARIABLE, "")
         directory = folder_of(where)
     url = joining_url(directory) if directory is not None else str(run_url(where))
-    script = directory is not None and Remembered(directory).awaits_script()
+    script = Remembered(directory).awaits_script() if directory is not None else None
+    if script is None and not bare:
+        with suppress(AnabranchError):  # Without a server, the line is that of earlier releases.
+            script = not run_async(has_task(RunUrl.parse(url)))
     typer.echo(url if bare else join_line(url, script=bool(script)))
+
+
+@app.command()
+def jobs(
+    directory: Annotated[Path, typer.Argument(help="Run directory.", metavar="DIR")] = RUN_DIR,
+    as_json: AsJson = False,
+) -> None:
+    """List the jobs of a run directory, with their results and export commands."""
+    from anabranch.commands.host.records import read_all
+    from anabranch.commands.output.tables import job_lines
+
+    if (found := folder_of(str(directory))) is None or not (found / "url").is_file():
+        raise UsageError(
+            f"{without_passwords(str(directory))}: not a run directory; `jobs` runs on the host's machine"
+        )
+    listed = [job.shown(shlex.quote(str(found)), current=not job.closed) for job in read_all(found)]
+    typer.echo(json.dumps(listed) if as_json else "\n".join(job_lines(listed)))
 
 
 @app.command("synchronizer")

@@ -38,7 +38,7 @@ _KEYS = {
 
 
 @dataclass(frozen=True)
-class Job:
+class JobOptions:
     model: str | None = None
     data: str | None = None
     lora: int | None = None

@@ -3,8 +3,8 @@
 It holds `data/` (the append-only file), `checkpoints/`, `tape.jsonl` (the event log, rotated), `journal/`, `token`
 (for the control API), `url` (for joining), `server-url` (local access) and `certificate.pem` (with its key).
 `password`, `port`, `page-port` and `payloads-port` keep the addresses stable across restarts. `tunnel-url` is the
-join URL of a run with `--public-url`. `remembered.py` owns the files that hold options, and `local_socket.py` one
-more.
+join URL of a run with `--public-url`. `remembered.py` owns the files that hold options, `local_socket.py` one more,
+and `host/records.py` the folder `jobs/`.
 """
 
 from __future__ import annotations
@@ -82,11 +82,14 @@ class RunDirectory:
         with suppress(OSError, ValueError):
             if (self.path / name).read_text(encoding="utf-8") == text + "\n":
                 return
+        self.write_bytes(name, f"{text}\n".encode())
+
+    def write_bytes(self, name: str, data: bytes) -> None:
         new = f"{name}.new"
         descriptor = self._open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         try:
-            with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-                file.write(text + "\n")
+            with os.fdopen(descriptor, "wb") as file:
+                file.write(data)
                 file.flush()
                 os.fsync(descriptor)
             (self.path / new).replace(self.path / name)

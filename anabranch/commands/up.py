@@ -6,7 +6,7 @@ import asyncio
 import re
 import shutil
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -70,11 +70,12 @@ async def bring_up(
     host: str | None = None,
     port: int | None = None,
     tls: bool | None = None,
+    prepare: Callable[[RunUrl, LeadOptions], Awaitable[LeadOptions]] | None = None,
 ) -> AsyncIterator[Up]:
     """Run the server and synchronizer during the block. On exit, pending decisions are stored first.
 
     `host` and `tls` default to the directory's previous values. A new directory uses loopback, and enables TLS for
-    any other host.
+    any other host. `prepare` gets the server's local URL before the synchronizer starts, and may change its options.
     """
     directory = RunDirectory(path)
     directory.lock()
@@ -97,6 +98,7 @@ async def bring_up(
                 before.store("host", requested_host)
             directory.write("url", reachable_url(joining, host))
             directory.write("server-url", str(url))
+            options = options if prepare is None else await prepare(url, options)
             own = await _synchronizers(url, options.payloads)
             async with lead(own, spec, directory, options, _page_server(directory, url, options)) as led:
                 if front is not None:

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from anabranch._util.loops import end_tasks, leaf
 from anabranch.errors import (
@@ -72,6 +72,14 @@ class _Ended(Exception):
     """Unwinds a term's task group when the synchronizer is to end."""
 
 
+class HostView(Protocol):
+    """What the page shows of a host, which gives the synchronizer one job's run after another."""
+
+    def status(self) -> dict[str, Any]: ...
+
+    def jobs(self) -> list[dict[str, Any]]: ...
+
+
 class Synchronizer:
     """Leads one run, or stands by while another process does."""
 
@@ -94,16 +102,11 @@ class Synchronizer:
         self._advertised_payloads = options.advertised_payloads or options.payloads
         self.keys = Keys(url.run)
         self.clock = clock or SteadyClock()
-        self.tape = Tape(directory, options.tape_mb * MB)
-        self.journal = (
-            Journal(directory, options.journal_mb * MB) if directory is not None and options.journal_mb else None
-        )
         if options.archive_mb and directory is None:
             raise UsageError("--archive-mb: contributions are kept in the run directory; name one with --dir")
-        self.archive = (
-            Archive(directory, options.archive_mb * MB) if directory is not None and options.archive_mb else None
-        )
-        self.owner = secrets.token_hex(8)
+        self._options = options
+        self._open_logs()
+        self.host: HostView | None = None
         self.standby_for: str | None = None
         self.stopped = asyncio.Event()  # the run was stopped by an operator and everything is stored
         self.known = asyncio.Event()  # set once the run has a leader or this process has reported why not
@@ -130,6 +133,15 @@ class Synchronizer:
         self._ending = asyncio.Event()
         self._hurried = asyncio.Event()  # `end` allows no time to drain
         self._drain_s = 0.0
+        self._is_over = False  # `end` was called
+        self._succession: tuple[Callable[[], Coroutine[Any, Any, None]], asyncio.Event] | None = None
+
+    def _open_logs(self) -> None:
+        directory, options = self.directory, self._options
+        self.tape = Tape(directory, options.tape_mb * MB)
+        self.journal = Journal(directory, options.journal_mb * MB) if directory and options.journal_mb else None
+        self.archive = Archive(directory, options.archive_mb * MB) if directory and options.archive_mb else None
+        self.owner = secrets.token_hex(8)  # Pages begin a new event log when it changes.
 
     @property
     def core(self) -> Core | None:
@@ -155,6 +167,28 @@ class Synchronizer:
 
         Raises `ServerError` and `SpecError` at the start, `CheckpointError` when a run is lost for good.
         """
+        await self._run()
+        while self._succession is not None and not self._is_over:
+            (make_room, has_begun), self._succession = self._succession, None
+            self.term = self._memory = None
+            self._ending.clear()
+            if not await self._unless_ending(make_room(), "make room for the next run"):
+                return
+            self._open_logs()
+            self.spec, self.saw_model, self.replicas = None, False, Replicas()
+            self.stopped.clear()
+            if self.checkpoints is not None:
+                self.checkpoints.forget()
+            has_begun.set()
+            await self._run()
+
+    async def begin_next_run(self, make_room: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """End the term, let `make_room` replace the run and its files, and lead what the server has then."""
+        self._succession = make_room, (has_begun := asyncio.Event())
+        self._ending.set()
+        await has_begun.wait()
+
+    async def _run(self) -> None:
         async with AsyncExitStack() as stack:
             stack.callback(self.tape.close)
             for kept in (self.journal, self.archive):
@@ -219,7 +253,7 @@ class Synchronizer:
     def end(self, drain_s: float = 0.0) -> None:
         """Ask `run` to return, allowing `drain_s` for merges and saves. The next leader redoes unstored decisions.
         A later call with 0 cuts the drain short."""
-        self._drain_s = drain_s
+        self._drain_s, self._is_over = drain_s, True
         self._ending.set()
         if drain_s <= 0:
             self._hurried.set()

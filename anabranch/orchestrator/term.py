@@ -74,6 +74,7 @@ class Term:
         self.core = _core(context, loaded.state)
         self.global_model = loaded.global_model
         self.history = loaded.history
+        self.has_stored = False  # Members can read the run.
         self._context = context
         self._loaded = loaded
         self._clock = context.clock
@@ -200,6 +201,7 @@ class Term:
         async with self._deciding:
             await self._carry_out(everything=True, begun=opening, unlogged=loaded.unlogged)
         await self._checkpoints.resume(core.state)
+        self.has_stored = True
         if core.state.stopped:  # A stop during our standby applies to us too.
             self._checkpoints.begin(last=True)
         if context.init is not None and not core.state.initialized:

@@ -66,6 +66,22 @@ def reseed_globals(data_seed: int) -> None:
     torch.manual_seed(torch.initial_seed())  # This passes the seed on to the accelerators.
 
 
+@contextmanager
+def own_seeds(data_seed: int) -> Iterator[None]:
+    """Reseed the global generators during the block. Afterwards all workers draw the same numbers again, as a
+    script's next stage needs for its split and its new model."""
+    states = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    of_gpus = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
+    reseed_globals(data_seed)
+    try:
+        yield
+    finally:
+        random.setstate(states[0])
+        np.random.set_state(states[1])
+        torch.set_rng_state(states[2])
+        torch.cuda.set_rng_state_all(of_gpus)
+
+
 def _reseed_host(data_seed: int) -> None:
     random.seed(derive_seed(random.random(), data_seed))
     np.random.seed(derive_seed(np.random.random(), data_seed))

@@ -8,7 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 from anabranch.cli import app
-from anabranch.commands.job import Job, changes
+from anabranch.commands.job import JobOptions, changes
 from anabranch.commands.remembered import Remembered
 from anabranch.errors import AnabranchError, SpecError
 from anabranch.orchestrator.storage.stored_run import check_same
@@ -30,15 +30,15 @@ def cli(*words):
 
 
 def test_three_options_define_a_fine_tune_with_an_end():
-    spec = Job("owner/name", "a.jsonl", 16, prompt='1 + "ü"\n').settings(None, (), new=True)
+    spec = JobOptions("owner/name", "a.jsonl", 16, prompt='1 + "ü"\n').settings(None, (), new=True)
     assert (spec.task.name, spec.data.epochs, spec.evaluation.prompt) == ("hf", 3, '1 + "ü"\n')
     assert spec.task.options == {
         "model": "owner/name", "data": "a.jsonl", "chat": True, "total_tokens": 0,
         "lora": True, "lora_r": 16, "lora_alpha": 32, "learning_rate": 2e-4,
     }  # fmt: skip
     assert spec.job.global_batch
-    assert not Job("owner/name", "a.jsonl").settings(None, (), new=False).job.global_batch
-    assert "chat" not in Job("owner/name", "a.txt").settings(None, (), new=True).task.options
+    assert not JobOptions("owner/name", "a.jsonl").settings(None, (), new=False).job.global_batch
+    assert "chat" not in JobOptions("owner/name", "a.txt").settings(None, (), new=True).task.options
 
 
 def test_each_option_reaches_its_setting(tmp_path):
@@ -52,24 +52,26 @@ def test_each_option_reaches_its_setting(tmp_path):
         "--prompt=7",
     )
     (tmp_path / "run.toml").write_text(cli("up", *words, "--print-config"))
-    assert load_spec(tmp_path / "run.toml") == Job("o/n", "a.txt", 4, 5, 0.5, 6, "7").settings(None, (), new=True)
+    assert load_spec(tmp_path / "run.toml") == JobOptions("o/n", "a.txt", 4, 5, 0.5, 6, "7").settings(
+        None, (), new=True
+    )
 
 
 def test_implied_values_override_nothing(tmp_path):
     (tmp_path / "run.toml").write_text("[task.options]\nlora_alpha = 7\n")
-    spec = Job("owner/name", "a.jsonl", 16).settings(tmp_path / "run.toml", ["data.epochs=none"], new=True)
+    spec = JobOptions("owner/name", "a.jsonl", 16).settings(tmp_path / "run.toml", ["data.epochs=none"], new=True)
     assert (spec.task.options["lora_alpha"], spec.data.epochs) == (7, None)
 
 
 @pytest.mark.parametrize(
     ("job", "message"),
     [
-        (Job("owner/name"), "needs data to train on"),
-        (Job("owner/name", "data/typo.jsonl"), "--data data/typo.jsonl: no such file"),
-        (Job("typo", "a.jsonl"), "--model typo: no such file"),
-        (Job(lora=8), "--lora 8 needs a pretrained model"),
-        (Job(learning_rate=-1.0), "learning_rate = -1.0: expected above 0"),
-        (Job(epochs=2), "--epochs and --set data.epochs are the same setting"),
+        (JobOptions("owner/name"), "needs data to train on"),
+        (JobOptions("owner/name", "data/typo.jsonl"), "--data data/typo.jsonl: no such file"),
+        (JobOptions("typo", "a.jsonl"), "--model typo: no such file"),
+        (JobOptions(lora=8), "--lora 8 needs a pretrained model"),
+        (JobOptions(learning_rate=-1.0), "learning_rate = -1.0: expected above 0"),
+        (JobOptions(epochs=2), "--epochs and --set data.epochs are the same setting"),
     ],
 )
 def test_mistakes_are_refused_before_anything_starts(job, message):
@@ -78,7 +80,7 @@ def test_mistakes_are_refused_before_anything_starts(job, message):
 
 
 def test_a_refusal_names_the_setting_that_was_given():
-    stored = Job("owner/name", "a.jsonl", 16).settings(None, (), new=True)
+    stored = JobOptions("owner/name", "a.jsonl", 16).settings(None, (), new=True)
     with pytest.raises(SpecError, match=r"task\.options\.lora_r = 4 here, 16 in the run"):
         check_same("run", load_spec(overrides=["task.options.lora_r=4"]), stored)
 

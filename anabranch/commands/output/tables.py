@@ -7,12 +7,14 @@ from typing import Any
 from rich.table import Table
 from rich.text import Text
 
+from anabranch._util.values import duration_text
 from anabranch.commands.operate import LEFT_OVER
 from anabranch.commands.output.wording import loss_text, quantity, share_text
 from anabranch.orchestrator.core.status.findings import OVER
 from anabranch.orchestrator.core.status.view import LEDGER, needs_attention
 
 NARROW = 100  # terminals narrower than this get fewer columns
+_JOB_SETTINGS = ("task", "script", "model", "examples", "steps", "batch", "learning rate")
 
 
 def members_table(members: list[dict[str, Any]], width: int) -> Table:
@@ -38,6 +40,27 @@ def members_table(members: list[dict[str, Any]], width: int) -> Table:
             cells["behind"] = str(member["behind"])
         table.add_row(*(cells.get(str(column.header), "") for column in table.columns))
     return table
+
+
+def job_lines(jobs: list[dict[str, Any]]) -> list[str]:
+    """Describe each job in a few lines, which stay copyable in a narrow terminal."""
+    lines = []
+    for job in jobs:
+        metric, settings = job["metric"], job["settings"]
+        figures = [
+            job["state"] + (f" after {duration_text(job['seconds'])}" if job["seconds"] is not None else ""),
+            metric and f"{metric['name']} {metric['value']:.4g}",
+            job["speedup"] and f"estimated speed-up {job['speedup']:.1f}×",
+        ]
+        what = ", ".join(f"{name} {settings[name]}" for name in _JOB_SETTINGS if name in settings)
+        lines.append(f"job {job['number']}: {', '.join(filter(None, figures))}")
+        more = {"trains": what, "changed": job["change"], "export": job["export"]}
+        lines += [f"  {name + ':':<9}{printable(text)}" for name, text in more.items() if text]
+    return lines or ["no script has started a job here"]
+
+
+def printable(text: str) -> str:
+    return "".join(letter if letter.isprintable() else "?" for letter in text)
 
 
 def network_lines(members: list[dict[str, Any]]) -> list[str]:

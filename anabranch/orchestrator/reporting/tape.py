@@ -25,7 +25,7 @@ log = logging.getLogger("anabranch.synchronizer")
 
 FILE_NAME = "tape.jsonl"
 PARTS = 4  # files kept; the one that is written among them
-_NAMES = [FILE_NAME, *(f"tape.{number}.jsonl" for number in range(1, PARTS))]  # newest first
+NAMES = [FILE_NAME, *(f"tape.{number}.jsonl" for number in range(1, PARTS))]  # newest first
 _RECENT = 200  # events the page can show
 _LINE_BYTES = 8192  # generous for one event: a merge has a verdict for each worker
 
@@ -128,7 +128,7 @@ class Tape:
         self._write()
         os.fsync(self._file.fileno())
         first_try = (self._directory / FILE_NAME).exists()
-        moves = list(itertools.pairwise(_NAMES)) if first_try else []
+        moves = list(itertools.pairwise(NAMES)) if first_try else []
         for newer, older in reversed(moves):
             with suppress(FileNotFoundError):
                 (self._directory / newer).replace(self._directory / older)
@@ -172,7 +172,7 @@ class Tape:
 
 def parts(directory: Path) -> list[Path]:
     """The event log's files in a run directory, oldest first."""
-    return [path for name in reversed(_NAMES) if (path := directory / name).exists()]
+    return [path for name in reversed(NAMES) if (path := directory / name).exists()]
 
 
 def events_in(directory: Path) -> Iterator[Event]:
@@ -187,7 +187,7 @@ def _opened(directory: Path) -> Iterator[list[BinaryIO]]:
     """Open the files newest first. In this order a concurrent rotation can repeat a file but not hide one."""
     with ExitStack() as stack:
         files: list[BinaryIO] = []
-        for name in _NAMES:
+        for name in NAMES:
             with suppress(FileNotFoundError):
                 file = stack.enter_context((directory / name).open("rb"))
                 if not any(os.path.sameopenfile(file.fileno(), known.fileno()) for known in files):

@@ -152,10 +152,16 @@ class _Filling:
         self.sink: Sink | None = None
         self._make = partial(SINKS[kind], where)
         self._tokens, self._measured = 0, -1  # token counts of the last export and the last held-out loss
+        self._job = 1
 
     def write(self, shown: dict[str, Any]) -> None:
+        if self.sink is not None and self._job != _job_of(shown):  # Each job is a run of the tracker.
+            sink, self.sink, self._tokens, self._measured = self.sink, None, 0, -1
+            sink.close()
         if self.sink is None:
-            self.sink = self._make(shown["run"], f"{shown['run']}-{shown['began']:.0f}")
+            self._job = _job_of(shown)
+            name = shown["run"] + (f".job{self._job}" if self._job > 1 else "")
+            self.sink = self._make(name, f"{name}-{shown['began']:.0f}")
             if shown.get("epoch") != 1:  # An earlier leader exported the previous values.
                 self._measured = max((tokens for tokens, _ in shown["heldout"]), default=-1)
         for tokens, loss in shown["heldout"]:
@@ -164,6 +170,10 @@ class _Filling:
                 self._measured = tokens
         self._tokens = max(self._tokens, shown["tokens"])
         self.sink.log(self._tokens, _figures(shown))
+
+
+def _job_of(shown: dict[str, Any]) -> int:
+    return int((shown.get("host") or {}).get("job", 1))
 
 
 def _figures(shown: dict[str, Any]) -> dict[str, float]:

@@ -172,6 +172,11 @@ class Checkpoints:
         async with self._lock:
             self._place, self._known = place, None
 
+    def forget(self) -> None:
+        """Begin anew, because the checkpoints have been moved away."""
+        self._known = self.latest = self.failure = None
+        self.awaited, self.listed = frozenset(), []
+
     def everywhere(self) -> list[listing.Listed]:
         """List the checkpoints, including those in former locations. Blocks, and raises OSError."""
         return listing.listed(self._place, self._directory)

@@ -243,6 +243,7 @@ async def put_back(
             _schema(stored),
             description=copy.description,
             extra_slots=stored.record.extra_slots,
+            job=stored.record.job,
         ),
         global_model,
         restored=stored.members,

@@ -43,6 +43,7 @@ def current_status(synchronizer: Synchronizer) -> dict[str, Any]:
         "hearing": synchronizer.receiving,
         "leader": synchronizer.term is not None,
         "time": time.time(),  # as events have it
+        "host": synchronizer.host.status() if synchronizer.host is not None else None,
     }
     term, trouble = synchronizer.term, synchronizer.trouble
     if term is None:

@@ -84,6 +84,7 @@ def make_app(synchronizer: Synchronizer, options: PageOptions) -> web.Applicatio
     app.router.add_get("/api/members", _members)
     app.router.add_get("/api/members/{name}", _member)
     app.router.add_get("/api/history", _history)
+    app.router.add_get("/api/jobs", _jobs)
     app.router.add_get("/api/events", _events)
     app.router.add_get("/api/stream", _stream, allow_head=False)
     app.router.add_get("/api/openapi.json", _description)
@@ -206,6 +207,11 @@ async def _history(request: web.Request) -> web.Response:
     return _json(answers.curves(request.app[SYNCHRONIZER]))
 
 
+async def _jobs(request: web.Request) -> web.Response:
+    host = request.app[SYNCHRONIZER].host
+    return _json({"jobs": host.jobs() if host is not None else []})
+
+
 async def _events(request: web.Request) -> web.Response:
     query = request.query
     after = answers.number(query["after"], "after", 0, 2**53) if "after" in query else None
@@ -287,13 +293,15 @@ async def _stream(request: web.Request) -> web.StreamResponse:
     held = len(streams) < MOST_STREAMS and list(streams.values()).count(request.remote) < MOST_HERE
     held = held and request.query.get("poll") != "1"
     streams[task] = request.remote
-    sent = _resume(synchronizer, request.headers.get("Last-Event-ID", ""))
+    owner, sent = synchronizer.owner, _resume(synchronizer, request.headers.get("Last-Event-ID", ""))
     names: dict[int, str] = {}
     response = web.StreamResponse(headers={**_HEADERS, **_STREAM_HEADERS})
     try:
         await response.prepare(request)
         await response.write(f"retry: {RETRY_MS}\n".encode())
         while True:
+            if owner != synchronizer.owner:  # The next job has begun.
+                owner, sent = synchronizer.owner, 0
             events = answers.latest_events(synchronizer, sent)
             sent = events[-1]["number"] if events else sent
             identity, parts, known = f"{synchronizer.owner}-{sent}", [], _names(synchronizer)

@@ -10,6 +10,7 @@ import hashlib
 import logging
 import os
 import secrets
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -33,11 +34,12 @@ _GREETING = ["+@connection", "-@dangerous", "-client|tracking", "+cluster|nodes"
 def member_rules(keys: Keys, name: str) -> list[str]:
     """Allow reading the run's shared state, writing the member's own blobs and streams, and requesting admission."""
     readable = (keys.spec, keys.lease, keys.epoch, keys.state, keys.broadcast, *(f"{blob}*" for blob in keys.blobs))
+    own = (*(f"{begins}{name}:*" for begins in keys.blobs), keys.visit(f"{name}:*"))
     return [
-        *(f"%R~{key}" for key in readable),
-        f"&{keys.knock}",
+        *(f"%R~{key}" for key in (*readable, keys.host, keys.answer(f"{name}:*"))),
+        *[f"&{keys.knock}", f"&{keys.visits}"],
         *["-@all", *_GREETING, "+get", "+getrange", "+exists", "+hmget", "+xread", "+xrevrange", "+publish", "+time"],
-        f"({' '.join(f'%W~{begins}{name}:*' for begins in keys.blobs)} +set +pexpire +unlink)",
+        f"({' '.join(f'%W~{pattern}' for pattern in own)} +set +pexpire +unlink)",
         f"(%W~{keys.contributions(name)} %W~{keys.progress(name)} +xadd +expire)",
     ]
 
@@ -68,6 +70,12 @@ async def set_user(redis: Redis, user: str, password: str, rules: list[str]) -> 
     """Create or replace a user, closing its existing connections."""
     await _acl(redis, "DELUSER", user)
     await _acl(redis, "SETUSER", user, "reset", "on", f">{password}", *rules)
+
+
+async def renew_rules(redis: Redis, invitation: Invitation, also: Sequence[str] = ()) -> None:
+    """Give an invitation this release's rules for its run and `also` for these. Its connections stay open."""
+    rules = [rule for run in (invitation.run, *also) for rule in member_rules(Keys(run), invitation.name)]
+    await _acl(redis, "SETUSER", invitation.user, "resetkeys", "resetchannels", "clearselectors", *rules)
 
 
 async def invited(redis: Redis, run: str) -> list[Invitation]:

@@ -76,7 +76,7 @@ async def held_by_members(redis: Redis, keys: Keys) -> dict[str, MemberUsage]:
 def _member(name: bytes, keys: Keys) -> str:
     """Return the member that owns a payload or heartbeat key, or ""."""
     _, kind, owner, *_ = [*name.decode(errors="replace").removeprefix(keys.everywhere).split(":"), "", ""]
-    return owner if kind in ("blob", "progress") and not owner.startswith(SYNCHRONIZER) else ""
+    return owner if kind in ("blob", "progress", "visit") and not owner.startswith(SYNCHRONIZER) else ""
 
 
 async def unlink(redis: Redis, names: list[bytes]) -> None:
@@ -103,6 +103,20 @@ async def remove_run(redis: Redis, keys: Keys) -> None:
     async for names in _names(redis, keys.everywhere):
         await unlink(redis, [name for name in names if name not in last])
     await unlink(redis, list(last))
+
+
+async def clear_run(redis: Redis, keys: Keys) -> None:
+    """Delete the keys of a run's job, and keep those of its host and its shared data."""
+    kept = tuple(name.encode() for name in (keys.host, keys.visit(""), keys.answer(""), keys.shared_data, keys.spec))
+    async for names in _names(redis, keys.everywhere):
+        await unlink(redis, [name for name in names if not name.startswith(kept)])
+
+
+async def run_names(redis: Redis, beginning: str) -> set[str]:
+    """Return the runs whose names begin like this."""
+    return {
+        run_of(name.decode(errors="replace")) async for names in _names(redis, RUNS + beginning) for name in names
+    }
 
 
 async def lasting(redis: Redis, prefix: str) -> AsyncIterator[list[bytes]]:

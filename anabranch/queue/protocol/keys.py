@@ -22,6 +22,10 @@ one slot of a Redis Cluster), s is the shard. Type and content of each:
 | `knock` | pub/sub channel | joiners | the name of a member with a pending registration |
 | `checkpoints` | pub/sub channel | the owner | a request (`checkpoint_transfer.py`) |
 | `checkpoints:<id>` | pub/sub channel | leader | the reply to it |
+| `host` | string | `anabranch up` | JSON: a `Notice` (`host.py`) |
+| `visit:<name>:<id>` | string, TTL | that member's program | JSON: a `Visit` |
+| `visits` | pub/sub channel | programs | `<name>:<id>` of a visit that lasts or has ended |
+| `answer:<name>:<id>` | string, TTL | `anabranch up` | JSON: the `Answer` to that visit |
 | `blob:<owner>:<id>:<n>` | string | owner | one chunk of a payload |
 | `blob:_data:manifest` | string | `anabranch share` | JSON: the shared archives (`shared_data.py`) |
 | `blob:_data:<digest>` | string | `anabranch share` | one chunk of an archive |
@@ -91,10 +95,18 @@ class Keys:
         self.history = self.prefix + "history"
         self.control = self.prefix + "control"
         self.knock = self.prefix + "knock"
+        self.host = self.prefix + "host"
+        self.visits = self.prefix + "visits"
         self.checkpoint_requests = self.prefix + "checkpoints"
         self.mergers = self.prefix + "mergers"
         self.shared_data = f"{self.prefix}blob:{SYNCHRONIZER}data:"  # Every invitation can read blobs.
         self.data_manifest = self.shared_data + "manifest"
+
+    def visit(self, visit_id: str) -> str:
+        return f"{self.prefix}visit:{visit_id}"
+
+    def answer(self, visit_id: str) -> str:
+        return f"{self.prefix}answer:{visit_id}"
 
     def data_chunk(self, digest: str) -> str:
         return self.shared_data + digest

@@ -59,16 +59,17 @@ class RunRecord:
     payloads: str = ""  # the optional payload server (`RunUrl.beside`)
     description: Mapping[str, Any] = field(default_factory=dict)  # metadata that came with the initial model
     extra_slots: tuple[int, ...] = ()  # additional payload slots on a cluster (`cluster.spread_slots`)
+    job: int = 1  # A host gives the run's name to one job after another.
 
     def __post_init__(self) -> None:
         # An older release must be told what to install, instead of taking an unknown merge rule for damage.
         object.__setattr__(self, "schema", max(self.schema, self.spec.oldest_schema))
 
     def defines_same(self, other: RunRecord) -> bool:
-        """Whether the definitions are equal in the older of their two schemas."""
+        """Whether the definitions are of one job, and equal in the older of their two schemas."""
         schema = min(self.schema, other.schema)
         ours, theirs = (parse_spec(record.spec.to_wire(schema)) for record in (self, other))
-        return ours.hash == theirs.hash
+        return self.job == other.job and ours.hash == theirs.hash
 
     def pack(self) -> bytes:
         return pack(
@@ -82,6 +83,7 @@ class RunRecord:
                 "payloads": without_secret(self.payloads),
                 "description": dict(self.description),
                 **({"homes": list(self.extra_slots)} if self.extra_slots else {}),
+                **({"job": self.job} if self.job > 1 else {}),
             }
         )
 
@@ -107,7 +109,7 @@ class RunRecord:
             layout = Layout.from_wire(layout) if layout is not None else None
             payloads, description = str(value.get("payloads", "")), dict(value.get("description", {}))
             extra_slots = tuple(int(slot) for slot in value.get("homes", ()))
-            return cls(spec, layout, schema, release, payloads, description, extra_slots)
+            return cls(spec, layout, schema, release, payloads, description, extra_slots, int(value.get("job", 1)))
         except (*DAMAGE, SpecError) as error:
             raise MalformedMessage(f"the stored definition is damaged: {error_summary(error)}") from None
 

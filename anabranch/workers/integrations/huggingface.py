@@ -98,8 +98,8 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
             collator = getattr(trainer, "data_collator", None)
             of_collator = [getattr(collator, name, None) for name in ("processor", "tokenizer")]
             processors = [kwargs.get("processing_class"), *of_collator]
-            step = state.global_step if self.share_job else None
-            session = self._join(model, kwargs.get("optimizer"), processors, step=step)
+            script = self.loop.script() if self.loop is not None else None
+            session = self._join(model, kwargs.get("optimizer"), processors, script)
         self._factors = []
         self._counter = _Counter(model, self.tokens or predictions(model))
         if trainer is not None:

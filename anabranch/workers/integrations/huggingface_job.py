@@ -14,7 +14,7 @@ import copy
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import partial
 from typing import Any
 
@@ -30,6 +30,7 @@ from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.patching import replace, wrap, wrap_class
 from anabranch.workers.integrations.supported import check_version
 from anabranch.workers.job.admission import Script
+from anabranch.workers.job.outline import portable
 from anabranch.workers.job.share import Share
 from anabranch.workers.launch.options import with_launch_options
 
@@ -130,28 +131,40 @@ class _SharedLoop:
 
     # --- the start ----------------------------------------------------------------------------------------
 
-    def _on_train_begin(self, emit: Emit) -> Any:
-        trainer, callback, stack = self._trainer, self._callback, self._training
-        self._is_training = False
-        stack.close()
-        self._loaded()
-        control, args, loader = emit(), trainer.args, trainer.callback_handler.train_dataloader
-        stack.enter_context(callback.session.notice.watching())
-        if callback.reseed:
-            data_order.reseed_globals(callback.session.data_seed)
-        script = Script(
+    def script(self) -> Script:
+        from transformers import TrainingArguments
+
+        trainer, args = self._trainer, self._trainer.args
+        loader = trainer.callback_handler.train_dataloader
+        # The options of a derived trainer, such as DPO's beta, define its loss.
+        usual = {field.name for field in fields(TrainingArguments)}
+        options = {field.name: getattr(args, field.name, None) for field in fields(args) if field.name not in usual}
+        warmup = {"warmup": f"{max(args.warmup_steps or 0, getattr(args, 'warmup_ratio', None) or 0):g}"}
+        return Script(
             loader,
             trainer.state.max_steps,
             args.gradient_accumulation_steps,
             divisible=lambda: has_independent_examples(trainer, loader),
             whole_steps=_shares_generations(args),
-            own_data=with_launch_options(own_data=callback.own_data)["own_data"],
+            own_data=with_launch_options(own_data=self._callback.own_data)["own_data"],
             seed=(args.seed if args.data_seed is None else args.data_seed) % 2**31,
             start=trainer.state.global_step,
             settings={name: str(getattr(value := getattr(args, name, None), "value", value)) for name in _COMPARED}
             | {"weight_decay": f"{args.weight_decay:g}"},
             strict=True,
+            devices=max(1, args.n_gpu),
+            options=portable(options) | warmup,
         )
+
+    def _on_train_begin(self, emit: Emit) -> Any:
+        trainer, callback, stack = self._trainer, self._callback, self._training
+        self._is_training = False
+        stack.close()
+        self._loaded()
+        control, args, script = emit(), trainer.args, self.script()
+        stack.enter_context(callback.session.notice.watching())
+        if callback.reseed:
+            stack.enter_context(data_order.own_seeds(callback.session.data_seed))
         self._share = Share(callback.session, script, stack)
         self._step = script.start  # the job's steps that the Trainer has passed
         self._evaluations = Evaluations(trainer, self._share, lambda: self._step, self._stop_if_asked, stack)

@@ -13,7 +13,7 @@ from anabranch.errors import UsageError
 from anabranch.spec import is_running
 from anabranch.workers import data_order
 from anabranch.workers.arguments import whole
-from anabranch.workers.integrations.lightning_job import SharedLoop, steps_done
+from anabranch.workers.integrations.lightning_job import SharedLoop, script_of
 from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.patching import replace
 from anabranch.workers.integrations.predictions import Count, predictions
@@ -74,20 +74,20 @@ class AnabranchCallback(Membership, Callback):
         strategy = type(trainer.strategy).__name__
         if any(name in strategy.lower() for name in _SHARDED):
             raise UsageError(f"strategy {strategy} shards the model, which a run cannot synchronize yet: use ddp")
-        later = _unfrozen_later(trainer, pl_module, self._options["also_sync"])
+        later = _unfrozen_later(trainer, pl_module, self.also_sync)
         model = _model_of(pl_module, later)
         self._count = self.tokens or _by_name(getattr(pl_module, trained_child(pl_module) or "", model))
         self._seen, self._steps = 0, trainer.global_step
         owners = pl_module, trainer.datamodule
         processors = [getattr(owner, name, None) for name in ("processor", "tokenizer") for owner in owners]
-        step = steps_done(trainer) if self.share_job else None
-        if self._join(model, trainer.optimizers, processors, also_sync=later, step=step).stopped and step is None:
+        script = script_of(trainer, self.own_data) if self.share_job else None
+        if self._join(model, trainer.optimizers, processors, script, also_sync=later).stopped and script is None:
             self._stop(trainer)
         # This callback must leave the run before another one copies a moving average into the model.
         trainer.callbacks = [self, *(callback for callback in trainer.callbacks if callback is not self)]
         self._prepare_loaders(trainer.fit_loop, data_order.reseed)
-        if self.share_job:
-            replace(self._heeding, self, "loop", SharedLoop(trainer, self, self._heeding))
+        if script is not None:
+            replace(self._heeding, self, "loop", SharedLoop(trainer, self, script, self._heeding))
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         """With `reload_dataloaders_every_n_epochs`, new loaders come with the script's own seeds."""

@@ -29,6 +29,7 @@ from anabranch.workers.integrations.lightning_checks import callbacks_of_kind, c
 from anabranch.workers.integrations.lightning_monitors import Monitors
 from anabranch.workers.integrations.patching import replace, wrap
 from anabranch.workers.job.admission import Script
+from anabranch.workers.job.outline import portable
 from anabranch.workers.job.share import Place, Share
 from anabranch.workers.launch.options import with_launch_options
 
@@ -53,55 +54,62 @@ def steps_done(trainer: Any) -> int:
     return int(trainer.global_step if automatic else trainer.fit_loop.epoch_loop.batch_progress.total.ready)
 
 
+def _optimizer_steps(trainer: Any) -> int:
+    """Return by how much `global_step` is expected to rise in a step of the job."""
+    return 1 if trainer.lightning_module.automatic_optimization else len(trainer.optimizers)
+
+
+def script_of(trainer: Any, own_data: bool) -> Script:
+    batches, limits, loader = trainer.fit_loop.max_batches, [], trainer.fit_loop._combined_loader.flattened[0]
+    check_trainer(trainer)
+    if trainer.max_steps > 0:
+        limits.append(math.ceil(trainer.max_steps / _optimizer_steps(trainer)))
+    if trainer.max_epochs > 0 and not math.isinf(batches):
+        # Averaging adds an epoch for BatchNorm's statistics, which each worker makes after the job.
+        averaging = callbacks_of_kind(trainer, "StochasticWeightAveraging")
+        epochs = min([trainer.max_epochs, *(one.swa_end + 1 for one in averaging)])
+        limits.append(epochs * math.ceil(batches / trainer.accumulate_grad_batches))
+    if not limits:
+        raise UsageError("the job has no known length: set max_steps, or max_epochs for a loader with a length")
+    # The first worker's seed orders the job's data, so scripts with different seeds get different orders.
+    seed = (getattr(loader, "generator", None) or torch).initial_seed()
+    return Script(
+        loader,
+        int(min(limits)),
+        trainer.accumulate_grad_batches,
+        own_data=with_launch_options(own_data=own_data)["own_data"],
+        seed=seed % 2**31,
+        start=steps_done(trainer),
+        limit=None if math.isinf(batches) else int(batches),
+        settings={"gradient_clip_val": str(trainer.gradient_clip_val)},
+        strict=True,
+        is_seeded=seed < 2**32,  # Torch draws 64 bits for a process that sets none.
+        options=portable(trainer.lightning_module.hparams_initial),
+    )
+
+
 class SharedLoop:
     """Takes over the epoch loop until `stack` closes."""
 
-    def __init__(self, trainer: Any, callback: Any, stack: ExitStack) -> None:
+    def __init__(self, trainer: Any, callback: Any, script: Script, stack: ExitStack) -> None:
         self._trainer, self._callback, self._loop = trainer, callback, trainer.fit_loop.epoch_loop
         self._module, session = trainer.lightning_module, callback.session
         self._is_manual = not self._module.automatic_optimization
-        self._per_step = len(trainer.optimizers) if self._is_manual else 1  # by which `global_step` rises
+        self._per_step = _optimizer_steps(trainer)
         self._step = steps_done(trainer)  # the job's steps that Lightning has passed
         self.is_training = False  # whether Lightning's current batch is work for the job
         self._gradient_factor, self._has_batch = 1.0, False
         self._scheduler_steps: set[tuple[int, ...]] = set()  # how a manual module has stepped each one in a batch
         stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
-        # The first worker's seed orders the job's data, so scripts with different seeds get different orders.
-        generator = getattr(trainer.fit_loop._combined_loader.flattened[0], "generator", None)
-        self._seed = (generator or torch).initial_seed() % 2**31
         if callback.reseed:
-            data_order.reseed_globals(session.data_seed)
-        self.share = share = Share(session, self._script(), stack)
+            stack.enter_context(data_order.own_seeds(session.data_seed))
+        self.share = share = Share(session, script, stack)
         self._monitors = Monitors(trainer, share, lambda: self._step, stack)
         self._leave_if_necessary()
         if self._step:
             self._resume()
         wrap(stack, self._loop, "run", self._run)
         wrap(stack, trainer.fit_loop, "on_run_end", self._end)
-
-    def _script(self) -> Script:
-        trainer, batches, limits = self._trainer, self._trainer.fit_loop.max_batches, []
-        check_trainer(trainer)
-        if trainer.max_steps > 0:
-            limits.append(math.ceil(trainer.max_steps / self._per_step))
-        if trainer.max_epochs > 0 and not math.isinf(batches):
-            # Averaging adds an epoch for BatchNorm's statistics, which each worker makes after the job.
-            averaging = callbacks_of_kind(trainer, "StochasticWeightAveraging")
-            epochs = min([trainer.max_epochs, *(one.swa_end + 1 for one in averaging)])
-            limits.append(epochs * math.ceil(batches / trainer.accumulate_grad_batches))
-        if not limits:
-            raise UsageError("the job has no known length: set max_steps, or max_epochs for a loader with a length")
-        return Script(
-            trainer.fit_loop._combined_loader.flattened[0],
-            int(min(limits)),
-            trainer.accumulate_grad_batches,
-            own_data=with_launch_options(own_data=self._callback.own_data)["own_data"],
-            seed=self._seed,
-            start=self._step,
-            limit=None if math.isinf(batches) else int(batches),
-            settings={"gradient_clip_val": str(trainer.gradient_clip_val)},
-            strict=True,
-        )
 
     def _resume(self) -> None:
         """Continue with the step after the checkpoint's, in whichever hook that was saved."""

@@ -16,6 +16,8 @@ from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import DATASET_SIZE
 from anabranch.workers.arguments import real
+from anabranch.workers.job.admission import Script
+from anabranch.workers.job.choice import join_job
 from anabranch.workers.job.notes import is_rank_0, show
 from anabranch.workers.job.share import Share
 from anabranch.workers.joining import join
@@ -60,7 +62,6 @@ class Membership:
         self.final_s = real("final_s", self.final_s, least=0)
         self.duty = real("duty", self.duty, above=0, most=1)
         self.session: Participation | None = None
-        self._options: dict[str, Any] = {name: getattr(self, name) for name in _JOIN_OPTIONS}
         self._warned = False
         self._unshown: set[str] = set()
         self.loop: Any = None  # the trainer's part in a shared job, while it trains
@@ -72,12 +73,20 @@ class Membership:
         return self.reseed and not self.share_job
 
     def _join(
-        self, model: torch.nn.Module, optimizer: Optimizers, processors: Iterable[Any] = (), **options: Any
+        self,
+        model: torch.nn.Module,
+        optimizer: Optimizers,
+        processors: Iterable[Any] = (),
+        script: Script | None = None,
+        **options: Any,
     ) -> Participation:
-        """Join with these `options` of `join`, and the first usable of the script's `processors`."""
+        """Join with these `options` of `join`, and the first usable of the `processors`. A `script` joins its job."""
         usable = (one for one in (self.processor, *processors) if hasattr(one, "save_pretrained"))
-        options = {**self._options, **options, "processor": next(usable, None)}
-        session = self.session = join(self.url, model, optimizer, **options)
+        options = {name: getattr(self, name) for name in _JOIN_OPTIONS} | options | {"processor": next(usable, None)}
+        if script is None:
+            session = self.session = join(self.url, model, optimizer, **options)
+        else:
+            session = self.session = join_job(self.url, model, optimizer, script, **options, step=script.start)
         self._heeding.enter_context(session.notice.heeded())
         _announce(session)
         if not self.share_job and not self._warned and is_rank_0():

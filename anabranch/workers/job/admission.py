@@ -43,6 +43,10 @@ class Script:
     limit: int | None = None  # micro-batches of an epoch, if the script does not use all of the loader's
     settings: Mapping[str, str] = field(default_factory=dict)  # compared with the first worker's
     strict: bool = False  # A difference from the job is an error, and not only a warning.
+    # Only the host's choice of the job uses these (`outline.py`):
+    is_seeded: bool = True  # The seed is the same in every process.
+    devices: int = 1  # among which each rank divides its micro-batch
+    options: Mapping[str, str] = field(default_factory=dict)  # further settings, from `outline.portable`
 
     @property
     def epoch_batches(self) -> int:
@@ -141,7 +145,12 @@ class Admission:
                 )  # fmt: skip
         # A script may scale its rate with its number of GPUs, and then has another batch too.
         is_alike = (own.steps, own.batch) == (recipe.steps, recipe.batch)
-        compare_settings(ours, theirs, strict=self._strict and (is_alike or "length" in ours), finished=finished)
+        compare_settings(
+            ours,
+            theirs,
+            strict=(self._strict or (finished and not allowed(False))) and (is_alike or "length" in ours),
+            finished=finished,
+        )
         step = int(self.status.done / recipe.batch * own.steps / recipe.steps)
         if is_alike:
             self.rates = RateComparison(facts, own.steps, step, strict=self._strict)

@@ -59,10 +59,14 @@ def compare_settings(ours: Mapping[str, str], theirs: Mapping[str, str], *, stri
         f"{name} is {ours[name]} here and {theirs[name]} in the job" for name in names
     )
     if strict and (finished or any(name.startswith(_DECISIVE) for name in names)):
-        state = "already finished, so this script would not train" if finished else "one experiment"
+        remedy = (
+            "The job is already finished, so this script would not train: `anabranch launch --again` starts the next"
+            if finished
+            else "The job is one experiment: launch this script after it"
+        )
         raise UsageError(
-            f"{problem}. The job is {state}: start a new run (`anabranch up --dir NEW`) for another. If the "
-            f"difference is intended, set {ALLOW_VARIABLE}=1"
+            f"{problem}. {remedy}, or start a new run (`anabranch up --dir NEW`). If the difference is intended, set "
+            f"{ALLOW_VARIABLE}=1"
         )
     log.warning("%s", problem)
 

@@ -15,6 +15,7 @@ from typing import Any, NoReturn, TypeVar
 
 from anabranch.workers.controls import Controls
 from anabranch.workers.job.admission import Admission, Script
+from anabranch.workers.job.choice import note_finish
 from anabranch.workers.job.departure import end_script
 from anabranch.workers.job.facts import JobFacts
 from anabranch.workers.job.link import RESULT_S, JobLink, Turn
@@ -301,6 +302,7 @@ class Share:
         if not self.finished:
             self.reload_final()
         self.finished = True
+        note_finish()
 
     def announce_end(self, step: int) -> None:
         finished = (

@@ -13,11 +13,9 @@ from importlib import import_module
 from types import ModuleType, TracebackType
 from typing import Any
 
-from anabranch.errors import AnabranchError, UsageError
+from anabranch.errors import AnabranchError
 from anabranch.workers.integrations.patching import wrap_class
 from anabranch.workers.launch.options import launched, note_start
-
-_trained: list[bool] = []  # not empty once a trainer of this process has finished
 
 
 def attach(module: ModuleType) -> None:
@@ -48,25 +46,18 @@ def _train(train: partial[Any], trainer: Any) -> Any:
     from anabranch.workers.integrations.huggingface_job import share
 
     _add_callback(trainer.callback_handler.callbacks, "huggingface")
-    result = share(train, trainer)
-    _trained.append(True)
-    return result
+    return share(train, trainer)
 
 
 def _fit(fit: Callable[[], Any], trainer: Any) -> Any:
     with _add_callback(trainer.callbacks, "lightning"):
-        result = fit()
-    if trainer.global_step:  # Lightning's tuner calls `fit` too, and resets the step afterwards.
-        _trained.append(True)
-    return result
+        return fit()
 
 
 def _add_callback(callbacks: list[Any], integration: str) -> Any:
     """Return the callback. One that the script has already keeps its arguments, so that the worker joins once."""
     from anabranch.workers.integrations.membership import Membership
 
-    if _trained:
-        raise UsageError("the program trains a second time, but a run has one job: launch each stage in its own run")
     note_start()
     callback = next((one for one in callbacks if isinstance(one, Membership)), None)
     if callback is None:

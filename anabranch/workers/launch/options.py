@@ -25,6 +25,10 @@ class LaunchOptions:
     warm_start: bool = False
     offload_base: bool = False
     wait_s: float = 0.0  # for a host that does not answer when training begins
+    again: bool = False
+    id: str = ""  # of the launcher, on the host
+    first_job: int | None = None  # that was not finished when the launcher started
+    default_name: str | None = None  # under which the host shows the launcher
 
     def environment(self, url: str) -> dict[str, str]:
         paths = [str(STARTUP), *filter(None, [os.environ.get("PYTHONPATH")])]

@@ -268,6 +268,11 @@ class Client:
         except MalformedMessage as error:
             log.warning("%s: using the previously read record", error)
             return record
+        if current.job != record.job:
+            raise MemberRefused(
+                f"job {record.job} ended while {self.connection.name!r} was out of reach, and the host has begun job "
+                f"{current.job}: start this process again"
+            )
         if not current.defines_same(record):
             raise MemberRefused(
                 f"the definition of run {self.connection.keys.run!r} has changed since {self.connection.name!r} "

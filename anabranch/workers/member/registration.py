@@ -6,6 +6,7 @@ import logging
 import random
 import re
 import secrets
+import socket
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -27,7 +28,10 @@ LABEL_LIMIT = 200  # characters, as in the wire format
 
 
 def default_name(role: str = "worker") -> str:
-    return f"{role}-{secrets.token_hex(3)}"
+    """Name a member after its machine, which may have several."""
+    machine = re.sub(r"[^A-Za-z0-9-]+", "-", socket.gethostname().partition(".")[0]).strip("-")[:32]
+    parts = [machine, role if role != "worker" or not machine else "", secrets.token_hex(3)]
+    return "-".join(filter(None, parts))
 
 
 def name_for(url: RunUrl, requested: str | None, role: str = "worker") -> str:

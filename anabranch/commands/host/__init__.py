@@ -1,0 +1,1 @@
+"""The part of `anabranch up` that serves one job after another."""

@@ -1,0 +1,87 @@
+"""Replaces the run on the server by the next job's, under the same name, so that URLs and invitations stay valid."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from anabranch.commands.host import records
+from anabranch.commands.host.earlier import average_of, run_name
+from anabranch.commands.host.records import JobRecord
+from anabranch.errors import CheckpointError, MalformedMessage
+from anabranch.orchestrator.synchronizer import Synchronizer
+from anabranch.queue.client.runs import clear_run, remove_run, run_names
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.protocol.messages import STATE_LIMIT
+from anabranch.queue.protocol.records import RunRecord, read_run
+from anabranch.spec import AUTO, RunSpec, parse_stored
+
+if TYPE_CHECKING:
+    from redis.asyncio import Redis
+
+
+async def close(redis: Redis, directory: Path, job: JobRecord, synchronizer: Synchronizer) -> JobRecord:
+    """Store everything that the job needs without the server, and return its closed record. A failure changes
+    nothing."""
+    term, checkpoints = synchronizer.term, synchronizer.checkpoints
+    assert checkpoints is not None
+    if term is None:
+        raise CheckpointError("the synchronizer does not lead the run")
+    state, files = term.core.state, {}
+    if state.initialized:
+        await term.checkpoint()
+        if checkpoints.failure is not None or (snapshot := term.snapshot()) is None:
+            raise CheckpointError(f"its final checkpoint cannot be written: {checkpoints.failure or 'it is merging'}")
+        limit_bytes = max(4 * term.parameters(), STATE_LIMIT)
+        files = {records.STATE: snapshot.state} | await average_of(redis, synchronizer.keys, state, limit_bytes)
+    exported = job.exported or ("newest" if state.initialized else "")
+    ended = "finished" if job.state == "finished" else "stopped"
+    spec = _inherited(state.spec, parse_stored(job.spec) if job.spec else state.spec).model_dump(mode="json")
+    closed = job.model_copy(update={"state": ended, "exported": exported, "spec": spec, "closed": True})
+    await asyncio.to_thread(records.close, directory, closed, files)
+    return closed
+
+
+def _inherited(last: RunSpec, first: RunSpec) -> RunSpec:
+    """Keep what an operator has set, but not what the run has chosen for its model and workers."""
+    if last.rounds.adaptive and first.rounds.adaptive:
+        last = last.paced(first.rounds.inner_steps)
+    return last.changed("merge.weighting", AUTO) if first.merge.weighting == AUTO != last.merge.weighting else last
+
+
+async def advance(redis: Redis, keys: Keys, directory: Path, closed: JobRecord, following: JobRecord) -> None:
+    """Make room for the `following` job while no synchronizer runs. This can be repeated after an interruption."""
+    await asyncio.to_thread(records.move_files, directory, closed.number)
+    following.spec = closed.spec
+    await _begin_run(redis, keys, following)
+    await asyncio.to_thread(records.write, directory, following)
+
+
+async def _begin_run(redis: Redis, keys: Keys, job: JobRecord) -> None:
+    spec = parse_stored({**(job.spec or {}), "name": keys.run})
+    await clear_run(redis, keys)
+    await redis.set(keys.spec, RunRecord(spec, None, job=job.number).pack())
+
+
+async def recover(redis: Redis, keys: Keys, directory: Path) -> list[JobRecord]:
+    """Bring the server into line with the run directory before the synchronizer starts, and return the jobs."""
+    jobs = await asyncio.to_thread(records.read_all, directory)
+    served = run_name(keys.run, 0).removesuffix("0")
+    for run in await run_names(redis, served):
+        if run.removeprefix(served).isdecimal():
+            await remove_run(redis, Keys(run))
+    try:
+        record = await read_run(redis, keys)
+    except MalformedMessage:  # The synchronizer restores it.
+        return jobs or [JobRecord(number=1)]
+    stored = 0 if record is None else record.job
+    if not jobs or stored > jobs[-1].number + jobs[-1].closed:  # The user has removed the current job's summary.
+        return [*jobs, JobRecord(number=max(1, stored))]
+    if jobs[-1].closed:
+        jobs.append(JobRecord(number=jobs[-1].number + 1))
+        if stored < jobs[-1].number:
+            await advance(redis, keys, directory, jobs[-2], jobs[-1])
+    elif stored < jobs[-1].number > 1:  # The server has lost its last writes. Checkpoints restore the rest.
+        await _begin_run(redis, keys, jobs[-1])
+    return jobs

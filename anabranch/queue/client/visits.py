@@ -1,0 +1,61 @@
+"""A program's side of a visit to the host (`queue/protocol/host.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from contextlib import suppress
+from typing import TYPE_CHECKING, TypeVar
+
+from pydantic import BaseModel, ValidationError
+
+from anabranch.errors import CommandRefused, MalformedMessage
+from anabranch.queue.client.retries import STALL
+from anabranch.queue.protocol.host import SILENT_S, Answer, Notice, Visit
+from anabranch.queue.protocol.keys import Keys
+
+if TYPE_CHECKING:
+    from redis.asyncio import Redis
+
+M = TypeVar("M", bound=BaseModel)
+
+LEAVE_S = 2.0  # after which the host is left to notice the silence
+
+
+async def read_notice(redis: Redis, keys: Keys) -> Notice | None:
+    """Return None if the run has no host: its synchronizer is on its own, or of an earlier release."""
+    try:
+        return _parse(Notice, await redis.get(keys.host))
+    except CommandRefused as error:
+        if error.code != "NOPERM":
+            raise
+        return None
+
+
+class Visitor:
+    def __init__(self, redis: Redis, keys: Keys, name: str, visit: Visit) -> None:
+        self._redis, self._keys, self._data = redis, keys, visit.model_dump_json()
+        self._id = f"{name}:{secrets.token_hex(8)}"
+
+    async def repeat(self) -> None:
+        """Say that the visit lasts. It is stored again if the server has lost it."""
+        key, ttl_ms = self._keys.visit(self._id), int(1000 * SILENT_S)
+        if not await self._redis.pexpire(key, ttl_ms):
+            await self._redis.set(key, self._data, px=ttl_ms)
+        await self._redis.publish(self._keys.visits, self._id)
+
+    async def answer(self) -> Answer | None:
+        return _parse(Answer, await self._redis.get(self._keys.answer(self._id)))
+
+    async def leave(self) -> None:
+        with suppress(CommandRefused, *STALL):
+            async with asyncio.timeout(LEAVE_S):
+                await self._redis.unlink(self._keys.visit(self._id))
+                await self._redis.publish(self._keys.visits, self._id)
+
+
+def _parse(kind: type[M], data: bytes | str | None) -> M | None:
+    try:
+        return None if data is None else kind.model_validate_json(data)
+    except ValidationError:
+        raise MalformedMessage(f"the host's {kind.__name__.lower()} cannot be read: install its release") from None
