@@ -13,7 +13,7 @@ COMMANDS = {
     "Inspect": "status workers events runs doctor report",
     "Control": "pause resume checkpoint stop set drain drop admit restore remove",
     "Access and data": "invite invitations revoke acl share preview",
-    "Use the model": "checkpoints sample export",
+    "Use the model": "jobs checkpoints sample export",
     "Study": "simulate chaos replay calibrate hours",
 }
 

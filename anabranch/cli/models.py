@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,7 +18,7 @@ from anabranch._util.values import unquoted
 from anabranch.cli.common import RUN_DIR, AsJson, Overrides, SpecPath, app, folder_of, run_url, running_url
 from anabranch.cli.workers import Lora, Model, TaskName, task_options
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.queue.client.url import SCHEMES
+from anabranch.queue.client.url import SCHEMES, without_passwords
 
 log = logging.getLogger("anabranch.export")
 
@@ -53,6 +54,23 @@ def checkpoints(
     for one in found:
         loss, score = ("-" if value is None else f"{value:.4f}" for value in (one.loss, one.score))
         typer.echo(f"{one.name:<22}{one.tokens:>18,}{loss:>16}{f'{score:>26}' * scored}{'  best' * one.best}")
+
+
+@app.command()
+def jobs(
+    directory: Annotated[Path, typer.Argument(help="Run directory.", metavar="DIR")] = RUN_DIR,
+    as_json: AsJson = False,
+) -> None:
+    """List the jobs of a run directory, with their results and export commands."""
+    from anabranch.commands.host.records import read_all
+    from anabranch.commands.output.tables import job_lines
+
+    if (found := folder_of(str(directory))) is None or not (found / "url").is_file():
+        raise UsageError(
+            f"{without_passwords(str(directory))}: not a run directory; `jobs` runs on the host's machine"
+        )
+    listed = [job.shown(shlex.quote(str(found)), current=not job.closed) for job in read_all(found)]
+    typer.echo(json.dumps(listed) if as_json else "\n".join(job_lines(listed)))
 
 
 def _is_run_url(where: str) -> bool:

@@ -7,7 +7,6 @@ import json
 import logging
 import os
 import re
-import shlex
 import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -37,8 +36,8 @@ from anabranch.cli.errors import require
 from anabranch.cli.lead_flags import OMITTED, LeadFlags, PagePort, leads
 from anabranch.commands.output.terminal import plain_console
 from anabranch.commands.signals import set_on_signals
-from anabranch.errors import AnabranchError, ServerError, UsageError
-from anabranch.queue.client.url import URL_VARIABLE, RunUrl, without_passwords
+from anabranch.errors import AnabranchError, ServerError
+from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.spec import ID_PATTERN, JOB
 
 if TYPE_CHECKING:
@@ -198,11 +197,8 @@ def up(
     options = replace(flags.options_of_up(directory, public_url), write_budget_gb=write_budget_gb, applied=applied)
     wanted = None if goes_on else settings
     keep_freed_memory()
-    run_async(
-        _keep_up(
-            _Start(directory, wanted, typed, settings.name, options, (host, port, tls), share_data), stay, linger_s
-        )
-    )
+    address = host, port, tls
+    run_async(_keep_up(_Start(directory, wanted, typed, settings.name, options, address, share_data, stay, linger_s)))
 
 
 @dataclass(frozen=True)
@@ -216,9 +212,11 @@ class _Start:
     options: LeadOptions
     address: tuple[str | None, int | None, bool | None]  # host, port and TLS
     share_data: bool
+    stay: bool
+    linger_s: float
 
 
-async def _keep_up(start: _Start, stay: bool, linger_s: float) -> None:
+async def _keep_up(start: _Start) -> None:
     """Run until a signal arrives or the run stops, and the model is on disk. Raises `ServerError` if the embedded
     server exits."""
     from anabranch.commands.host.host import Host
@@ -228,7 +226,7 @@ async def _keep_up(start: _Start, stay: bool, linger_s: float) -> None:
     from anabranch.commands.up import bring_up
 
     ending, printed = asyncio.Event(), list[str]()
-    host = Host(start.directory, stays=stay, linger_s=linger_s)
+    host = Host(start.directory, stays=start.stay, linger_s=start.linger_s)
     with set_on_signals(ending):
         async with bring_up(
             start.directory, start.settings, start.name, start.options, *start.address, prepare=host.prepare
@@ -343,23 +341,6 @@ def url_(
         with suppress(AnabranchError):  # Without a server, the line is that of earlier releases.
             script = not run_async(has_task(RunUrl.parse(url)))
     typer.echo(url if bare else join_line(url, script=bool(script)))
-
-
-@app.command()
-def jobs(
-    directory: Annotated[Path, typer.Argument(help="Run directory.", metavar="DIR")] = RUN_DIR,
-    as_json: AsJson = False,
-) -> None:
-    """List the jobs of a run directory, with their results and export commands."""
-    from anabranch.commands.host.records import read_all
-    from anabranch.commands.output.tables import job_lines
-
-    if (found := folder_of(str(directory))) is None or not (found / "url").is_file():
-        raise UsageError(
-            f"{without_passwords(str(directory))}: not a run directory; `jobs` runs on the host's machine"
-        )
-    listed = [job.shown(shlex.quote(str(found)), current=not job.closed) for job in read_all(found)]
-    typer.echo(json.dumps(listed) if as_json else "\n".join(job_lines(listed)))
 
 
 @app.command("synchronizer")

@@ -211,13 +211,21 @@ def test_up(monkeypatch, stand_in, spec, caplog):
     asked, ends = [], "stopped"
 
     @asynccontextmanager
-    async def bring_up(directory, *others):
+    async def bring_up(directory, *others, prepare):
         asked.append((directory, *others))
         (directory / "data").mkdir(parents=True, exist_ok=True)
         (directory / "url").write_text(URL)
         yield running(ends)
 
     monkeypatch.setattr("anabranch.commands.up.bring_up", bring_up)
+
+    @asynccontextmanager
+    async def serving(host, synchronizer, _):
+        if synchronizer.stopped.is_set():
+            host.done.set()
+        yield asyncio.get_running_loop().create_future()
+
+    monkeypatch.setattr("anabranch.commands.host.host.Host.serving", serving)
     stand_in("anabranch.commands.operate.has_task", later(True))
     left = stand_in("anabranch.commands.up.members_left", later())
     stand_in("anabranch.commands.safekeeping.Safekeeping", SimpleNamespace(finish=later(), move=None))
@@ -228,7 +236,7 @@ def test_up(monkeypatch, stand_in, spec, caplog):
         *words,
         "--write-budget-gb=50",
         "--public-url=none",
-        besides=["--print-config", "--share-data", "--stay", *job],
+        besides=["--print-config", "--share-data", "--stay", "--linger-s", *job],
     ).out
     assert printed == (
         f"run directory: here\nstatus page:   http://page\njoin with:     ANABRANCH_URL='{URL}' anabranch worker\n"

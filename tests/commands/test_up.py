@@ -285,7 +285,7 @@ def test_a_full_disk_takes_nothing_from_what_was_written(tmp_path: Path, monkeyp
 
     def full(descriptor: int, *how: Any, **more: Any) -> Any:
         os.close(descriptor)
-        return open("/dev/full", "w")
+        return open("/dev/full", *how, **more)
 
     monkeypatch.setattr(os, "fdopen", full)
     with pytest.raises(UsageError, match="No space left on device"):

@@ -85,13 +85,18 @@ def read_all(directory: Path) -> list[JobRecord]:
         try:
             job = JobRecord.model_validate_json(file.read_text("utf-8-sig"))
         except (OSError, UnicodeDecodeError, ValidationError) as error:
-            reason = error.errors()[0]["msg"] if isinstance(error, ValidationError) else error
+            reason = _first_problem(error) if isinstance(error, ValidationError) else error
             raise UsageError(
                 f"{file} cannot be read ({reason}): restore it, or move {file.parent} out of the run directory"
             ) from None
         if file.parent.name == str(job.number):  # A copy that the user keeps beside it is not a job.
             jobs.append(job)
     return sorted(jobs, key=lambda job: job.number)
+
+
+def _first_problem(error: ValidationError) -> str:
+    problem = error.errors()[0]
+    return ": ".join(filter(None, [".".join(map(str, problem["loc"])), problem["msg"]]))
 
 
 def write(directory: Path, job: JobRecord) -> None:
