@@ -3,6 +3,9 @@
 A GPU hardly gets faster below some batch size. The run discounts an oversized batch by its square root
 (`orchestrator/core/job/division.py`), so doubling a step pays whenever it takes less than √2 times as long. Trials
 alternate two sizes to find out, and are repeated ever more rarely.
+
+Step times are noisy, and a size that is wrongly too large costs quality, while one that is too small costs only time.
+So a trial is a sequential sign test on pairs of neighboring steps, and the larger size has to prove itself.
 """
 
 from __future__ import annotations
@@ -12,7 +15,8 @@ from statistics import median
 
 from anabranch.queue.protocol.messages import Capacity
 
-SAMPLES = 3  # steps of each size in a trial
+LARGE_LEAD, SMALL_LEAD = 5, 3  # pairs by which a size must be ahead of the other to win a trial
+MOST_PAIRS = 20  # An undecided trial keeps the smaller size.
 FLAT = 0.35  # The larger size wins if the time grows by less than this power of the size. 0.5 would be a tie.
 UNTESTED = 0.8  # A part below this share of the smallest size so far begins a trial.
 REPEAT_STEPS, REPEAT_FACTOR = 64, 4
@@ -26,6 +30,11 @@ class _Trial:
     rising: bool
     seconds: dict[int, list[float]] = field(default_factory=dict)  # by size
     planned: int = 0
+
+    def ratios(self) -> list[float]:
+        """Return how much longer the larger step took in each pair. A slow spell affects both steps of a pair."""
+        small, large = (self.seconds.get(size, ()) for size in (self.small, self.large))
+        return [longer / shorter for shorter, longer in zip(small, large, strict=False)]
 
 
 class StepSizes:
@@ -76,16 +85,17 @@ class StepSizes:
         self._weight = MEMORY * self._weight + 1
         if (trial := self._trial) is not None:
             trial.seconds.setdefault(size, []).append(seconds)
-            if all(len(trial.seconds.get(one, ())) >= SAMPLES for one in (trial.small, trial.large)):
-                self._decide(trial)
+            ratios, flat = trial.ratios(), (trial.large / trial.small) ** FLAT
+            lead = sum(1 if ratio < flat else -1 for ratio in ratios)
+            if not -SMALL_LEAD < lead < LARGE_LEAD or len(ratios) >= MOST_PAIRS:
+                self._decide(trial, median(ratios), is_flat=lead >= LARGE_LEAD)
 
-    def _decide(self, trial: _Trial) -> None:
+    def _decide(self, trial: _Trial, slower: float, *, is_flat: bool) -> None:
         small, large = trial.small, trial.large
-        slower = median(trial.seconds[large]) / median(trial.seconds[small])
         self._overhead = max(0.0, large - slower * small) / max(slower - 1, 1e-3)
         self._trial, self._tested = None, min(self._tested, small)
         self._repeat_at = REPEAT_STEPS + REPEAT_FACTOR * self._steps
-        if slower < (large / small) ** FLAT:
+        if is_flat:
             self._least = large
             if trial.rising and large < self._micro:
                 self._trial = _Trial(large, min(2 * large, self._micro), rising=True)
