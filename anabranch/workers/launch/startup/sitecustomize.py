@@ -1,4 +1,4 @@
-"""Runs at the start of every Python process below `anabranch launch`, and waits for a trainer to be imported.
+"""Runs at the start of every Python process below `anabranch launch`, and waits for torch and the trainers.
 
 It needs only the standard library, because the command may start other Pythons that never train.
 """
@@ -12,13 +12,14 @@ import sys
 from typing import Any
 
 TRAINERS = ("transformers.trainer", "pytorch_lightning.trainer.trainer", "lightning.pytorch.trainer.trainer")
+OPTIMIZERS = "torch.optim.optimizer"
 
 
 class _Finder:
     """Finds a trainer's module as the other finders do, and attaches the callback once it has been executed."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
-        if name not in TRAINERS:
+        if name not in (*TRAINERS, OPTIMIZERS):
             return None
         specs = (one.find_spec(name, path, target) for one in sys.meta_path if one is not self)
         if (spec := next((spec for spec in specs if spec is not None), None)) is not None:
@@ -35,7 +36,12 @@ class _Loader:
 
     def exec_module(self, module: Any) -> None:
         self._loader.exec_module(module)
-        if importlib.util.find_spec("anabranch") is None:
+        is_installed = importlib.util.find_spec("anabranch") is not None
+        if module.__name__ == OPTIMIZERS:
+            if is_installed:
+                importlib.import_module("anabranch.workers.launch.unjoined").watch(module)
+            return
+        if not is_installed:
             raise SystemExit(f"anabranch launch: {sys.executable} cannot import anabranch: install it there")
         from anabranch.workers.launch.attach import attach
 
