@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import re
 import shlex
 import tomllib
@@ -91,15 +90,9 @@ def test_every_command_in_the_documents_exists(document: str, line: str) -> None
         assert option in result.output, f"{document}: {option} in {line}"
 
 
-def test_the_five_lines_in_the_readme_are_python_and_name_what_exists() -> None:
-    code = re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    assert code is not None
-    used = {node.attr for node in ast.walk(ast.parse(code.group(1))) if isinstance(node, ast.Attribute)}
-    from anabranch.workers import joining
-
-    for name in used & {"join", "batches", "step", "close"}:
-        assert hasattr(joining, name) or hasattr(joining.Session, name)
-    assert {"join", "batches", "step", "close"} <= used
+def test_the_loop_in_the_readme_is_that_of_the_example() -> None:
+    [code] = re.findall(r"```python\nimport anabranch\n\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    assert code in (ROOT / "examples/shared_loop.py").read_text()
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)

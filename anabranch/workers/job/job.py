@@ -74,7 +74,7 @@ class Job:
         own_data, seed = with_launch_options(own_data=own_data)["own_data"], whole("seed", seed, 0) % 2**31
         script = Script(loader, 0, self._accumulation, divisible, whole_steps, own_data, seed)
         self.epoch_steps = script.epoch_steps
-        self.total_steps = _total_steps(epochs, steps, self.epoch_steps)
+        self.total_steps = total_steps(epochs, steps, self.epoch_steps)
         self.step, self.finished = min(whole("start", start, 0), self.total_steps), False
         plain_loader(loader)
         if session._has_job:
@@ -164,7 +164,7 @@ class Job:
         return not missing
 
 
-def _total_steps(epochs: float | None, steps: int | None, epoch_steps: int) -> int:
+def total_steps(epochs: float | None, steps: int | None, epoch_steps: int) -> int:
     if (epochs is None) == (steps is None):
         raise UsageError(f"epochs = {epochs}, steps = {steps}: give exactly one of them as the job's length")
     if steps is not None:

@@ -1,4 +1,4 @@
-"""One worker's share of a job, on all of its ranks. `anabranch.Job` and the trainer integrations are built on it.
+"""One worker's share of a job, on all of its ranks. `share`, `Job` and the integrations use only its public members.
 
 A trainer passes through every step of the job. For each, it asks `has_turn`, and trains what `take` gives it, or
 nothing if the job is already further. It then trains the `extra_steps` until the job has done that step too. Steps
@@ -170,12 +170,30 @@ class Share:
         self._most_missed = max(self._most_missed, self.step - step)
         if step + late < self.step and self._session.stopped is None:
             return False
+        if not self._reserve_now() or step + late < self.step:
+            return False
+        return (len(self._loaded) or self._source.count()) <= most
+
+    def await_step(self, step: int) -> int:
+        """For a loop that has passed `step` steps and cannot pass through the others: return the number of
+        micro-batches that `take` will give it, or 0 if none will come."""
+        is_reserved = self._reserve_now()
+        self._most_missed = max(self._most_missed, self.step - step)
+        return self._source.count() if is_reserved else 0
+
+    def _reserve_now(self) -> bool:
         # The script's hooks or a stall may have taken long. Ranks must not decide by their own clocks.
         if self._reserved and (rank_and_size()[1] > 1 or time.monotonic() - self._read_at > FRESH_S):
             self._read_progress()
-        if not self.reserve() or step + late < self.step:
-            return False
-        return (len(self._loaded) or self._source.count()) <= most
+        return self.reserve()
+
+    def has_company(self) -> bool:
+        """Whether the job has other workers."""
+        return self._on_link(lambda link: link.share.has_company)
+
+    def ignore_time(self) -> None:
+        """Keep the current step out of this worker's speed, because the script does more than train in it."""
+        self._timed = False
 
     def peek(self) -> list[Any]:
         """Load the micro-batches that `take` will return, if any, before the script has caught up with the job."""
@@ -189,6 +207,11 @@ class Share:
         self._rates.take_used()
         batches, self._loaded = self._loaded, []
         return batches or self._source.load()
+
+    @property
+    def items(self) -> int:
+        """The current step's examples on all ranks, or its micro-batches if the job counts those."""
+        return self._size
 
     @property
     def part(self) -> float:
@@ -323,6 +346,12 @@ class Share:
         """Call this after hooks that may have replaced the final weights by their average."""
         missed = self._most_missed / self.total_steps
         self.on_rank_0(lambda: self._result.share_average(missed, is_last_chance=is_last_chance))
+
+    def exchange_weights(self, key: str, details: Any) -> Any:
+        """Replace the weights that the script has put into its finished model by those of the worker that has seen
+        most of the job. Returns that worker's `details`."""
+        missed = self._most_missed / self.total_steps
+        return self.on_rank_0(lambda: self._result.exchange(key, details, missed, has_trained=self.has_trained))
 
 
 def _load_from_a_stopped_run(controls: Controls) -> bool:

@@ -59,6 +59,11 @@ class JobShare:
         return self.status is not None and self._part is not None
 
     @property
+    def has_company(self) -> bool:
+        """Whether the job has other workers, or had them when it ended."""
+        return (status := self.status) is not None and any(one != self._incarnation() for one in status.incarnations)
+
+    @property
     def is_training(self) -> bool:
         return (status := self.status) is None or status.stage == "training"
 

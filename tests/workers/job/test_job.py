@@ -1,10 +1,8 @@
 """`anabranch.Job` in custom loops, against a real synchronizer."""
 
 import asyncio
-import re
 import socket
 from collections import Counter
-from pathlib import Path
 
 import pytest
 import torch
@@ -41,17 +39,24 @@ def train(url, loader, *, model=None, each=lambda job, session: None, after=lamb
     return model, job, steps
 
 
-async def test_the_loop_in_the_manual_trains_the_job_and_follows_its_schedule(run_url, run_name):
-    [code] = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[3] / "docs/launch.md").read_text(), re.DOTALL)
+async def test_a_loop_over_the_job_trains_it_and_follows_its_schedule(run_url, run_name):
     model = tiny()
     optimizer = torch.optim.SGD(
         [{"params": model[0].parameters(), "lr": 0.04}, {"params": model[2].parameters()}], 0.01
     )
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     loader = DataLoader([(inputs, torch.ones(1)) for _, inputs in rows(10)], 4, shuffle=True)
+
+    def loop(url):
+        with anabranch.join(url, model, optimizer) as session:
+            for inputs, targets in anabranch.Job(session, loader, epochs=3, scheduler=scheduler, divisible=True):
+                torch.nn.functional.mse_loss(model(inputs), targets).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                session.step(tokens=len(targets))
+
     async with bench(run_url, spec_of(run_name)) as run:
-        names = {"url": run.url, "criterion": torch.nn.functional.mse_loss, "anabranch": anabranch}
-        await asyncio.to_thread(eval, compile(code, "launch.md", "exec"), names | locals())
+        await asyncio.to_thread(loop, run.url)
         assert equal(parameters(model), run_model(run))
         assert run.state.tokens == 30
         await wait_until(lambda: run.state.stopped, "the run stops by itself")

@@ -1,0 +1,1 @@
+"""`anabranch.share`: a plain training loop as a worker of the run's job."""

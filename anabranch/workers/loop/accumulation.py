@@ -1,0 +1,68 @@
+"""Lets a loop that accumulates a fixed number of micro-batches make a step with fewer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
+from itertools import islice
+from typing import Any
+
+import torch
+
+from anabranch.errors import UsageError
+from anabranch.workers.model.tensors import local
+
+WATCHED = 16  # parameters whose gradients show that a backward pass has run
+
+
+def _gradient_state(optimizers: Sequence[Any]) -> Any:
+    """Return the state behind `accelerator.accumulate`, or None if Accelerate has prepared no optimizer."""
+    return next((one.gradient_state for one in optimizers if hasattr(one, "gradient_state")), None)
+
+
+def accelerate_steps(optimizers: Sequence[Any]) -> int:
+    return 1 if (state := _gradient_state(optimizers)) is None else int(state.num_steps)
+
+
+def check_accelerate(optimizers: Sequence[Any], accumulation: int) -> None:
+    if (steps := accelerate_steps(optimizers)) == 1:
+        return
+    if steps != accumulation:
+        raise UsageError(f"accumulation = {accumulation}, but the Accelerator accumulates {steps}: omit the argument")
+    if not _gradient_state(optimizers).sync_with_dataloader:
+        raise UsageError("sync_with_dataloader = False: a job's steps end with each epoch, so keep the default")
+
+
+class AccelerateLoader:
+    """Takes the prepared loader's place during a step. Accelerate ends its accumulation at the end of a loader."""
+
+    end_of_dataloader, remainder = False, -1
+
+    def __init__(self, optimizers: Sequence[Any], stack: ExitStack) -> None:
+        if (state := _gradient_state(optimizers)) is not None:
+            state._add_dataloader(self)
+            stack.callback(state._remove_dataloader, self)
+
+
+def scale_gradients(parameters: Iterable[torch.Tensor], factor: float, stack: ExitStack) -> None:
+    """Make up for the missing micro-batches during the backward pass, so that the script clips a whole gradient."""
+    if factor != 1:
+        for parameter in {id(one): one for one in parameters if one.requires_grad}.values():
+            stack.enter_context(parameter.register_hook(lambda gradient: gradient * factor))  # type: ignore[no-untyped-call]
+
+
+class Gradients:
+    """Tells a loop that is still accumulating from one that has passed over a batch."""
+
+    def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
+        self._parameters = list(islice((one for one in parameters if one.requires_grad), WATCHED))
+        self._before = self._versions()
+
+    def _versions(self) -> list[tuple[int, int] | None]:
+        return [None if one.grad is None else (id(one.grad), one.grad._version) for one in self._parameters]
+
+    def have_grown(self) -> bool:
+        if self._versions() == self._before:
+            return False
+        norm = sum(float(local(one.grad).float().norm()) for one in self._parameters if one.grad is not None)
+        return 0 < norm < float("inf")

@@ -1,0 +1,140 @@
+"""What a script sees of `anabranch.share`, with the rules that hold both alone and in a run."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, TypeVar
+
+from anabranch.errors import UsageError
+from anabranch.workers.loop.plan import Plan
+
+T = TypeVar("T")
+
+
+class Loop(ABC):
+    """A training loop's epochs, steps and batches, as returned by `share`.
+
+    The outer loop is over `epochs()` or `steps()`, and the inner one over `batches()`. In a run, `break` in the outer
+    loop stops the job for all workers, and an exception leaves it. After the loop, the model has the final weights.
+
+    Attributes:
+        step: The optimizer steps that the job has done. It rises in `optimizer.step()`, also if a gradient scaler
+            skips that. In a run it may jump or stay, so use it instead of a counter of your own.
+        total_steps: The job's length in optimizer steps.
+    """
+
+    def __init__(self, plan: Plan) -> None:
+        self._plan = plan
+        self.step, self.total_steps = plan.start, plan.steps
+        self._has_begun = False
+        self._has_batches = False  # The current epoch or step has not been asked for them yet.
+
+    def epochs(self, first: int = 0) -> Iterable[int]:
+        """Iterate over the epochs. A worker skips those that others have finished, but never the last.
+
+        Args:
+            first: The number of the job's first epoch.
+        """
+        if self._plan.draws:
+            raise UsageError("the data is a function, which has no epochs: iterate over job.steps()")
+        length = len(self._plan.epochs) if self._plan.epoch_batches else None
+        return _Outer(lambda: self._begin(self._epochs(first)), length)
+
+    def steps(self) -> Iterable[int]:
+        """Iterate over the optimizer steps, counted from 0. In a run, numbers may be skipped or repeated."""
+        return _Outer(lambda: self._begin(self._steps()), self.total_steps - self._plan.start)
+
+    def batches(self, *, numbered: bool = False) -> Iterable[Any]:
+        """Iterate over this worker's micro-batches in the current epoch or step.
+
+        Args:
+            numbered: Yield pairs as `enumerate` does, with the indices that the script has alone. A loop that
+                accumulates gradients by the index needs this.
+
+        Returns:
+            An iterable that has the loader's length and attributes.
+        """
+
+        def iterate() -> Iterator[Any]:
+            pairs = self._once(numbered=numbered, draws=True)
+            return pairs if numbered else (batch for _, batch in pairs)
+
+        return _Batches(iterate, self._plan.data)
+
+    def micro_steps(self) -> Iterator[int]:
+        """Replace `range(accumulation)` in a loop that calls its function for random batches itself."""
+        if not self._plan.draws:
+            raise UsageError("micro_steps() is for data that is a function: iterate over job.batches(numbered=True)")
+        return (index for index, _ in self._once(numbered=True, draws=False))
+
+    @abstractmethod
+    def agree(self, value: T) -> T:
+        """Return the first value that any worker has given at this point of the loop. All ranks must call it.
+
+        Args:
+            value: A result on which the script decides, such as a held-out loss. In a run, tensors and arrays are
+                returned as numbers and lists.
+        """
+
+    def _begin(self, numbers: Iterator[int]) -> Iterator[int]:
+        if self._has_begun:
+            raise UsageError("the job's loop has run already: call anabranch.share again for another stage")
+        self._has_begun = True
+        return numbers
+
+    def _once(self, *, numbered: bool, draws: bool) -> Iterator[tuple[int, Any]]:
+        if not self._has_batches:
+            raise UsageError(
+                "iterate over job.batches() once in each pass of job.epochs() or job.steps(). For anything but "
+                "training, use the loader itself"
+            )
+        self._has_batches = False
+        return self._batches(numbered=numbered, draws=draws)
+
+    @abstractmethod
+    def _epochs(self, first: int) -> Iterator[int]: ...
+
+    @abstractmethod
+    def _steps(self) -> Iterator[int]: ...
+
+    @abstractmethod
+    def _batches(self, *, numbered: bool, draws: bool) -> Iterator[tuple[int, Any]]:
+        """Yield indices and micro-batches. Without `draws`, a function is not called."""
+
+
+class _Outer:
+    """Only the `for` statement holds the generator, so `break` closes it at once, even inside a progress bar."""
+
+    def __init__(self, iterate: Callable[[], Iterator[int]], length: int | None) -> None:
+        self._iterate, self._length = iterate, length
+
+    def __iter__(self) -> Iterator[int]:
+        return self._iterate()
+
+    def __len__(self) -> int:
+        if self._length is None:
+            raise TypeError("the number of a stream's epochs is unknown")
+        return self._length
+
+
+class _Batches:
+    """Stands in for the loader in a function that trains one epoch."""
+
+    _iterate: Callable[[], Iterator[Any]]
+    _loader: Any
+
+    def __init__(self, iterate: Callable[[], Iterator[Any]], loader: Any) -> None:
+        vars(self).update(_iterate=iterate, _loader=loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._iterate()
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_loader"), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._loader, name, value)

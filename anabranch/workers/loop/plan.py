@@ -1,0 +1,43 @@
+"""The arguments of `anabranch.share`, once they are checked."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+
+@dataclass(frozen=True)
+class Plan:
+    """`anabranch.share` documents most fields."""
+
+    model: torch.nn.Module
+    optimizers: list[torch.optim.Optimizer]
+    data: Any
+    steps: int
+    epoch_batches: int  # 0 if the data has no length
+    accumulation: int
+    start: int
+    every: int | None
+    schedulers: list[Any] | None  # None if the script named none, so that it may have forgotten one
+    averages: list[Any] | None
+    state: dict[str, Any]
+
+    @property
+    def epoch_steps(self) -> int:
+        return -(-self.epoch_batches // self.accumulation)
+
+    @property
+    def draws(self) -> bool:
+        """Whether the data is a function that returns a random batch."""
+        return is_function(self.data)
+
+    @property
+    def epochs(self) -> range:
+        """The epochs that are left, if the data has a length."""
+        return range(self.start // self.epoch_steps, -(-self.steps // self.epoch_steps))
+
+
+def is_function(data: Any) -> bool:
+    return callable(data) and not hasattr(data, "__iter__")

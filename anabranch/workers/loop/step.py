@@ -1,0 +1,15 @@
+"""One pass through the body of a shared loop."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass
+class Step:
+    number: int  # the job's steps before it
+    advances: bool  # Otherwise this worker is ahead of the job, and the number comes again.
+    is_rehearsal: bool  # It changes no weights, and only lets the script pass a point that it must not skip.
+    is_marked: bool  # The script may evaluate or save in it.
+    follows: bool  # This worker has also made the step before it.
+    micro_batches: int

@@ -1,0 +1,19 @@
+import pytest
+
+from anabranch.workers.launch.options import VARIABLE, LaunchOptions
+from anabranch.workers.loop import shared
+from tests.support.training.scripted_run import ScriptedRun
+
+
+@pytest.fixture
+def scripted(monkeypatch, tmp_path):
+    """Returns a function that makes the next `anabranch.share` join a `ScriptedRun`."""
+
+    def start(*args, **named):
+        run = ScriptedRun(*args, **named)
+        monkeypatch.setenv(VARIABLE, LaunchOptions(str(tmp_path / "started")).environment("")[VARIABLE])
+        monkeypatch.setattr(shared, "join", lambda _url, model, *_, **__: run.join(model))
+        monkeypatch.setattr(shared, "Share", run.share)
+        return run
+
+    return start
