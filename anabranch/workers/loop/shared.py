@@ -12,11 +12,11 @@ from typing import Any, NoReturn, TypeVar, cast
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.workers.data_order import reseed_globals
+from anabranch.workers.data_order import own_seeds
 from anabranch.workers.job.admission import Script
+from anabranch.workers.job.choice import join_job
 from anabranch.workers.job.notes import show
 from anabranch.workers.job.share import Share
-from anabranch.workers.joining import join
 from anabranch.workers.launch.options import with_launch_options
 from anabranch.workers.loop.accumulation import accelerate_steps, check_accelerate
 from anabranch.workers.loop.averages import Averages, preserved
@@ -47,9 +47,10 @@ class Shared(Loop):
         self._stack, self._pause = ExitStack(), ExitStack()
         self._epoch: range | None = None  # its steps
         self._is_open, self._wait_at, self._passes = True, 0.0, 0
-        self._session = session = join(None, plan.model, plan.optimizers, step=plan.start, **options)
+        script = self._script(divisible)
+        self._session = session = join_job(None, plan.model, plan.optimizers, script, step=plan.start, **options)
         try:
-            self._enter(divisible)
+            self._enter(script)
         except BaseException as error:
             self._abandon(error)
             raise
@@ -57,11 +58,9 @@ class Shared(Loop):
         if self._share.must_leave:
             self._leave()
 
-    def _enter(self, divisible: bool) -> None:
-        plan, session, stack = self._plan, self._session, self._stack
-        stack.enter_context(session.notice.heeded())
-        stack.enter_context(session.notice.watching())
-        script = Script(
+    def _script(self, divisible: bool) -> Script:
+        plan, seed = self._plan, torch.initial_seed()
+        return Script(
             self._data.loader,
             plan.steps,
             min(plan.accumulation, plan.epoch_batches or plan.accumulation),
@@ -69,12 +68,18 @@ class Shared(Loop):
             # The gradients of a sharded model bypass the hooks that make up for missing micro-batches.
             whole_steps=plan.accumulation > 1 and any(map(is_sharded, plan.model.parameters())),
             own_data=with_launch_options(own_data=False)["own_data"],
-            seed=torch.initial_seed() % 2**31,
+            seed=seed % 2**31,
+            is_seeded=seed < 2**32,  # Unless the script sets it, torch draws one of 64 bits.
             start=plan.start,
             strict=True,
         )
+
+    def _enter(self, script: Script) -> None:
+        plan, session, stack = self._plan, self._session, self._stack
+        stack.enter_context(session.notice.heeded())
+        stack.enter_context(session.notice.watching())
         self._share = share = Share(session, script, stack)
-        reseed_globals(session.data_seed)
+        stack.enter_context(own_seeds(session.data_seed))
         self._data.begin()
         self._averages.begin()
         self._decisions = Decisions(share)

@@ -12,7 +12,7 @@ def scripted(monkeypatch, tmp_path):
     def start(*args, **named):
         run = ScriptedRun(*args, **named)
         monkeypatch.setenv(VARIABLE, LaunchOptions(str(tmp_path / "started")).environment("")[VARIABLE])
-        monkeypatch.setattr(shared, "join", lambda _url, model, *_, **__: run.join(model))
+        monkeypatch.setattr(shared, "join_job", lambda _url, model, *_, **__: run.join(model))
         monkeypatch.setattr(shared, "Share", run.share)
         return run
 
