@@ -68,7 +68,7 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
 @pytest.mark.timeout(900)
 def test_the_quick_start_trains_two_experiments_from_an_installed_wheel(tmp_path):
     lines = lines_of(ROOT / "docs/join.md")
-    venv, install, path, up, launch, torchrun, _ssh, status, export = lines
+    venv, install, path, up, launch, torchrun, _ssh, status, export, second, jobs, export_first = lines
     assert lines_of(ROOT / "README.md")[:5] == lines[:5]
     subprocess.run(["git", "clone", "--quiet", ROOT, clone := tmp_path / "clone"], check=True)
     with ExitStack() as stack:
@@ -92,5 +92,11 @@ def test_the_quick_start_trains_two_experiments_from_an_installed_wheel(tmp_path
         first = terminals.weights("runs/sorter")
         assert np.array_equal(terminals.weights("runs/other-machine"), first)
         assert np.array_equal(terminals.weights("weights"), first)
+
+        assert "starting job 2: " in terminals.run(second)
+        assert not np.array_equal(terminals.weights("runs/sorter"), first)
+        assert "runs/mine/jobs/1" in terminals.run(jobs)
+        terminals.run(export_first)
+        assert np.array_equal(terminals.weights("first-weights"), first)
         host.send_signal(signal.SIGINT)
         assert host.wait(LONG_S) == 0
