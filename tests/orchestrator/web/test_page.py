@@ -94,7 +94,7 @@ async def test_rounds_members_and_heldout_loss_move(browser: Browser, run_url: s
         await shown.until("#phase", "waiting for a first worker")
         assert await shown.ask("document.getElementById('data-card').hidden")
         await shown.until("#hint", f"anabranch worker '{run.url}'")
-        await shown.until("#losses-empty", "No loss has been reported")
+        await shown.until("#losses-empty", "no loss curve yet")
         assert await shown.page.locator("#members-empty").is_visible()
 
         run.add("quick", Pace(step_s=0.01), data=data)
