@@ -29,12 +29,12 @@ from anabranch.commands.operate import status
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.server.embedded import free_port
 from tests.conftest import ServerFactory
+from tests.support.documents import lines_of
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import Forked, run
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = sorted([ROOT / "README.md", ROOT / "examples/README.md", *ROOT.glob("docs/*.md")])
-FENCE = re.compile(r"^ *```(?:sh|console)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 LONG_S = 240.0  # several processes that each import torch, on a busy machine
 
 NOT_RUN = {  # the beginning of a line: why it is not run here
@@ -96,16 +96,6 @@ PROGRAMS = {"anabranch": ["-m", "anabranch"], "python": [], "torchrun": ["-m", "
 LEADERS = ("up", "orchestrator", "synchronizer")
 TRAINERS = ("worker", "launch", "python", "torchrun")
 NEEDS_LEADER = ("workers", "drain", "status", "stop", "checkpoint", "set", "worker", "evaluator")
-
-
-def lines_of(document: Path) -> list[str]:
-    """What is typed: without the prompt and what is said about it."""
-    typed = []
-    for block in FENCE.findall(document.read_text()):
-        for line in block.splitlines():
-            if words := line.strip().removeprefix("$ ").split("  #")[0].split("   #")[0].strip():
-                typed.append(words)
-    return typed
 
 
 def name_of(document: Path) -> str:

@@ -14,9 +14,11 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from tests.docs.test_docs_run import LONG_S, ROOT, lines_of
+from tests.support.documents import lines_of
 from tests.support.wait import wait_until_sync
 
+ROOT = Path(__file__).parents[2]
+LONG_S = 240.0  # several processes that each import torch, on a busy machine
 HERE = {  # the only changes to the lines, besides the URL
     "--host 0.0.0.0 --port 6379 --page-port 8765": "--host 127.0.0.1 --tls",
     "examples/train.py": "examples/train.py --examples 512 --epochs 2",
