@@ -1,48 +1,53 @@
-"""Takes the README's screenshot of a demo run: `python -m scripts.page_picture`. Needs Chromium."""
+"""Takes the README's screenshot of a launched script: `python -m scripts.page_picture [FOLDER]`. Needs Chromium.
+
+With a folder, it also saves the finished job and the list of jobs there.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import subprocess
 import sys
 import tempfile
+from contextlib import ExitStack
 from pathlib import Path
 
 from tests.support.browser import launched, opened
-from tests.support.network.ports import free_port
+from tests.support.up import up
 from tests.support.wait import wait_until
 
 ROOT = Path(__file__).parents[1]
-MINUTES, AFTER_S = 1.5, 65
-SIZE = (1280, 1010)
-LASTED = "await fetch('api/history').then((a) => a.json()).then(({ run }) => run.time.at(-1) - run.time[0])"
+SIZE, LIMIT_S = (1280, 1010), 900
+PROGRESS = "async () => (await fetch('api/status').then((answer) => answer.json())).progress > 0.6"
+DUTIES = {"gpu-a": "1", "gpu-b": "0.6"}
 
 
-async def draw(where: Path, minutes: float = MINUTES, after_s: float = AFTER_S) -> None:
-    port = free_port()
-    with tempfile.TemporaryDirectory() as folder:
-        command = ["demo", "--minutes", str(minutes), "--port", str(port), "--dir", f"{folder}/demo"]
-        demo = await asyncio.create_subprocess_exec(sys.executable, "-m", "anabranch", *command, cwd=ROOT)
-        try:
-            await wait_until(lambda: _listens(port), "the page is there")
-            async with launched() as browser, opened(browser, f"http://127.0.0.1:{port}/", SIZE) as shown:
-                await shown.until("#phase", "training", 120)
-                await wait_until(
-                    lambda: shown.ask(f"async () => ({LASTED}) >= {after_s}"), "there is something to see", 300
-                )
-                await shown.page.screenshot(path=where)
-        finally:
-            demo.terminate()
-            await demo.wait()
+def launch(stack: ExitStack, url: str, folder: str, *options: str) -> list[subprocess.Popen[bytes]]:
+    workers = []
+    for name, duty in DUTIES.items():
+        script = [sys.executable, str(ROOT / "examples/train.py"), "--output", f"{folder}/{name}", *options]
+        command = [sys.executable, "-m", "anabranch", "launch", url, "--name", name, "--duty", duty, *script]
+        workers.append(stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)))
+        stack.callback(workers[-1].terminate)
+    return workers
 
 
-async def _listens(port: int) -> bool:
-    try:
-        _, writer = await asyncio.open_connection("127.0.0.1", port)
-    except OSError:
-        return False
-    writer.close()
-    return True
+async def draw(more: Path | None) -> None:
+    with tempfile.TemporaryDirectory() as folder, up(Path(folder) / "sorter", "--stay") as run, ExitStack() as stack:
+        workers = launch(stack, run.url, folder)
+        async with launched() as browser, opened(browser, run.page, SIZE) as shown:
+            await wait_until(lambda: shown.ask(PROGRESS), "there is something to see", LIMIT_S)
+            await shown.page.screenshot(path=ROOT / "docs/page.png")
+            if more is None:
+                return
+            for name, options in (("finished", ("--learning-rate", "3e-4", "--epochs", "1")), ("jobs", ())):
+                await asyncio.gather(*(asyncio.to_thread(worker.wait, LIMIT_S) for worker in workers))
+                await shown.page.goto(f"{run.page}#{name}" if name == "jobs" else run.page)
+                await shown.until("body", "finished")
+                await shown.page.wait_for_timeout(2000)  # for the charts
+                await shown.page.screenshot(path=more / f"{name}.png")
+                workers = launch(stack, run.url, folder, *options) if options else []
 
 
 if __name__ == "__main__":
-    asyncio.run(draw(ROOT / "docs" / "page.png"))
+    asyncio.run(draw(Path(sys.argv[1]) if sys.argv[1:] else None))

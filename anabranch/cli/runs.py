@@ -41,6 +41,7 @@ from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.spec import ID_PATTERN, JOB
 
 if TYPE_CHECKING:
+    from anabranch.commands.host.host import Host
     from anabranch.commands.up import Up
     from anabranch.orchestrator.options import LeadOptions
     from anabranch.spec import RunSpec
@@ -225,7 +226,7 @@ async def _keep_up(start: _Start) -> None:
     from anabranch.commands.safekeeping import Safekeeping
     from anabranch.commands.up import bring_up
 
-    ending, printed = asyncio.Event(), list[str]()
+    ending, printed = asyncio.Event(), dict[int, list[str]]()
     host = Host(start.directory, stays=start.stay, linger_s=start.linger_s)
     with set_on_signals(ending):
         async with bring_up(
@@ -235,21 +236,22 @@ async def _keep_up(start: _Start) -> None:
             async with answering(start.directory, safekeeping.move):
                 try:
                     async with host.serving(
-                        running.synchronizer, partial(_print_closing, running, printed)
+                        running.synchronizer, partial(_print_closing, running, host, printed)
                     ) as hosting:
                         await _lead(start, running, ending, host.done, hosting)
                 finally:
                     await safekeeping.finish(start.options.drain_s, ending)
-            _print_closing(running, printed)
+            _print_closing(running, host, printed)
             store_result(start.directory, running.synchronizer)
 
 
-def _print_closing(running: Up, printed: list[str]) -> None:
-    """Say how to get the model of a stopped run, unless the same lines are already `printed`."""
+def _print_closing(running: Up, host: Host, printed: dict[int, list[str]]) -> None:
+    """Say how to get the model of a job that has ended, unless the same lines are already `printed` for it."""
     from anabranch.commands.job import closing_lines
 
-    if running.synchronizer.stopped.is_set() and (lines := list(closing_lines(running.synchronizer))) != printed:
-        printed[:] = lines
+    synchronizer = running.synchronizer
+    if synchronizer.stopped.is_set() and (lines := list(closing_lines(synchronizer))) != printed.get(host.job):
+        printed[host.job] = lines
         for line in lines:
             typer.echo(line)
 

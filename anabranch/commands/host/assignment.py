@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -29,6 +29,7 @@ class Situation:
     stays: bool = False  # `up --stay`
     steps: int = 0  # of its recipe, if it has one
     items: int = 0  # likewise, in all steps
+    dropped: Collection[str] = ()
 
 
 @dataclass(frozen=True)
@@ -45,6 +46,8 @@ class Decision:
 def decide(request: Request, jobs: Sequence[JobRecord], now: Situation) -> Decision:
     """`jobs` ends with the current one."""
     current, outline = jobs[-1], request.outline
+    if (name := request.member) in now.dropped:
+        return Decision("refuse", says=f"an operator dropped {name}; `anabranch admit {name}` readmits it")
     if (known := _known_job(request, jobs, now)) is not None:
         return known
     found = _differences(outline, current)
@@ -54,7 +57,11 @@ def decide(request: Request, jobs: Sequence[JobRecord], now: Situation) -> Decis
     if now.phase == "unused" and not current.outlines:
         return Decision("join", current.number, belongs="yes")
     if not current.outlines:
-        why = f"this is the stage after job {outline.after}" if outline.after else f"it is not job {current.number}"
+        why = (
+            f"it is the script's next stage after job {outline.after}"
+            if outline.after
+            else f"it is not job {current.number}"
+        )
         if not outline.after and _may_be(request, now):
             return Decision("join", current.number, belongs="if it trains")
     if now.phase in ("finished", "stopped") or not (now.has_trained or now.busy):

@@ -80,6 +80,11 @@ class Host:
         self._revision, self._said = 0, ""
 
     @property
+    def job(self) -> int:
+        """The current job's number."""
+        return self._jobs[-1].number if self._jobs else 1
+
+    @property
     def _has_trained_before(self) -> bool:
         """Whether `--init` has had its job."""
         return any(job.curve or job.state == "finished" for job in self._jobs[:-1])
@@ -117,7 +122,7 @@ class Host:
     # --- the page -----------------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
-        shown = {"job": self._jobs[-1].number, "stays": self._stays, "revision": self._revision}
+        shown = {"job": self.job, "stays": self._stays, "revision": self._revision}
         return shown | {"machines": self._visitors.shown(MACHINES_SHOWN)}
 
     def jobs(self) -> list[dict[str, Any]]:
@@ -169,11 +174,11 @@ class Host:
         )
         self._over_at = min(self._over_at, now) if phase in ("finished", "stopped") and not is_closing else math.inf
         has_workers = any(member.live and member.is_worker for member in state.members.values())
-        is_expected = any(ticket.job == self._jobs[-1].number for ticket in self._tickets)
+        is_expected = any(ticket.job == self.job for ticket in self._tickets)
         is_overdue = now - self._over_at > (LEAVE_S if phase == "stopped" else max(JOIN_S, self._linger_s))
         busy = is_closing or ((has_workers or is_expected) and not is_overdue)
         steps, batch = (job.recipe.steps, job.recipe.batch) if job is not None else (0, 0)
-        return Situation(phase, busy, state.tokens > 0, self._stays, steps, steps * batch)
+        return Situation(phase, busy, state.tokens > 0, self._stays, steps, steps * batch, state.dropped)
 
     def _is_toy(self, task: TaskSpec) -> bool:
         is_default = task == TaskSpec() and self._jobs[-1].task == task.name

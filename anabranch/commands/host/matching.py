@@ -52,8 +52,8 @@ def differences(ours: Outline, theirs: Outline, job: int) -> list[Difference]:
 
 def _of_stage(ours: Outline, theirs: Outline) -> Iterator[Difference]:
     if ours.after != theirs.after:
-        stage = f"the script's stage after job {ours.after}" if ours.after else "the script's first stage"
-        yield Difference("experiment", f"this is {stage}, unlike JOB")
+        later = f"it is the script's next stage after job {ours.after}"
+        yield Difference("experiment", later if ours.after else "it is the script's first stage, unlike JOB")
 
 
 def _of_size(ours: Outline, theirs: Outline) -> Iterator[Difference]:

@@ -55,11 +55,12 @@ class JobRecord(BaseModel):
     task: str = ""  # that `anabranch worker` has trained instead
     sampled_s: float = 0.0  # the time behind `speedup`
     spec: dict[str, Any] | None = None  # the run's settings at the job's start; once it is closed, the next job's
+    dropped: list[str] = []  # the names that stay banned in the next job
     closed: bool = False
 
     def shown(self, address: str, *, current: bool) -> dict[str, Any]:
         """Describe the job for the page and `anabranch jobs`. `address` is the run directory as a shell word."""
-        hidden = {"exported", "outlines", "task", "sampled_s", "spec", "closed"}
+        hidden = {"exported", "outlines", "task", "sampled_s", "spec", "dropped", "closed"}
         where = address if current else shlex.quote(os.path.join(shlex.split(address)[0], JOBS, str(self.number)))
         export = f"anabranch export {where} weights{' --best' * (self.exported == 'best')}" if self.exported else None
         more = {"current": current, "settings": self._settings(), "export": export}

@@ -38,7 +38,8 @@ async def close(redis: Redis, directory: Path, job: JobRecord, synchronizer: Syn
     exported = job.exported or ("newest" if state.initialized else "")
     ended = "finished" if job.state == "finished" else "stopped"
     spec = _inherited(state.spec, parse_stored(job.spec) if job.spec else state.spec).model_dump(mode="json")
-    closed = job.model_copy(update={"state": ended, "exported": exported, "spec": spec, "closed": True})
+    for_next = {"spec": spec, "dropped": list(state.dropped), "closed": True}
+    closed = job.model_copy(update={"state": ended, "exported": exported, **for_next})
     await asyncio.to_thread(records.close, directory, closed, files)
     return closed
 
@@ -53,7 +54,7 @@ def _inherited(last: RunSpec, first: RunSpec) -> RunSpec:
 async def advance(redis: Redis, keys: Keys, directory: Path, closed: JobRecord, following: JobRecord) -> None:
     """Make room for the `following` job while no synchronizer runs. This can be repeated after an interruption."""
     await asyncio.to_thread(records.move_files, directory, closed.number)
-    following.spec = closed.spec
+    following.spec, following.dropped = closed.spec, closed.dropped
     await _begin_run(redis, keys, following)
     await asyncio.to_thread(records.write, directory, following)
 
@@ -61,7 +62,7 @@ async def advance(redis: Redis, keys: Keys, directory: Path, closed: JobRecord, 
 async def _begin_run(redis: Redis, keys: Keys, job: JobRecord) -> None:
     spec = parse_stored({**(job.spec or {}), "name": keys.run})
     await clear_run(redis, keys)
-    await redis.set(keys.spec, RunRecord(spec, None, job=job.number).pack())
+    await redis.set(keys.spec, RunRecord(spec, None, job=job.number, dropped=tuple(job.dropped)).pack())
 
 
 async def recover(redis: Redis, keys: Keys, directory: Path) -> list[JobRecord]:

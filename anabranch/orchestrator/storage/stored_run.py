@@ -83,6 +83,7 @@ async def _read_stored(redis: Redis, keys: Keys, spec: RunSpec | None, nonce: st
     if record is None:
         record = RunRecord(spec or RunSpec(name=keys.run), None, extra_slots=_extra_slots(redis, keys.run))
     stored = Stored(State(record.spec, nonce), record, claims=tuple(_claims(fields, keys.run)))
+    stored.state.dropped = list(record.dropped)  # The core's record replaces them.
     try:
         stored.broadcast = int(fields.get(b"broadcast", b"0"))
         if CORE_FIELD.encode() in fields and not found:

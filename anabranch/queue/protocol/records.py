@@ -60,6 +60,7 @@ class RunRecord:
     description: Mapping[str, Any] = field(default_factory=dict)  # metadata that came with the initial model
     extra_slots: tuple[int, ...] = ()  # additional payload slots on a cluster (`cluster.spread_slots`)
     job: int = 1  # A host gives the run's name to one job after another.
+    dropped: tuple[str, ...] = ()  # the names that were banned when this job began
 
     def __post_init__(self) -> None:
         # An older release must be told what to install, instead of taking an unknown merge rule for damage.
@@ -83,7 +84,7 @@ class RunRecord:
                 "payloads": without_secret(self.payloads),
                 "description": dict(self.description),
                 **({"homes": list(self.extra_slots)} if self.extra_slots else {}),
-                **({"job": self.job} if self.job > 1 else {}),
+                **({"job": self.job, "dropped": list(self.dropped)} if self.job > 1 else {}),
             }
         )
 
@@ -109,7 +110,8 @@ class RunRecord:
             layout = Layout.from_wire(layout) if layout is not None else None
             payloads, description = str(value.get("payloads", "")), dict(value.get("description", {}))
             extra_slots = tuple(int(slot) for slot in value.get("homes", ()))
-            return cls(spec, layout, schema, release, payloads, description, extra_slots, int(value.get("job", 1)))
+            job, dropped = int(value.get("job", 1)), tuple(map(str, value.get("dropped", ())))
+            return cls(spec, layout, schema, release, payloads, description, extra_slots, job, dropped)
         except (*DAMAGE, SpecError) as error:
             raise MalformedMessage(f"the stored definition is damaged: {error_summary(error)}") from None
 

@@ -150,7 +150,7 @@ class _SharedLoop:
             seed=(args.seed if args.data_seed is None else args.data_seed) % 2**31,
             start=trainer.state.global_step,
             settings={name: str(getattr(value := getattr(args, name, None), "value", value)) for name in _COMPARED}
-            | {"weight_decay": f"{args.weight_decay:g}"},
+            | {"weight decay": f"{args.weight_decay:g}"},
             strict=True,
             devices=max(1, args.n_gpu),
             options=portable(options) | warmup,

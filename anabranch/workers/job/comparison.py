@@ -21,7 +21,7 @@ DEEPEST = 4  # levels of nesting within an example
 FLOATS = 256  # tensors and numbers of the sampled examples that are compared
 FLOAT_TOLERANCE = 0.01  # of a tensor's mean magnitude, because image and audio decoders differ by platform
 
-_OF_OPTIMIZERS = {"lr": "learning rate", "betas": "betas", "momentum": "momentum", "weight_decay": "weight decay"}
+_OF_OPTIMIZERS = {"lr": "learning rate", "betas": "betas", "momentum": "momentum"}
 _DECISIVE = ("learning rate", "lr_scheduler_type")  # Other settings may suit a machine, as an 8-bit optimizer does.
 _REMEDIES = {
     "split": "the training data is another split of the dataset than the job's, so held-out examples would be "
@@ -42,6 +42,16 @@ def optimizer_settings(optimizers: Sequence[Any]) -> dict[str, str]:
         settings[f"optimizer{suffix and f' {number}'}"] = type(optimizer).__name__
         settings |= {name + suffix: _shown(defaults[key]) for key, name in _OF_OPTIMIZERS.items() if key in defaults}
     return settings
+
+
+def group_settings(optimizers: Sequence[Any]) -> dict[str, str]:
+    """Describe what is usually set for each parameter group. A schedule or a checkpoint may change these values."""
+    groups = [group for optimizer in map(inner, optimizers) for group in optimizer.param_groups]
+    decays = {_shown(group["weight_decay"]) for group in groups if group.get("weight_decay")}
+    rates = dict.fromkeys(_shown(group.get("initial_lr", group.get("lr"))) for group in groups)
+    return {"weight decay": ", ".join(sorted(decays)) or "0"} | (
+        {"learning rate per group": ", ".join(rates)} if len(rates) > 1 else {}
+    )
 
 
 def _shown(value: Any) -> str:

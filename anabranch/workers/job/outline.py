@@ -16,7 +16,7 @@ from torch.utils.data import Subset
 
 from anabranch.queue.protocol.host import Outline
 from anabranch.workers.job.admission import Script
-from anabranch.workers.job.comparison import digest, exact_values, float_summary, optimizer_settings
+from anabranch.workers.job.comparison import digest, exact_values, float_summary, group_settings, optimizer_settings
 from anabranch.workers.job.notes import rank_and_size
 from anabranch.workers.job.order import is_stream, plain_loader, seeded
 from anabranch.workers.model.description import described
@@ -54,6 +54,7 @@ def outline_of(script: Script, model: torch.nn.Module, optimizers: Sequence[Any]
     micro = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or 1
     trained = {plain_name(name): p for name, p in unwrapped(model).named_parameters() if p.requires_grad}
     settings = optimizer_settings(optimizers) | dict(script.settings)
+    settings |= {} if script.start else group_settings(optimizers)
     if not script.own_data:  # A site's options may describe its data.
         settings |= {name: value for name, value in script.options.items() if name not in settings}
     settings |= {"seed": str(script.seed)} if script.is_seeded else {}

@@ -57,7 +57,7 @@ def ask(ours, jobs, now, **request):
         ({"rows": [*ROWS[:30], *ROWS[30:50][::-1], *ROWS[50:]]}, "the dataset is another one than that of job 1"),
         ({"model": network(width=16)}, "the model has other tensors: 130 trained parameters here and 258 in job 1"),
         ({"model": fine_tuned()}, "the initial weights are not those of job 1, as in 0.weight"),
-        ({"after": 1}, "this is the script's stage after job 1, unlike job 1"),
+        ({"after": 1}, "it is the script's next stage after job 1"),
     ],
 )
 def test_a_difference_starts_the_next_job_and_is_named(changed, said):
@@ -68,6 +68,18 @@ def test_a_difference_starts_the_next_job_and_is_named(changed, said):
 def test_another_split_is_another_dataset():
     one, other = (outline(rows=Subset(ROWS, [n for n in range(200) if n != left])) for left in (40, 41))
     assert kinds(one, other) == ["refused"]
+
+
+def test_the_rates_and_decays_of_parameter_groups_count():
+    def grouped(**second):
+        model = network()
+        groups = [{"params": model[0].parameters(), "lr": 0.001}, {"params": model[2].parameters(), **second}]
+        return outline_of(Script(DataLoader(ROWS, 8), 100), model, [torch.optim.SGD(groups, 0.1)], 0)
+
+    assert [one.text for one in differences(grouped(lr=0.2, weight_decay=0.5), grouped(), 1)] == [
+        "weight decay is 0.5 here and 0 in job 1",
+        "learning rate per group is 0.001, 0.2 here and 0.001, 0.1 in job 1",
+    ]
 
 
 def test_the_options_of_a_loss_count_and_those_of_a_machine_do_not():

@@ -114,8 +114,11 @@ def test_another_experiment_waits_for_its_turn(launch, tmp_path):
 def test_a_stopped_job_is_kept_and_makes_room_for_the_next(launch, tmp_path):
     with up(tmp_path / "run", *SETTINGS, "--stay", "--checkpoints", str(tmp_path / "disk")) as run:
         assert launch(run.url, "killed", {"signal": "SIGKILL"}).wait() == -signal.SIGKILL
+        command("drop", run.directory, "killed")
         command("stop", run.directory)
         [result] = launch(run.url, "next", {"rate": 0.02}).results()
+        banned = launch(run.url, "killed", {"rate": 0.03})
+        assert (banned.wait(), "an operator dropped killed" in banned.log) == (1, True), "a ban outlasts its job"
         assert run.end() == 0
     assert [job["state"] for job in jobs_in(run.directory)] == ["stopped", "finished"]
     assert exported(run.directory, 1) != exported(run.directory, 2) == result["weights"]
