@@ -52,7 +52,7 @@ RunName = Annotated[
     str | None,
     typer.Option(help="Run name. Default: the existing run in --dir, the name in run.toml, or the folder's name."),
 ]
-Host = Annotated[
+Address = Annotated[
     str | None,
     typer.Option(
         help="Address that the server listens on (initially 127.0.0.1). Remote workers need a non-loopback "
@@ -152,7 +152,7 @@ def up(
     name: RunName = None,
     spec: SpecPath = None,
     overrides: Overrides = None,
-    host: Host = None,
+    host: Address = None,
     port: Port = None,
     tls: Tls = None,
     public_url: PublicUrl = None,
