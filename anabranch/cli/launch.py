@@ -65,7 +65,7 @@ def launch(
     """Run an unchanged Trainer, TRL or Lightning program as a worker that shares the run's job."""
     from anabranch.commands import launch as program
     from anabranch.commands.presence import present
-    from anabranch.workers.member.registration import Identity, name_for
+    from anabranch.workers.member.registration import Identity, default_name, name_for
     from anabranch.workers.spot import watch
 
     where, command = (words[0], words[1:]) if _names_a_run(words[0]) else (os.environ.get(URL_VARIABLE, ""), words)
@@ -74,12 +74,14 @@ def launch(
     if not 0 < duty <= 1:
         raise UsageError(f"--duty {duty}: expected a fraction above 0 and at most 1")
     url = running_url(where).limited(max_upload, max_download)
-    shown_as = Identity(name_for(url, name), label).name  # A bad name is refused before the program loads its model.
+    is_named = bool(name or url.invitation)
+    shown_as = name_for(url, name) if is_named else default_name(digits=4)
+    Identity(shown_as, label)  # A bad name is refused before the program loads its model.
     if spot is not None:
         watch(spot, program.leave)
     first_job, launch_id = run_async(program.await_run(url, wait_s)), secrets.token_hex(8)
     options = {"own_data": own_data, "warm_start": warm_start, "offload_base": offload_base, "wait_s": wait_s}
-    for_host = {"again": again, "id": launch_id, "first_job": first_job, "default_name": shown_as}
+    for_host = {"again": again, "id": launch_id, "first_job": first_job, "prefix": "" if is_named else shown_as}
     with present(url, shown_as, label, launch_id):
         status = program.launch(str(url), command, name=name, label=label, duty=duty, **options, **for_host)
     program.exit_like(status)

@@ -12,7 +12,7 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.serving.readings import Hook, Source
 from anabranch.workers.arguments import whole
 from anabranch.workers.distributed.island import Island
-from anabranch.workers.launch.options import note_start, with_launch_options
+from anabranch.workers.launch.options import member_name, note_start, with_launch_options
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
 from anabranch.workers.model.selection import AlsoSync
 from anabranch.workers.participation import Participation
@@ -93,7 +93,8 @@ def join(
         url,
         model,
         optimizer,
-        **with_launch_options(name=name, label=label, duty=duty, offload_base=offload_base, warm_start=warm_start),
+        name=member_name(name),
+        **with_launch_options(label=label, duty=duty, offload_base=offload_base, warm_start=warm_start),
         device=device,
         timeout_s=timeout_s,
         on_adopt=on_adopt,

@@ -120,6 +120,11 @@ def _known_job(request: Request, jobs: Sequence[JobRecord], now: Situation) -> D
         return None
     _, _, job, found = min(candidates, key=lambda candidate: candidate[:2])
     details = _named([one for one in found if one.kind == "detail"])
+    if job is current and now.phase == "stopped":
+        says = (
+            f"an operator has stopped job {job.number}: restarting `up` resumes it, and `launch --again` begins anew"
+        )
+        return Decision("join", job.number, says, warns=True)
     if job is current and now.phase != "finished":
         says = details and f"this script joins job {job.number} although {details}"
         return Decision("join", job.number, says, warns=True, belongs="yes")

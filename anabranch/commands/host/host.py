@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 import time
+from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
@@ -85,9 +86,9 @@ class Host:
         return self._jobs[-1].number if self._jobs else 1
 
     @property
-    def _has_trained_before(self) -> bool:
+    def _has_trained(self) -> bool:
         """Whether `--init` has had its job."""
-        return any(job.curve or job.state == "finished" for job in self._jobs[:-1])
+        return any(job.curve or job.state == "finished" for job in self._jobs if job.closed)
 
     async def prepare(self, url: RunUrl, options: LeadOptions) -> LeadOptions:
         """`url` must have the rights of the server's owner."""
@@ -97,7 +98,7 @@ class Host:
             for invitation in await access.invited(self._redis, url.run):  # An earlier release may have made them.
                 await access.renew_rules(self._redis, invitation)
             await self._post_notice()
-        return replace(options, stay=True, init=None if self._has_trained_before else options.init)
+        return replace(options, stay=True, init=None if self._has_trained else options.init)
 
     @asynccontextmanager
     async def serving(
@@ -146,6 +147,7 @@ class Host:
             return
         self._follow()
         self._follow_tickets()
+        self._follow_launchers()
         await self._post_notice()
         for visitor in [one for one in self._visitors.all.values() if one.is_asking]:
             if (now := self._situation()) is not None:
@@ -223,11 +225,23 @@ class Host:
                 self._used_at[ticket.job] = now
             if now > ticket.until or (member is None and ticket.launch and ticket.launch not in launchers):
                 self._tickets.remove(ticket)
-                if ticket.launch in launchers and launchers[ticket.launch].state == "training":
-                    launchers[ticket.launch].enter("between")
         for number, earlier in self._earlier.items():
             if (core := earlier.synchronizer.core) is not None and any(m.live for m in core.state.members.values()):
                 self._used_at[number] = now
+
+    def _follow_launchers(self) -> None:
+        """A member's name begins with its launcher's, which also holds for loops that never ask the host."""
+        core, expected = self._synchronizer.core, {ticket.launch for ticket in self._tickets}
+        live = sorted(member.name for member in core.state.members.values() if member.live) if core else []
+        asking = {one.visit.launch for one in self._visitors.all.values() if one.is_asking}
+        for launch, launcher in self._visitors.launchers.items():
+            if launch in asking:
+                continue
+            at = bisect_left(live, launcher.name)
+            if launch in expected or (at < len(live) and live[at].startswith(launcher.name)):
+                launcher.enter("training")
+            elif launcher.state != "loading":
+                launcher.enter("between")
 
     async def _post_notice(self) -> None:
         job = self._jobs[-1]
@@ -323,11 +337,12 @@ class Host:
             return Answer(verdict="refuse", says=f"the host cannot store job {job.number}: see its log")
         self._on_job_end()
         following = JobRecord(number=job.number + 1, change=why, outlines=[visitor.visit.request.outline])
-        self._jobs[-1:] = closed, following
+        self._jobs[-1] = closed
         advance = partial(succession.advance, self._redis, self._keys, self._directory, closed, following)
-        if self._has_trained_before:
+        if self._has_trained:
             synchronizer.init = None
         await synchronizer.begin_next_run(partial(persist, advance, "start the next job", log, timeout_s=None))
+        self._jobs.append(following)  # Its summary must not be written before the files have moved.
         folder = records.folder_of(self._directory, job.number)
         log.info("job %d begins: %s. Job %d is now in %s", following.number, why, job.number, folder)
         self._revision, self._said = self._revision + 1, ""

@@ -10,8 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from pydantic import ValidationError
-
+from anabranch._version import VERSION
 from anabranch.errors import AnabranchError
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.retries import STALL
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("anabranch.run")
 
-MOST = 4096  # visits at a time
+MOST, MOST_OF_A_NAME = 4096, 32  # visits at a time
 JOIN_S = 60.0  # for which a job is kept for a script that was told to join it
 _RETRY_S = 0.2
 _ID = re.compile(rb"[\w.-]{1,64}:[0-9a-f]{16}")
@@ -91,14 +90,23 @@ class Visitors:
                 await self._store(known)
         elif known is not None:
             del self.all[id_]
-        elif len(self.all) < MOST and (data := await self._redis.getrange(key, 0, VISIT_BYTES)):
+        elif self._has_room(name := id_.partition(":")[0]) and (
+            data := await self._redis.getrange(key, 0, VISIT_BYTES)
+        ):
             try:
-                self.all[id_] = Visitor(id_, Visit.model_validate_json(data), time.monotonic())
-            except ValidationError as error:
-                says = f"the host cannot read this script's request ({error.errors()[0]['msg']}): use its release"
+                visit = Visit.model_validate_json(data)
+                if visit.request is not None and visit.request.member != name:  # Only the key proves the name.
+                    raise ValueError(f"it asks for {visit.request.member}")
+                self.all[id_] = Visitor(id_, visit, time.monotonic())
+            except ValueError as error:
+                log.debug("the visit %s cannot be read: %s", id_, error)
+                says = f"the host cannot read this script's request: install its release, {VERSION}"
                 await self._store(Visitor(id_, Visit(), 0.0, Answer(verdict="refuse", says=says)))
         self._forget_silent()
         self.changed.set()
+
+    def _has_room(self, name: str) -> bool:
+        return len(self.all) < MOST and sum(one.name == name for one in self.all.values()) < MOST_OF_A_NAME
 
     def _forget_silent(self) -> None:
         oldest = time.monotonic() - SILENT_S

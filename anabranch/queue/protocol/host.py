@@ -9,14 +9,21 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 REPEAT_S = 2.0  # between two signs of a visit
 SILENT_S = 20.0  # after which a visit is over
 VISIT_BYTES = 256 * 1024
 
-Text = Annotated[str, Field(max_length=400)]
+
+def _printable(text: str) -> str:
+    """A member's text reaches the host's log and terminal."""
+    return "".join(letter if letter.isprintable() else "?" for letter in text)
+
+
+Text = Annotated[str, Field(max_length=400), AfterValidator(_printable)]
 Count = Annotated[int, Field(ge=0, lt=2**63)]
+Positive = Annotated[Count, Field(ge=1)]
 Samples = dict[Text, tuple[list[int], str]]  # the shape and base64 float32 values of some tensors
 
 
@@ -34,9 +41,9 @@ class Outline(_Model):
     """What a call of `train` would train (`workers/job/outline.py`)."""
 
     after: Count = 0  # the job that the same process has trained before
-    steps: Annotated[int, Field(ge=1)]
-    batch: Annotated[int, Field(ge=1)]  # examples per step on all devices
-    devices: Annotated[int, Field(ge=1)] = 1
+    steps: Positive
+    batch: Positive  # examples per step on all devices
+    devices: Positive = 1
     resumes: bool = False  # The weights come from a checkpoint.
     layout: Text = ""  # a digest of the trained tensors' names and shapes
     parameters: Count = 0  # that are trained

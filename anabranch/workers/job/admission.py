@@ -129,9 +129,12 @@ class Admission:
         assert self.status is not None
         own, recipe, facts, finished = self._own, self.recipe, self.facts, self.status.stage == "trained"
         if data:  # The ranks of a worker may each read a shard of a stream.
-            compare_data(
-                data, facts.agree(f"data on {rank_and_size()[1]} ranks" if "stream" in data else "data", data)
-            )
+            first = facts.agree(f"data on {rank_and_size()[1]} ranks" if "stream" in data else "data", data)
+            try:
+                compare_data(data, first)
+            except DatasetMismatch as error:
+                again = ". The job is finished, and `anabranch launch --again` starts the next" * finished
+                raise DatasetMismatch(f"{error}{again}") from None
         ours = optimizer_settings(self._session._optimizers) | dict(self._script.settings)
         theirs = facts.agree("settings", ours)
         if not math.isclose(own.steps * own.batch, recipe.steps * recipe.batch, rel_tol=0.05):

@@ -29,7 +29,7 @@ from anabranch.workers.job.admission import Script
 from anabranch.workers.job.notes import is_rank_0, rank_and_size, show
 from anabranch.workers.job.outline import outline_of
 from anabranch.workers.joining import join
-from anabranch.workers.launch.options import LaunchOptions, launched, with_launch_options
+from anabranch.workers.launch.options import LaunchOptions, launched, member_name
 from anabranch.workers.member.registration import name_for
 from anabranch.workers.model.comparison import allowed
 from anabranch.workers.model.optimizer_copies import Optimizers, optimizers_of
@@ -49,6 +49,7 @@ class _Process:
 
     finished: int = 0  # the number of its last finished job; -1 if the run has no host
     joined: int = 0  # likewise for the job that it has joined last
+    name: str = ""  # unless the script chooses one
 
 
 _processes: dict[tuple[str, str], _Process] = {}  # by server and run
@@ -122,7 +123,8 @@ class _Asking:
         self._url = url = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
         self._launch, self._ending = launched() or LaunchOptions(""), ending
         self._process = _latest[0] = _processes.setdefault((url.server, url.run), _Process())
-        self._name = name_for(url, with_launch_options(name=options.get("name"))["name"] or self._launch.default_name)
+        self._process.name = self._process.name or name_for(url, member_name(None))
+        self._name = name_for(url, member_name(options["name"])) if options.get("name") else self._process.name
         request = Request(
             outline=outline_of(script, model, optimizers_of(optimizer), max(0, self._process.finished)),
             member=self._name,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 import signal
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -28,7 +29,7 @@ class LaunchOptions:
     again: bool = False
     id: str = ""  # of the launcher, on the host
     first_job: int | None = None  # that was not finished when the launcher started
-    default_name: str | None = None  # under which the host shows the launcher
+    prefix: str = ""  # the launcher's generated name, with which those of its members begin
 
     def environment(self, url: str) -> dict[str, str]:
         paths = [str(STARTUP), *filter(None, [os.environ.get("PYTHONPATH")])]
@@ -46,6 +47,12 @@ def with_launch_options(**arguments: Any) -> dict[str, Any]:
     defaults = asdict(LaunchOptions(""))
     passed = {key: value for key, value in asdict(launched() or LaunchOptions("")).items() if value != defaults[key]}
     return {key: passed.get(key, value) for key, value in arguments.items()}
+
+
+def member_name(requested: str | None) -> str | None:
+    """Return the name that the launcher or the script has chosen, or one that the host links to the launcher."""
+    options = launched() or LaunchOptions("")
+    return options.name or requested or (options.prefix + secrets.token_hex(2) if options.prefix else None)
 
 
 def note_start() -> None:

@@ -27,10 +27,10 @@ from anabranch.workers.member.log_lines import Waiting
 LABEL_LIMIT = 200  # characters, as in the wire format
 
 
-def default_name(role: str = "worker") -> str:
+def default_name(role: str = "worker", digits: int = 6) -> str:
     """Name a member after its machine, which may have several."""
     machine = re.sub(r"[^A-Za-z0-9-]+", "-", socket.gethostname().partition(".")[0]).strip("-")[:32]
-    parts = [machine, role if role != "worker" or not machine else "", secrets.token_hex(3)]
+    parts = [machine, role if role != "worker" or not machine else "", secrets.token_hex(digits // 2)]
     return "-".join(filter(None, parts))
 
 

@@ -52,6 +52,13 @@ class Workers:
         return Counter(number for name in names for step in self.steps(name) for number in step["examples"])
 
 
+def has_ended(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
 @pytest.fixture
 def workers(tmp_path):
     with ExitStack() as stack:
@@ -100,10 +107,11 @@ def test_a_killed_worker_and_a_restarted_host_lose_no_example(workers, tmp_path)
         wait_until_sync(lambda: min(len(workers.steps(name)) for name in "ab") > 10, "both train", LIMIT_S)
         program = min(psutil.Process(workers.processes["b"].pid).children(), key=psutil.Process.create_time)
         workers.processes["b"].kill()
+        wait_until_sync(lambda: has_ended(program), "the killed launcher's program has ended too", LIMIT_S)
+        assert not (tmp_path / "b.json").exists(), "it did not train on as an orphan"
         assert run.end() == 0
     with up(tmp_path / "run") as run:
         assert workers.result("a")["step"] == 78
-    assert not program.is_running() or program.status() == psutil.STATUS_ZOMBIE
     counts = workers.examples("a", "b")
     assert min(counts[number] for number in range(EXAMPLES)) == 6
     with up(tmp_path / "run") as run:
