@@ -8,17 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
-from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from anabranch.checkpoints.lookup import location_of
-from anabranch.commands.host.records import AVERAGE, STATE
-from anabranch.errors import AnabranchError, CheckpointError
-from anabranch.orchestrator.core.state import State
+from anabranch.commands.host import averages
+from anabranch.commands.host.records import STATE
+from anabranch.errors import CheckpointError
 from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored, Snapshot
 from anabranch.orchestrator.synchronizer import Synchronizer
@@ -26,14 +24,9 @@ from anabranch.queue.client.runs import remove_run
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.keys import Keys
-from anabranch.queue.protocol.messages import Claim, pack, read_claims, unpack
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
-
-AVERAGE_FACT = "averaged model"  # see `workers/job/facts.py`
-AVERAGE_TTL_S = 86_400.0  # The host deletes the run long before.
-_LISTING = "claims.msgpack"
 
 _is_earlier = ContextVar("is_earlier", default=False)
 
@@ -88,9 +81,7 @@ class EarlierJob:
         logging.getLogger("anabranch.synchronizer").addFilter(_is_news)
         try:
             await remove_run(self._redis, Keys(self.run))
-            blobs = RedisBlobs(self._redis, Keys(self.run))
-            for claim, file in _average_files(self._folder):
-                await blobs.put_again(claim, memoryview(await asyncio.to_thread(file.read_bytes)), AVERAGE_TTL_S)
+            await averages.restore(RedisBlobs(self._redis, Keys(self.run)), self._folder)
             await self.synchronizer.run()
         except Exception as error:  # The current job goes on, and the script is told.
             self.failure = str(error) or type(error).__name__
@@ -99,21 +90,3 @@ class EarlierJob:
         self.synchronizer.end()
         await self._task
         await remove_run(self._redis, Keys(self.run))
-
-
-async def average_of(redis: Redis, keys: Keys, state: State, limit_bytes: int) -> dict[str, bytes]:
-    """Return the files that keep a script's averaged weights, if the job has them and they have not expired."""
-    fact = next((page[AVERAGE_FACT] for page in state.job.facts if AVERAGE_FACT in page), b"") if state.job else b""
-    with suppress(AnabranchError, ValueError):
-        blobs, listing = RedisBlobs(redis, keys), Claim.model_validate(unpack(fact))
-        claims = [listing, *read_claims(bytes(await blobs.get(listing, limit_bytes)), "the average")]
-        files = {f"{AVERAGE}/{claim.id}": bytes(await blobs.get(claim, limit_bytes)) for claim in claims}
-        return files | {f"{AVERAGE}/{_LISTING}": pack([claim.model_dump() for claim in claims])}
-    return {}
-
-
-def _average_files(folder: Path) -> Iterator[tuple[Claim, Path]]:
-    if (listing := folder / AVERAGE / _LISTING).exists():
-        yield from (
-            (claim, listing.with_name(claim.id)) for claim in read_claims(listing.read_bytes(), "the average")
-        )

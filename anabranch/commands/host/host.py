@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from anabranch._util.loops import end_tasks
-from anabranch.commands.host import records, succession, summary
+from anabranch.commands.host import averages, records, succession, summary
 from anabranch.commands.host.assignment import Decision, Phase, Situation, decide
 from anabranch.commands.host.earlier import EarlierJob
 from anabranch.commands.host.matching import differences
 from anabranch.commands.host.records import JobRecord
 from anabranch.commands.host.visitors import JOIN_S, Visitor, Visitors
 from anabranch.commands.remembered import Remembered
-from anabranch.errors import AnabranchError, CheckpointError, UsageError
+from anabranch.errors import AnabranchError, CheckpointError, MalformedMessage, UsageError
 from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.orchestrator.web.answers import address
@@ -31,6 +31,7 @@ from anabranch.queue.client.connection import connect
 from anabranch.queue.client.retries import STALL, persist
 from anabranch.queue.client.streams import send_command
 from anabranch.queue.client.url import RunUrl
+from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.host import Answer, Notice, Outline
 from anabranch.queue.protocol.keys import Keys
 from anabranch.spec import TaskSpec
@@ -44,6 +45,7 @@ LOOK_S = 0.1
 SUMMARY_S, WRITE_S = 1.0, 15.0  # between updates of the current job's summary, and between its writes
 LEAVE_S = 15.0  # for the workers of a stopped job
 KEEP_SERVED_S = 5.0  # for which an earlier job without workers stays on the server
+KEEP_WEIGHTS_S = 600.0  # between two renewals of a finished job's best model
 MACHINES_SHOWN = 50
 
 
@@ -77,6 +79,7 @@ class Host:
         self._used_at: dict[int, float] = {}  # when an earlier job last had a worker
         self._over_at = math.inf  # when the current job ended, or a script last asked after that
         self._followed_at = self._written_at = 0.0
+        self._kept_at = -math.inf
         self._notice: Notice | None = None
         self._revision, self._said = 0, ""
 
@@ -156,6 +159,7 @@ class Host:
         for number in [n for n, at in self._used_at.items() if time.monotonic() - at > KEEP_SERVED_S]:
             del self._used_at[number]
             await self._earlier.pop(number).end()
+        await self._keep_weights()
         self._consider_exit()
 
     def _situation(self) -> Situation | None:
@@ -249,6 +253,18 @@ class Host:
             await self._redis.set(self._keys.host, notice.model_dump_json())
             self._notice = notice
 
+    async def _keep_weights(self) -> None:
+        core, now = self._synchronizer.core, time.monotonic()
+        if core is None or core.state.job is None or not core.state.job.closed:
+            self._kept_at = -math.inf
+        elif now - self._kept_at > KEEP_WEIGHTS_S:
+            self._kept_at, blobs = now, RedisBlobs(self._redis, self._keys)
+            try:
+                await averages.save(blobs, core.state, records.folder_of(self._directory, self.job))
+            except UsageError as error:
+                log.warning("the averaged weights of job %d are not stored: %s", self.job, error)
+            await averages.keep_best(blobs, core.state)
+
     def _consider_exit(self) -> None:
         if (term := self._synchronizer.term) is None or not self._synchronizer.stopped.is_set():
             return
@@ -294,11 +310,13 @@ class Host:
     async def _admit(self, visitor: Visitor, decision: Decision) -> Answer:
         job, request = next(job for job in self._jobs if job.number == decision.job), visitor.visit.request
         assert request is not None
-        run = self._keys.run
-        if job.closed:
+        run, folder = self._keys.run, records.folder_of(self._directory, job.number)
+        if not job.closed:
+            with suppress(OSError, MalformedMessage):  # A script that needs them is told.
+                await averages.restore(RedisBlobs(self._redis, self._keys), folder)
+        else:
             if (earlier := self._earlier.get(job.number)) is None:
                 log.info("serving job %d to %s", job.number, request.member)
-                folder = records.folder_of(self._directory, job.number)
                 earlier = self._earlier[job.number] = EarlierJob(self._redis, self._url, folder, job.number)
             self._used_at[job.number], run = time.monotonic(), earlier.run
             if earlier.failure:  # The reason names the host's folders.

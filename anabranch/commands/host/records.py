@@ -28,7 +28,6 @@ from anabranch.queue.protocol.host import Outline
 
 JOBS, SUMMARY = "jobs", "summary.json"
 STATE = "state.msgpack"  # The last checkpoint may be older than the job's last evaluation and its end.
-AVERAGE = "average"  # a folder with the blobs of the weights that the script's own averaging gave
 MOST_OUTLINES = 32
 
 _OF_A_JOB = (FOLDER, *tape.NAMES, journal.FOLDER, archive.FOLDER)
@@ -107,11 +106,9 @@ def write(directory: Path, job: JobRecord) -> None:
         Remembered(folder.path).store("checkpoints", lookup.location_of(directory.absolute()))
 
 
-def close(directory: Path, job: JobRecord, files: dict[str, bytes]) -> None:
-    """Store these files in the job's folder, and then its closed summary. Raises `UsageError` on a full disk."""
-    folder = RunDirectory(folder_of(directory, job.number))
-    for name, data in files.items():
-        RunDirectory((folder.path / name).parent).write_bytes(Path(name).name, data)
+def close(directory: Path, job: JobRecord, state: bytes) -> None:
+    """Store the job's final state, and then its closed summary. Raises `UsageError` on a full disk."""
+    RunDirectory(folder_of(directory, job.number)).write_bytes(STATE, state)
     write(directory, job)
 
 

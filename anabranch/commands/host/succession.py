@@ -6,14 +6,14 @@ import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from anabranch.commands.host import records
-from anabranch.commands.host.earlier import average_of, run_name
+from anabranch.commands.host import averages, records
+from anabranch.commands.host.earlier import run_name
 from anabranch.commands.host.records import JobRecord
 from anabranch.errors import CheckpointError, MalformedMessage
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.queue.client.runs import clear_run, remove_run, run_names
+from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.keys import Keys
-from anabranch.queue.protocol.messages import STATE_LIMIT
 from anabranch.queue.protocol.records import RunRecord, read_run
 from anabranch.spec import AUTO, RunSpec, parse_stored
 
@@ -28,19 +28,19 @@ async def close(redis: Redis, directory: Path, job: JobRecord, synchronizer: Syn
     assert checkpoints is not None
     if term is None:
         raise CheckpointError("the synchronizer does not lead the run")
-    state, files = term.core.state, {}
+    state, stored = term.core.state, b""
     if state.initialized:
         await term.checkpoint()
         if checkpoints.failure is not None or (snapshot := term.snapshot()) is None:
             raise CheckpointError(f"its final checkpoint cannot be written: {checkpoints.failure or 'it is merging'}")
-        limit_bytes = max(4 * term.parameters(), STATE_LIMIT)
-        files = {records.STATE: snapshot.state} | await average_of(redis, synchronizer.keys, state, limit_bytes)
+        stored = snapshot.state
+        await averages.save(RedisBlobs(redis, synchronizer.keys), state, records.folder_of(directory, job.number))
     exported = job.exported or ("newest" if state.initialized else "")
     ended = "finished" if job.state == "finished" else "stopped"
     spec = _inherited(state.spec, parse_stored(job.spec) if job.spec else state.spec).model_dump(mode="json")
     for_next = {"spec": spec, "dropped": list(state.dropped), "closed": True}
     closed = job.model_copy(update={"state": ended, "exported": exported, **for_next})
-    await asyncio.to_thread(records.close, directory, closed, files)
+    await asyncio.to_thread(records.close, directory, closed, stored)
     return closed
 
 
