@@ -28,7 +28,8 @@ class Course:
 
     def __init__(self, plan: Plan, share: Share, schedules: Schedules) -> None:
         self._plan, self._share, self._schedules = plan, share, schedules
-        self.passed = self._made = plan.start
+        self.passed = plan.start
+        self._made = plan.start  # the number after that of the last pass
         self._held: int | None = None  # the step that this worker repeats until the job ends
 
     @property
@@ -82,11 +83,12 @@ class Course:
         return self._replay(f"step {share.point(number)}", number) or self._only_watches
 
     def pass_step(self, step: Step) -> None:
-        self.passed = self._made = step.number + step.advances
+        self.passed = step.number + step.advances
+        self._made = step.number + 1
 
     def record_step(self, step: Step) -> None:
         if step.is_marked and step.advances:
-            self._record(f"step {self._share.point(step.number)}")
+            self._record(f"step {self._share.point(step.number)}", self._schedules.take_calls_of_step())
 
     # --- epochs -------------------------------------------------------------------------------------------
 
@@ -104,11 +106,10 @@ class Course:
         return True
 
     def record_epoch(self, epoch: int) -> None:
-        self._record(f"epoch {epoch}")
+        self._record(f"epoch {epoch}", self._schedules.take_calls_of_epoch())
 
-    def _record(self, point: str) -> None:
-        record = [self._schedules.take_recorded(), storable("state", self._plan.state)]
-        self._share.propose(f"passed {point}", record)
+    def _record(self, point: str, calls: list[Any]) -> None:
+        self._share.propose(f"passed {point}", [calls, storable("state", self._plan.state)])
 
     def _replay(self, point: str, step: int) -> bool:
         record: Any = self._share.known(f"passed {point}")

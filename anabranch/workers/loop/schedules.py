@@ -61,7 +61,8 @@ class Schedules:
         self._schedulers = [_Scheduler.of(one) for one in schedulers]
         self._start, self._share, self._decisions = start, share, decisions
         self._per_step: list[bool] | None = None if schedulers else []
-        self._recorded: list[Any] = []
+        self._in_step: list[Any] = []  # the calls to replay
+        self._in_epoch: list[Any] = []
         self._is_calling = False
         self.step: Step | None = None  # the one whose body is running
         # The classes are patched, because a scheduler's own attributes end up in the script's checkpoints.
@@ -95,7 +96,7 @@ class Schedules:
             return None
         if args or named:
             args, named = self._decisions.agree(f"scheduler {number}", [args, named])
-        self._recorded.append([number, args, named])
+        (self._in_epoch if step is None else self._in_step).append([number, args, named])
         return self._call(scheduler, args, named)
 
     def _call(self, scheduler: _Scheduler, args: Sequence[Any], named: dict[str, Any]) -> Any:
@@ -152,9 +153,14 @@ class Schedules:
 
     # --- calls that are replayed --------------------------------------------------------------------------
 
-    def take_recorded(self) -> list[Any]:
-        recorded, self._recorded = self._recorded, []
-        return recorded
+    def take_calls_of_step(self) -> list[Any]:
+        calls, self._in_step = self._in_step, []
+        return calls
+
+    def take_calls_of_epoch(self) -> list[Any]:
+        """Return the calls outside steps. A worker that joins within the epoch makes these itself."""
+        calls, self._in_epoch = self._in_epoch, []
+        return calls
 
     def replay(self, recorded: list[Any]) -> None:
         for number, args, named in recorded:

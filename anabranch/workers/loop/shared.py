@@ -123,6 +123,7 @@ class Shared(Loop):
         plan, course = self._plan, self._course
         if self._data.is_stream:
             raise UsageError("a job cannot tell the epochs of a stream in advance: iterate over job.steps()")
+        self._schedules.take_calls_of_epoch()  # Every worker has made the calls before the loop.
         for epoch in plan.epochs:
             self._epoch = range(epoch * plan.epoch_steps, min((epoch + 1) * plan.epoch_steps, plan.steps))
             self._await_work()

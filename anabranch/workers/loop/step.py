@@ -11,5 +11,5 @@ class Step:
     advances: bool  # Otherwise this worker is ahead of the job, and the number comes again.
     is_rehearsal: bool  # It changes no weights, and only lets the script pass a point that it must not skip.
     is_marked: bool  # The script may evaluate or save in it.
-    follows: bool  # This worker has also made the step before it.
+    follows: bool  # This worker's last pass had the number before it.
     micro_batches: int

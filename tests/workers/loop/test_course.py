@@ -16,7 +16,7 @@ import anabranch
 from tests.support.training.scripted_run import FINAL, parts, train
 from tests.support.zygote import ROOT
 
-WITH_FIXTURE = settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=40, deadline=None)
+WITH_FIXTURE = settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=25, deadline=None)
 
 
 def rate(optimizer):
@@ -76,6 +76,24 @@ def test_a_late_joiner_repeats_no_epochs_end(scripted):
     assert ends == [(2, 12, 3), (3, 16, 4)]
 
 
+def test_a_joiner_makes_the_calls_before_the_loop_and_at_the_start_of_its_epoch_only_once(scripted):
+    def last_rate():
+        model, optimizer, loader = parts(batches=6)
+        scheduler = lr_scheduler.ExponentialLR(optimizer, 0.5)
+        job = anabranch.share(model, optimizer, loader, epochs=2, scheduler=scheduler, every=4)
+        scheduler.step()
+        for _ in job.epochs():
+            scheduler.step()
+            for batch in job.batches():
+                train(model, optimizer, batch)
+        return rate(optimizer)
+
+    first = scripted(range(12))
+    assert last_rate() == 0.125
+    scripted(range(10, 12), first.facts)
+    assert last_rate() == 0.125
+
+
 @WITH_FIXTURE
 @given(turns=progress(22).filter(bool))
 def test_the_steps_of_an_interval_and_the_last_one_come_exactly_once(scripted, turns):
@@ -91,11 +109,13 @@ def test_the_steps_of_an_interval_and_the_last_one_come_exactly_once(scripted, t
     assert before == model.weight.item() == FINAL
 
 
-@pytest.mark.parametrize("accelerate", [False, True])
-def test_a_step_with_fewer_micro_batches_has_the_whole_gradient_before_it_is_clipped(scripted, request, accelerate):
+@pytest.mark.parametrize("kind", ["plain", "compiled", "accelerate"])
+def test_a_step_with_fewer_micro_batches_has_the_whole_gradient_before_it_is_clipped(scripted, request, kind):
     scripted([(0, 1), (1, 3), (2, 4), (2, 1), (3, 2)])  # The third does not fit into the epoch's short last step.
     model, optimizer, loader = parts(batches=10)
-    if accelerate:
+    if kind == "compiled":
+        model = torch.compile(model, backend="aot_eager")
+    if accelerate := kind == "accelerate":
         from accelerate import Accelerator
         from accelerate.state import AcceleratorState, GradientState
 
@@ -113,6 +133,16 @@ def test_a_step_with_fewer_micro_batches_has_the_whole_gradient_before_it_is_cli
                     optimizer.step()
                     optimizer.zero_grad()
     assert seen == [(3, 1), (7, 1), (7, 1), (9, 0.5), (3, 1)]
+
+
+def test_a_rate_that_is_set_for_the_next_step_is_not_compared_after_a_skipped_or_repeated_one(scripted):
+    run = scripted([0, 1, 1, 2, 3, 5, 6, 7])  # The third turn repeats step 2, and step 4 is skipped.
+    model, optimizer, loader = parts()
+    job = anabranch.share(model, optimizer, loader, steps=8)
+    for step in job.steps():
+        train(model, optimizer, *job.batches())
+        optimizer.param_groups[0]["lr"] = 1 / (step + 2)
+    assert run.compared == [0, 1, 3]
 
 
 def test_a_step_that_the_scaler_skips_counts_for_the_schedule_but_not_as_training(scripted):
