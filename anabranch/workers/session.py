@@ -147,6 +147,7 @@ class Session(Participation):
             description=self._local.description if can_init else None,
             on_initialized=partial(setattr, self, "_first_record"),
             server_wait_s=math.inf if timeout_s < math.inf else with_launch_options(wait_s=0.0)["wait_s"],
+            has_own_weights=can_init,
         )
         yields = serving is not None and serving.yields
         self._new_rests = partial(Rests, duty, yields=yields)

@@ -169,24 +169,39 @@ class RedisBlobs:
     async def get(self, claim: Claim, limit_bytes: int, keep_s: float = _KEEP_S) -> memoryview:
         """Fetch and verify a blob, raising `BlobCorrupt` or `BlobMissing`. `keep_s` is its shortest possible TTL."""
         check_claim(claim, limit_bytes)
-        if (there := self._at(blob_slot(claim.id))) is not self:
-            return await there.get(claim, limit_bytes, keep_s)
         buffer = np.empty(claim.bytes, np.uint8).data
-        keys, parts = chunk_keys(self._keys, claim), _chunks(buffer, claim.chunk_bytes)
+        await self._at(blob_slot(claim.id))._load(claim, buffer, range(len(claim.hashes)), keep_s)
+        return buffer
+
+    async def repair(self, claim: Claim, buffer: memoryview, keep_s: float = _KEEP_S) -> memoryview:
+        """Like `get`, but into a `buffer` of the blob's size, and only the chunks that differ from its content."""
+        check_claim(claim, buffer.nbytes)
+        if claim.bytes != buffer.nbytes:
+            raise BlobCorrupt(f"blob of {claim.bytes} bytes, {buffer.nbytes} expected")
+        hashes = await off_loop(buffer.nbytes, lambda: [_hash(part) for part in _chunks(buffer, claim.chunk_bytes)])
+        if differing := [number for number, found in enumerate(hashes) if found != claim.hashes[number]]:
+            await self._at(blob_slot(claim.id))._load(claim, buffer, differing, keep_s)
+        return buffer
+
+    async def _load(self, claim: Claim, buffer: memoryview, numbers: Sequence[int], keep_s: float) -> None:
+        """Download and verify these chunks of a blob."""
+        chunks = list(
+            zip(chunk_keys(self._keys, claim), _chunks(buffer, claim.chunk_bytes), claim.hashes, strict=True)
+        )
+        keys, parts, hashes = zip(*(chunks[number] for number in numbers), strict=True)
 
         def job(number: int) -> wire.Job:
             load = wire.load(keys[number], parts[number])
-            return lambda line: load(line) and _hash(parts[number]) == claim.hashes[number]
+            return lambda line: load(line) and _hash(parts[number]) == hashes[number]
 
         async def plainly(number: int) -> None:
             key, part = keys[number], parts[number]
             part[:] = await self._read_chunk(key, part.nbytes)
-            if await off_loop(part.nbytes, _hash, part) != claim.hashes[number]:
+            if await off_loop(part.nbytes, _hash, part) != hashes[number]:
                 raise BlobCorrupt(f"{key}: BLAKE3 differs from the blob reference")
 
-        async with self._keeping(lambda: keys, keep_s):
-            await self._carry(parts, job, plainly)
-        return buffer
+        async with self._keeping(lambda: list(keys), keep_s):
+            await self._carry(list(parts), job, plainly)
 
     async def _carry(
         self, parts: list[memoryview], job: Callable[[int], wire.Job], plainly: Callable[[int], Awaitable[None]]

@@ -67,10 +67,12 @@ class Client:
         description: Mapping[str, Any] | None = None,
         on_initialized: Callable[[RunRecord], None] = lambda _: None,
         server_wait_s: float = 0.0,
+        has_own_weights: bool = False,
     ) -> None:
         """`on_change` is called when a call, a version or a stop arrives, and `on_initialized` when the run gets its
         initial model; both run in the I/O thread. `description` describes the model for exports.
-        `open` waits `server_wait_s` for a server that is not up yet."""
+        `open` waits `server_wait_s` for a server that is not up yet. With `has_own_weights`, only the parts of
+        version 0 that differ from the store's weights are downloaded."""
         self._server_wait_s = server_wait_s
         self.identity = identity
         self.connection = RunConnection.to(url, identity.name)
@@ -80,7 +82,13 @@ class Client:
         self._member_log = MemberLog(self.vitals)
         self._sizes: list[int] = []
         self.current: Incarnation | None = None  # the latest incarnation; active only while `joined` is set
-        self._process = Process(on_change, warm_start, description=description or {}, on_initialized=on_initialized)
+        self._process = Process(
+            on_change,
+            warm_start,
+            description=description or {},
+            on_initialized=on_initialized,
+            has_own_weights=has_own_weights,
+        )
         self.joined = self._process.joined
         self.range_requests = self._process.range_requests
         self.facts, self.fact_pages = self._process.facts, self._process.fact_pages

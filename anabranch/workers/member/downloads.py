@@ -1,6 +1,7 @@
 """Downloads new versions, one at a time per fragment, skipping to the newest.
 
 A worker that holds an earlier version fetches the differences, unless one is missing or the full version is smaller.
+A joiner that has the run's pretrained weights fetches only the chunks of version 0 that differ from its own.
 """
 
 from __future__ import annotations
@@ -12,11 +13,13 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
-from anabranch._util.loops import off_loop
+import numpy as np
+
+from anabranch._util.loops import in_daemon_thread, off_loop
 from anabranch.errors import BlobMissing, PayloadError
-from anabranch.merge.codecs import Codec, codec_named, decode, encoded_bytes
+from anabranch.merge.codecs import Codec, codec_named, decode, encode, encoded_bytes
 from anabranch.merge.fragments import Fragment
-from anabranch.merge.version_parts import follow
+from anabranch.merge.version_parts import follow, split
 from anabranch.queue.payloads.blobs import digest_of
 from anabranch.queue.protocol.messages import Claim
 from anabranch.queue.protocol.records import FragmentRecord
@@ -54,6 +57,7 @@ class Fetcher:
     differences: bool = False  # whether the run publishes them
     packed: bool = False  # leaves bf16 versions undecoded
     prepare: Callable[[NewVersion], None] = lambda version: None  # runs in another thread, before delivery
+    own: Callable[[int], Float32] | None = None  # reads a fragment of the joiner's model, in another thread
     deferred: bool = False
     coming: int | None = None  # the fragment that is fetched now
     _wanted: dict[int, FragmentRecord] = field(default_factory=dict, init=False)
@@ -62,6 +66,7 @@ class Fetcher:
     _differing: dict[int, list[FragmentRecord]] = field(default_factory=dict, init=False)
     _running: dict[int, asyncio.Task[None]] = field(default_factory=dict, init=False)
     _turn: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
+    _encoding: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
     _there: set[int] = field(default_factory=set, init=False)  # fragments of which a version was fetched
 
     def want(self, fragment: int, record: FragmentRecord) -> None:
@@ -106,6 +111,11 @@ class Fetcher:
             record = self._wanted.pop(fragment, record)
             try:
                 codec = codec_named(record.theta.codec)
+                if (own := await self._own_version(fragment, record, codec)) is not None:
+                    # This is not measured: it would make a slow link look fast.
+                    repair = partial(self.connection.blobs.repair, record.theta, own, self.superseded_ttl_s)
+                    followed, data = None, await self.connection.persist(repair, "fetch a fragment", bounded=False)
+                    break
                 with self.transfers.measured("down", size):
                     followed = await self._follow(fragment, record)
                     data = followed.data if followed else await self._get(record.theta, codec, size, exact)
@@ -128,6 +138,21 @@ class Fetcher:
         version = NewVersion(fragment, record.version, record.theta.digest, theta, record.timeline)
         await off_loop(4 * size, self.prepare, version)
         self.deliver(version)
+
+    async def _own_version(self, fragment: int, record: FragmentRecord, codec: Codec) -> memoryview | None:
+        """Encode the joiner's weights as the run encodes version 0. Later versions differ in nearly every chunk."""
+        if (own := self.own) is None or record.version > 0 or fragment in self._there:
+            return None
+        exact = self.fragments[fragment].exact
+
+        def encoded() -> memoryview:
+            weights = own(fragment)
+            # Downloads are written into the result, so it must not be a view of the model.
+            return split(weights, exact)[0] if codec == "bf16" else encode(codec, np.array(weights), exact)
+
+        async with self._encoding:  # A sharded model may not fit on one host in float32.
+            data = await in_daemon_thread(encoded)  # It may wait for ranks that are gone.
+        return data if data.nbytes == record.theta.bytes and not data.readonly else None
 
     async def _get(self, claim: Claim, codec: Codec, size: int, exact: int) -> memoryview:
         fetch = partial(self.connection.blobs.get, claim, encoded_bytes(codec, size, exact), self.superseded_ttl_s)

@@ -68,6 +68,7 @@ class Process:
     bytes_sent: int = 0  # payloads of contributions
     description: Mapping[str, Any] = field(default_factory=dict)  # sent with the initial model, if this supplies it
     on_initialized: Callable[[RunRecord], None] = lambda _: None  # called when a run without a model gets its first
+    has_own_weights: bool = False  # whether the store still holds the script's weights, which may be version 0
 
     def stop(self, reason: str) -> None:
         self.stopped = reason
@@ -133,7 +134,9 @@ class Incarnation:
             differences=spec.workers.broadcast == "int4",
             packed=self.learner.packed is not None,
             prepare=self.learner.expect,
+            own=store.initial if process.has_own_weights else None,
         )
+        process.has_own_weights = False  # A later incarnation would read them during a training step.
         self._timeline = ""  # of the versions we follow
         self._offering: asyncio.Task[None] | None = None  # uploads version 0
         self._initialized = False  # the run has a model

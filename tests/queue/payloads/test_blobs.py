@@ -285,3 +285,23 @@ def test_payloads_are_spread_by_their_size_and_small_ones_lie_with_the_run(monke
     large = blobs._next_slot(3 * size)
     others = Counter(blobs._next_slot(size) for _ in range(6))
     assert others == dict.fromkeys({0, 3, 5} - {large}, 3), "until all have as much"
+
+
+async def test_a_repair_reads_only_the_chunks_that_differ(redis: Redis, keys: Keys, blobs: RedisBlobs) -> None:
+    data = payload(3 * CHUNK + 5)
+    claim, own = await blobs.put("w", data, "fp32", TTL_S), bytearray(data)
+    own[CHUNK] ^= 1
+    own[-1] ^= 1
+    chunks = chunk_keys(keys, claim)
+    await redis.delete(chunks[0], chunks[2])
+    assert await blobs.repair(claim, memoryview(own)) == data
+
+
+async def test_a_repair_verifies_what_it_reads(redis: Redis, keys: Keys, blobs: RedisBlobs) -> None:
+    data = payload(2 * CHUNK)
+    claim = await blobs.put("w", data, "fp32", TTL_S)
+    await redis.set(chunk_keys(keys, claim)[1], bytes(data[:CHUNK]), ex=60)
+    with pytest.raises(BlobCorrupt, match="BLAKE3 differs"):
+        await blobs.repair(claim, memoryview(bytearray(data[:CHUNK]) + bytes(CHUNK)))
+    with pytest.raises(BlobCorrupt, match="513 expected"):
+        await blobs.repair(claim, memoryview(bytearray(2 * CHUNK + 1)))
