@@ -86,15 +86,27 @@ class LocalModel:
         self,
         connection: RunConnection,
         within_s: float,
+        incarnation: Incarnation | None,
         *,
-        left: Incarnation | None = None,
+        left: bool = False,
         published: Claim | None = None,
     ) -> None:
-        """Replace the weights with the exact global model, or with a `published` checkpoint."""
+        """Replace the weights with the exact global model, or with a `published` checkpoint.
+
+        The versions that the `incarnation` holds are reused. If it has `left`, its last merge is awaited first.
+        """
         assert self._prepared is not None
         assert self.layout is not None
         record, store = self._prepared
-        fragments = final_fragments(connection, record, self.layout, within_s, left=left, published=published)
+        fragments = final_fragments(
+            connection,
+            record,
+            self.layout,
+            within_s,
+            left=incarnation if left else None,
+            published=published,
+            leftovers=incarnation.leftovers() if incarnation is not None else None,
+        )
         for fragment, theta in fragments:
             store.load(fragment, theta)
             self.companion.adopted([fragment])

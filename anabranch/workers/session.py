@@ -299,7 +299,7 @@ class Session(Participation):
         else:
             log.info("waiting at most %g s for the latest global model (final_s=0 skips this)", within_s)
             try:
-                self._local.load(self._client.connection, within_s, left=incarnation if left else None)
+                self._local.load(self._client.connection, within_s, incarnation, left=left)
             except AnabranchError as error:
                 report_local_model(str(error))
             else:
@@ -307,7 +307,7 @@ class Session(Participation):
 
     def _load_final(self, within_s: float, published: Claim | None = None) -> None:
         self._is_final = True
-        self._local.load(self._client.connection, within_s, published=published)
+        self._local.load(self._client.connection, within_s, self._client.current, published=published)
 
     def abandon(self, reason: str, drain_s: float) -> bool:
         with self._leaving:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
+from copy import deepcopy
 
 from anabranch.errors import MessageError
-from anabranch.queue.client.streams import StreamReader
+from anabranch.queue.client.streams import Entry, StreamReader
 from anabranch.queue.protocol import messages
 from anabranch.workers.member.connection import RunConnection
 
@@ -30,6 +31,19 @@ class Broadcast:
         entries = await self._connection.persist(
             lambda: self._connection.read(self._reader, block_ms), what, on_state=self._note_state
         )
+        return self._decoded(entries)
+
+    def branch(self) -> Broadcast:
+        """Return an independent reader at the same position."""
+        other = Broadcast(self._connection)
+        other._reader = deepcopy(self._reader)
+        return other
+
+    async def read_once(self, connection: RunConnection) -> list[messages.Message]:
+        """Read over another connection, without waiting for entries or for a server that is gone."""
+        return [message for _, message in self._decoded(await self._reader.read(connection.redis, None))]
+
+    def _decoded(self, entries: list[Entry]) -> list[tuple[int, messages.Message]]:
         result = []
         for entry in entries:
             try:

@@ -19,12 +19,12 @@ from anabranch._util.loops import in_daemon_thread, off_loop
 from anabranch.errors import BlobMissing, PayloadError
 from anabranch.merge.codecs import Codec, codec_named, decode, encode, encoded_bytes
 from anabranch.merge.fragments import Fragment
-from anabranch.merge.version_parts import follow, split
-from anabranch.queue.payloads.blobs import digest_of
+from anabranch.merge.version_parts import split
 from anabranch.queue.protocol.messages import Claim
 from anabranch.queue.protocol.records import FragmentRecord
 from anabranch.workers.member.adoption import Float32
 from anabranch.workers.member.connection import RunConnection
+from anabranch.workers.member.differences import HeldVersion
 from anabranch.workers.member.learner import NewVersion
 from anabranch.workers.member.packed import PackedVersion
 from anabranch.workers.member.transfers import Transfers
@@ -33,14 +33,6 @@ log = logging.getLogger("anabranch.worker")
 
 MOST_DIFFERENCES = 8  # a longer chain is at least as large as the full version
 LOST_S = 0.25  # retry delay when the current version's blob is missing
-
-
-@dataclass(frozen=True)
-class _Held:
-    """An encoded version, kept as the base for later differences."""
-
-    record: FragmentRecord
-    data: memoryview
 
 
 @dataclass(eq=False, repr=False)
@@ -61,7 +53,7 @@ class Fetcher:
     deferred: bool = False
     coming: int | None = None  # the fragment that is fetched now
     _wanted: dict[int, FragmentRecord] = field(default_factory=dict, init=False)
-    _held: dict[int, _Held] = field(default_factory=dict, init=False)
+    _held: dict[int, HeldVersion] = field(default_factory=dict, init=False)
     # those with a difference, oldest first
     _differing: dict[int, list[FragmentRecord]] = field(default_factory=dict, init=False)
     _running: dict[int, asyncio.Task[None]] = field(default_factory=dict, init=False)
@@ -88,6 +80,10 @@ class Fetcher:
         """Wait at most `within_s` for the running downloads."""
         if self._running:
             await asyncio.wait(self._running.values(), timeout=within_s)
+
+    def held(self, fragment: int) -> tuple[HeldVersion | None, Sequence[FragmentRecord]]:
+        """Return the version that was fetched last, and the recent ones with a difference. Thread-safe."""
+        return self._held.get(fragment), self._differing.get(fragment, ())
 
     def _begin(self, fragment: int) -> None:
         running = self._running.get(fragment)
@@ -129,7 +125,7 @@ class Fetcher:
                 log.error("fragment %d, version %d: %s", fragment, record.version, error)
                 return
         if self.differences:
-            self._held[fragment] = _Held(record, data)
+            self._held[fragment] = HeldVersion(record, data)
         theta: Float32 | PackedVersion
         if self.packed and codec == "bf16" and data.nbytes == encoded_bytes(codec, size, exact):
             theta = followed or PackedVersion(data, record.theta.digest)
@@ -160,34 +156,11 @@ class Fetcher:
 
     async def _follow(self, fragment: int, record: FragmentRecord) -> PackedVersion | None:
         """Reconstruct a version from differences. Returns None if that is impossible or saves nothing."""
-        held = self._held.pop(fragment, None)
-        if held is None or not (path := self._path(fragment, held.record, record)):
-            return None
-        size, exact = self.fragments[fragment].size, self.fragments[fragment].exact
-        data, differences = held.data, []
-        try:
-            for claim in path:
-                differences.append(await self._get(claim, "int4", size, exact))
-                data = await off_loop(data.nbytes, follow, data, differences[-1], size, exact)
-        except PayloadError as error:
-            log.debug("fragment %d, version %d: fetching in full: %s", fragment, record.version, error)
-            return None
-        if await off_loop(data.nbytes, digest_of, data, record.theta.chunk_bytes) != record.theta.digest:
-            log.warning(
-                "fragment %d, version %d: digest mismatch after applying differences; fetching in full",
-                fragment,
-                record.version,
-            )
-            return None
-        return PackedVersion(data, record.theta.digest, held.record.theta.digest, tuple(differences))
-
-    def _path(self, fragment: int, held: FragmentRecord, wanted: FragmentRecord) -> list[Claim]:
-        """Return the chain of differences, or [] if it is incomplete or not smaller than the full version."""
-        if held.timeline != wanted.timeline:
-            return []
-        later = [
-            record for record in self._differing.get(fragment, ()) if held.version < record.version <= wanted.version
-        ]
-        claims = [record.difference for record in later if record.timeline == wanted.timeline and record.difference]
-        complete = len(claims) == wanted.version - held.version
-        return claims if complete and sum(claim.bytes for claim in claims) < wanted.theta.bytes else []
+        held, announced = self.held(fragment)
+        shape, followed = self.fragments[fragment], None
+        if held is not None and (path := held.path_to(record, announced)):
+            get = partial(self._get, codec="int4", size=shape.size, exact=shape.exact)
+            followed = await held.advance(shape, record, path, get)
+        if followed is None:  # Not earlier: if the run stops meanwhile, the final model can start from it.
+            self._held.pop(fragment, None)
+        return followed

@@ -1,8 +1,9 @@
 """Reads the exact global model for a worker that has finished training.
 
 During training a worker holds rounded global weights plus its own unmerged work. The server also stores the rounding
-remainder (`merge/version_parts.py`), so the float32 weights can be restored. The reader only reads, and uses its own
-connections: a failure here cannot cost a contribution.
+remainder (`merge/version_parts.py`), so the float32 weights can be restored. Only that remainder is downloaded
+where the worker has the rounded weights (`leftovers.py`). The reader only reads, and uses its own connections: a
+failure here cannot cost a contribution.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from anabranch.queue.protocol.records import RunRecord, read_record, read_run, r
 from anabranch.workers.member.adoption import Float32
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.incarnation import Incarnation
+from anabranch.workers.member.leftovers import Leftovers
 
 log = logging.getLogger("anabranch.worker")
 
@@ -54,6 +56,7 @@ def final_fragments(
     *,
     left: Incarnation | None = None,
     published: Claim | None = None,
+    leftovers: Leftovers | None = None,
 ) -> Iterator[tuple[int, Float32]]:
     """Yield the index and latest weights of each fragment, or those of a `published` checkpoint. For an incarnation
     that has `left`, wait for its last merge first.
@@ -79,7 +82,9 @@ def final_fragments(
 
     if left is not None and not _in_thread(partial(connected, partial(_await_merge, left, MERGE_SHARE * within_s))):
         log.warning("this worker's last contributions are not merged yet: loading the global model without them")
-    fetch = fetch_fragment if published is None else partial(_fetch_published, published)
+    fetch = (
+        partial(fetch_fragment, leftovers=leftovers) if published is None else partial(_fetch_published, published)
+    )
     for fragment in layout.fragments:
         yield fragment.index, _in_thread(partial(connected, partial(fetch, fragment)))
 
@@ -98,19 +103,26 @@ async def _await_merge(incarnation: Incarnation, within_s: float, connection: Ru
     return True
 
 
-async def fetch_fragment(fragment: Fragment, connection: RunConnection) -> Float32:
+async def fetch_fragment(
+    fragment: Fragment, connection: RunConnection, leftovers: Leftovers | None = None
+) -> Float32:
     size, exact, keys = fragment.size, fragment.exact, connection.keys
     fields = [fragment_field(fragment.index), leaders_field("rest", fragment.index)]
     while True:
         stored: list[Any] = await connection.redis.hmget(keys.state, fields)
-        claim = read_record(FragmentHead, stored[0], keys.run).claim
+        head = read_record(FragmentHead, stored[0], keys.run)
         try:
-            data = await connection.blobs.get(claim, 4 * size)
             if stored[1] is None:
-                return decode(codec_named(claim.codec), data, size, exact)
+                return decode(
+                    codec_named(head.claim.codec), await connection.blobs.get(head.claim, 4 * size), size, exact
+                )
             rest = unpack_claim(stored[1])
-            restore = complete if rest.codec == LACK else join
-            return restore(data, await connection.blobs.get(rest, 4 * size), size, exact)
+            # The remainder comes first: meanwhile, the I/O thread may still receive the last differences.
+            remainder = await connection.blobs.get(rest, 4 * size)
+            rounded = await leftovers.rounded(fragment, head, connection) if leftovers is not None else None
+            if rounded is None:
+                rounded = await connection.blobs.get(head.claim, 4 * size)
+            return (complete if rest.codec == LACK else join)(rounded, remainder, size, exact)
         except BlobMissing:
             if await connection.redis.hmget(keys.state, fields) == stored:  # otherwise a newer version replaced it
                 raise

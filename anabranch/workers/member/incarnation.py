@@ -28,6 +28,7 @@ from anabranch.workers.member.data_ranges import RangeRequests
 from anabranch.workers.member.downloads import Fetcher
 from anabranch.workers.member.learner import Learner, NewVersion
 from anabranch.workers.member.ledger import Ledger
+from anabranch.workers.member.leftovers import Leftovers
 from anabranch.workers.member.outbox import Outbox
 from anabranch.workers.member.registration import Admission, refusal
 from anabranch.workers.member.transfers import Transfers
@@ -415,6 +416,10 @@ class Incarnation:
         finally:
             flushing.cancel()
             await asyncio.gather(flushing, return_exceptions=True)
+
+    def leftovers(self) -> Leftovers:
+        """Return the versions that this incarnation holds, for one download of the final model. Thread-safe."""
+        return Leftovers(self._fetcher, self._broadcast.branch())
 
     def farewell(self, reason: str) -> messages.Farewell:
         """Build the leave message with the final counters. Unsent work counts as discarded."""
