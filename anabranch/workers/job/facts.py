@@ -13,7 +13,7 @@ The first value that reaches the run wins (`orchestrator/core/job/facts.py`). St
 | `end of epoch N` | the step at which the script skipped the rest of that epoch |
 | `last step` | the step at which the script stopped early |
 | `averaged model` | the blob of the weights that a script's own averaging gave |
-| `average N` | the same for an average that a plain loop keeps beside its model |
+| `average N`, `average of epochs N` | the same for an average that a plain loop keeps beside its model |
 | `passed epoch N`, `passed step STEP` | the scheduler calls and the state that a loop left there (`loop/course.py`) |
 | `schedulers that count steps`, `NAME at POINT, call N` | see `loop/schedules.py` and `loop/decisions.py` |
 

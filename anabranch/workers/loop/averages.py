@@ -13,6 +13,7 @@ from anabranch.workers.model.tensors import is_sharded, local
 
 Pairs = list[tuple[torch.Tensor, torch.Tensor]]  # the average's tensor, and the model's
 
+SAMPLED = 8  # tensors of an average that show whether it has changed
 _COUNTERS = ("n_averaged", "optimization_step", "num_updates", "cur_decay_value")  # of torch, diffusers and torch_ema
 
 
@@ -77,13 +78,18 @@ class Averages:
 
         return restore
 
-    def unify(self, share: Share) -> None:
+    def checksum(self) -> list[str]:
+        """Identify the averages by a few tensors. As text, a sum that is not a number equals itself."""
+        sampled = (own for average in self._averages for own, _ in pairs(average, self._model)[:SAMPLED])
+        return [repr(own.detach().sum(dtype=torch.float32).item()) for own in sampled]
+
+    def unify(self, share: Share, name: str = "average") -> None:
         """Exchange the averages of a finished job. They pass through the model, whose tensors the run can store."""
         for number, average in enumerate(self._averages):
             both = pairs(average, self._model)
             restore = preserved(weights for _, weights in both)
             _copy((weights, own) for own, weights in both)
-            _set_counters(average, share.exchange_weights(f"average {number}", _counters(average)))
+            _set_counters(average, share.exchange_weights(f"{name} {number}", _counters(average)))
             _copy(both)
             share.reload_final()  # This also reaches the optimizer's copies of the parameters.
             restore()

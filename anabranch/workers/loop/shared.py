@@ -46,6 +46,7 @@ class Shared(Loop):
         self._data, self._averages = LoopData(plan), Averages(plan.averages or (), plan.model)
         self._stack, self._pause = ExitStack(), ExitStack()
         self._epoch: range | None = None  # its steps
+        self._averages_epochs = False  # The script updates an average between epochs, as SWA does.
         self._is_open, self._wait_at, self._passes = True, 0.0, 0
         script = self._script(divisible)
         self._session = session = join_job(None, plan.model, plan.optimizers, script, step=plan.start, **options)
@@ -185,6 +186,10 @@ class Shared(Loop):
         self._await_merges()
         self._body.note_weights()
         self._pause.enter_context(share.paused())
+        self._pause.callback(self._note_averaging, self._averages.checksum())
+
+    def _note_averaging(self, before: list[str]) -> None:
+        self._averages_epochs |= self._averages.checksum() != before
 
     def _await_merges(self) -> None:
         """Let the script evaluate and save the global model, unless its epochs are too short for that wait."""
@@ -275,6 +280,8 @@ class Shared(Loop):
         share = self._share
         if not share.finished or self._session.notice.reason is not None:  # A signal must still end the script.
             self._leave()
+        if share.on_rank_0(lambda: self._averages_epochs):  # Workers differ in the epochs that they have ended since.
+            self._averages.unify(share, "average of epochs")
         self.step = share.step
         share.announce_end(self.step)
         self._release()

@@ -78,7 +78,8 @@ class ScriptedRun:
         self.complete = True
         self.finish()
 
-    def exchange_weights(self, _key, details):
+    def exchange_weights(self, key, details):
+        self.facts.setdefault(key, details)
         return details
 
     def known(self, key):

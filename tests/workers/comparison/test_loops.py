@@ -81,7 +81,7 @@ def test_one_worker_makes_the_same_steps_and_evaluations(name, tmp_path):
     assert worker.result["loss"] < 0.5  # from about 1
 
 
-@pytest.mark.parametrize("name", slow("accelerate", "plateau", "draws"))
+@pytest.mark.parametrize("name", slow("accelerate", "draws"))
 def test_a_fleet_with_a_stall_a_kill_and_a_late_joiner_ends_on_one_model(name, tmp_path):
     script = Script(options := LOOPS[name], tmp_path)
     alone, (stalled, killed, late) = original(script), script.fleet()

@@ -188,6 +188,23 @@ def test_a_joiners_new_average_starts_from_the_runs_weights(scripted):
         train(model, optimizer, *job.batches())
 
 
+@pytest.mark.parametrize("per_epoch", [False, True])
+def test_an_average_of_epochs_is_exchanged_again_after_the_last(scripted, per_epoch):
+    run = scripted(range(8))
+    model, optimizer, loader = parts()
+    average = swa_utils.AveragedModel(model)
+    job = anabranch.share(model, optimizer, loader, epochs=2, ema=average)
+    for _ in job.epochs():
+        for batch in job.batches():
+            train(model, optimizer, batch)
+            if not per_epoch:
+                average.update_parameters(model)
+        if per_epoch:
+            average.update_parameters(model)
+    assert run.facts.get("average of epochs 0") == ({"n_averaged": 2} if per_epoch else None)
+    assert model.weight.item() == FINAL
+
+
 class TestLeavingTheLoop:
     @pytest.fixture
     def loop(self, scripted):
