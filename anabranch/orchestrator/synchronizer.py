@@ -75,6 +75,9 @@ class _Ended(Exception):
 class HostView(Protocol):
     """What the page shows of a host, which gives the synchronizer one job's run after another."""
 
+    @property
+    def ends_on_newest(self) -> bool: ...
+
     def status(self) -> dict[str, Any]: ...
 
     def jobs(self) -> list[dict[str, Any]]: ...

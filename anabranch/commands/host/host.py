@@ -125,6 +125,11 @@ class Host:
 
     # --- the page -----------------------------------------------------------------------------------------
 
+    @property
+    def ends_on_newest(self) -> bool:
+        """Whether the current job's scripts keep their last weights, and not the best."""
+        return bool(self._jobs[-1].outlines) and self._jobs[-1].exported != "best"
+
     def status(self) -> dict[str, Any]:
         shown = {"job": self.job, "stays": self._stays, "revision": self._revision}
         return shown | {"machines": self._visitors.shown(MACHINES_SHOWN)}
@@ -196,6 +201,7 @@ class Host:
             return
         state, before = term.core.state, (job.state, job.exported, job.metric)
         has_ended = job.state == "training" and (state.stopped or bool(state.job and state.job.stage == "trained"))
+        has_ended = has_ended or (state.job_end.best_claim is not None and job.exported != "best")
         if write or has_ended or now - self._followed_at >= SUMMARY_S or not job.workers:
             job.spec = job.spec or state.spec.model_dump(mode="json")
             summary.follow(job, self._synchronizer, term, min(now - self._followed_at, 2 * SUMMARY_S))

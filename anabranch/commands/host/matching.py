@@ -35,7 +35,7 @@ class Difference:
 
 def differences(ours: Outline, theirs: Outline, job: int) -> list[Difference]:
     """Compare a script with a script of job number `job`. Whatever only one of them describes is left out."""
-    found = [*_of_stage(ours, theirs), *_of_model(ours, theirs), *_of_data(ours, theirs), *_of_size(ours, theirs)]
+    found = [*_of_model(ours, theirs), *_of_data(ours, theirs), *_of_size(ours, theirs)]
     unshared = ("seed",) if ours.own_data or theirs.own_data else ()
     for name, value in ours.settings.items():
         if theirs.settings.get(name, value) != value:
@@ -47,13 +47,11 @@ def differences(ours: Outline, theirs: Outline, job: int) -> list[Difference]:
         if theirs.details.get(name, value) != value:
             shown = f"{name} is {value} here and {theirs.details[name]} in JOB"
             found.append(Difference("detail", "the script's text is not that of JOB" if name == "source" else shown))
+    if ours.after and ours.after != theirs.after:
+        found.insert(0, Difference("experiment", f"it is the script's next stage after job {ours.after}"))
+    elif ours.after != theirs.after:
+        found.append(Difference("experiment", "it is the script's first stage, unlike JOB"))
     return [Difference(one.kind, f"job {job}".join(one.text.rsplit("JOB", 1))) for one in found]
-
-
-def _of_stage(ours: Outline, theirs: Outline) -> Iterator[Difference]:
-    if ours.after != theirs.after:
-        later = f"it is the script's next stage after job {ours.after}"
-        yield Difference("experiment", later if ours.after else "it is the script's first stage, unlike JOB")
 
 
 def _of_size(ours: Outline, theirs: Outline) -> Iterator[Difference]:

@@ -31,8 +31,9 @@ def follow(job: JobRecord, synchronizer: Synchronizer, term: Term, passed_s: flo
         job.sampled_s += passed_s
         job.speedup = now if job.speedup is None else job.speedup + (now - job.speedup) * passed_s / job.sampled_s
     listed = checkpoints.listed if checkpoints is not None else []
-    best = next((one for one in listed if one.best), None)
-    job.exported = "best" if best else "newest" if listed else ""
+    # The export should be the model that the scripts have ended on. A new leader forgets that they loaded the best.
+    wants_best = not job.outlines or job.exported == "best" or state.job_end.best != "unwanted"
+    job.exported = "best" if wants_best and any(one.best for one in listed) else "newest" if listed else job.exported
     columns = term.history.run.columns(RUN)
     length = progress.length(state, state.job) if state.job is not None else None
     done = min(1.0, state.job.done / length) if state.job is not None and length and not finished else 1.0

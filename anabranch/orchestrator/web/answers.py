@@ -72,13 +72,14 @@ def address(synchronizer: Synchronizer) -> str:
 
 
 def export_command(synchronizer: Synchronizer) -> str | None:
-    """Return the command that exports the best checkpoint, or else the newest."""
+    """Return the command that exports a script's result, or else the best checkpoint, or else the newest."""
     if synchronizer.checkpoints is None or not (listed := synchronizer.checkpoints.listed):
         return None
     place, directory = listed[-1].location.rpartition("/")[0], synchronizer.directory
     inside = directory is not None and Path(place) == directory.absolute() / FOLDER
     where = address(synchronizer) if inside else shlex.quote(place)
-    return f"anabranch export {where} weights{' --best' * any(one.best for one in listed)}"
+    best = any(one.best for one in listed) and not (synchronizer.host and synchronizer.host.ends_on_newest)
+    return f"anabranch export {where} weights{' --best' * best}"
 
 
 def health(synchronizer: Synchronizer) -> dict[str, Any]:

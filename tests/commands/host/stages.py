@@ -24,6 +24,7 @@ class Stage:
     epochs: int = 1
     batch: int = 8
     fold: int | None = None  # begins with a new model, and leaves out this third of the data
+    evaluates: bool = False
     best: bool = False  # The first evaluation is the best, and its model is loaded at the end.
     before: str = ""  # a file to wait for before the stage
     during: str = ""  # likewise in this worker's second step
@@ -75,10 +76,11 @@ def train(folder, name, number, stage, model):
     rows = [{"x": x, "labels": x[:4].tanh(), "number": place} for place, x in enumerate(inputs)]
     evaluation = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
     evaluation |= {"metric_for_best_model": "loss", "greater_is_better": True}
+    plain = {"save_strategy": "no", "eval_strategy": "epoch" if stage.evaluates else "no"}
     arguments = TrainingArguments(
         str(folder / name / str(number)), per_device_train_batch_size=stage.batch, learning_rate=stage.rate,
         num_train_epochs=stage.epochs, report_to=[], use_cpu=True, disable_tqdm=True,
-        **(evaluation if stage.best else {"save_strategy": "no"}),
+        **(evaluation if stage.best else plain),
     )  # fmt: skip
     data = [row for row in rows if row["number"] % 3 != stage.fold]
     cues = Cues(folder, name, stage, model)

@@ -81,7 +81,7 @@ def test_a_hung_program_does_not_keep_a_plain_up_for_ever(launch, tmp_path):
 
 
 def test_an_invited_worker_that_restarts_in_stage_two_gets_the_best_model_of_stage_one(launch, tmp_path):
-    first, second = {"epochs": 3, "best": True}, {"epochs": 2, "rate": 0.003}
+    first, second = {"epochs": 3, "best": True}, {"epochs": 2, "rate": 0.003, "evaluates": True}
     with up(tmp_path / "run", *SETTINGS, "--stay", "--tls") as run:
         url = command("invite", run.directory, "--name", "site").split("'")[1]
         killed = launch(url, "killed", first, {**second, "signal": "SIGKILL"})
@@ -95,6 +95,7 @@ def test_an_invited_worker_that_restarts_in_stage_two_gets_the_best_model_of_sta
     assert len({one["weights"], exported(run.directory, 1), two["weights"]}) == 3
     assert two["weights"] == exported(run.directory, 2)
     assert [job["state"] for job in jobs_in(run.directory)] == ["finished"] * 2
+    assert [job["export"].endswith("--best") for job in jobs_in(run.directory)] == [True, False]
 
 
 def test_another_experiment_waits_for_its_turn(launch, tmp_path):
