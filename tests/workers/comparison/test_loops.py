@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.workers.comparison import runs
 from tests.workers.comparison.runs import Script
 from tests.workers.comparison.scripts.with_loop import LoopOptions
 
@@ -28,6 +29,12 @@ LOOPS = {
 
 def slow(*names):
     return [pytest.param(name, marks=pytest.mark.slow) for name in names]
+
+
+@pytest.fixture
+def patient_run(monkeypatch):
+    """Where nobody is killed, a busy machine must not make the run drop a worker, which would then repeat steps."""
+    monkeypatch.setattr(runs, "SETTINGS", [*runs.SETTINGS, "--set", "workers.heartbeat_s=20"])
 
 
 def original(script):
@@ -62,6 +69,7 @@ def test_without_a_run_the_script_has_the_same_batches_rates_and_weights(name, t
 
 
 @pytest.mark.parametrize("name", ["accelerate", *slow("early_stop", "scaler", "steps", "stream", "draws")])
+@pytest.mark.usefixtures("patient_run")
 def test_one_worker_makes_the_same_steps_and_evaluations(name, tmp_path):
     script = Script(options := LOOPS[name], tmp_path)
     alone, worker = original(script), script.one_worker()
@@ -103,6 +111,7 @@ def test_a_fleet_with_a_stall_a_kill_and_a_late_joiner_ends_on_one_model(name, t
 
 
 @pytest.mark.parametrize("name", slow("epochs", "early_stop"))
+@pytest.mark.usefixtures("patient_run")
 def test_a_worker_that_replaces_another_begins_at_the_jobs_step_and_repeats_no_evaluation(name, tmp_path):
     script = Script(options := replace(LOOPS[name], processes=0), tmp_path)
     alone, epochs = original(script), 4.5 if options.stop == "early" else 2.5
