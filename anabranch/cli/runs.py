@@ -19,7 +19,6 @@ import typer
 from anabranch._util.loops import run_async
 from anabranch._util.values import folder
 from anabranch.cli import job_flags, logs
-from anabranch.cli.allocator import keep_freed_memory
 from anabranch.cli.common import (
     RUN_DIR,
     AsJson,
@@ -34,6 +33,7 @@ from anabranch.cli.common import (
 )
 from anabranch.cli.errors import require
 from anabranch.cli.lead_flags import OMITTED, LeadFlags, PagePort, leads
+from anabranch.commands.allocator import keep_freed_memory
 from anabranch.commands.output.terminal import plain_console
 from anabranch.commands.signals import set_on_signals
 from anabranch.errors import AnabranchError, ServerError

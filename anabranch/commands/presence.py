@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import secrets
 import socket
 import threading
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import aclosing, contextmanager
+from functools import partial
 
 from anabranch._util.loops import end_tasks, run_async
+from anabranch.commands import process_family
 from anabranch.errors import AnabranchError
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.retries import REPLY_S, STALL
@@ -20,8 +25,35 @@ from anabranch.queue.protocol.keys import Keys
 
 log = logging.getLogger("anabranch.launch")
 
+IDLE_S = 240.0  # without work, after which a program counts as hung
+BUSY_SHARE = 0.02  # of one core; a download needs more, and a loop that only polls needs less
+
+_SAMPLES = 8  # per `IDLE_S`
 _LOOK_S = 0.05
 _RETRY_S = 0.5  # A restarted host must hear of a waiting program before it decides to exit.
+
+
+class Activity:
+    """Tells a hung program from one that loads or evaluates, by its processor time."""
+
+    def __init__(self, cpu_s: Callable[[], float | None], now: float) -> None:
+        self._cpu_s, self._last = cpu_s, 0.0
+        self._busy_at = self._sampled_at = now
+
+    def is_idle(self, now: float) -> bool:
+        if (passed_s := now - self._sampled_at) >= IDLE_S / _SAMPLES:
+            used = self._cpu_s()
+            if used is None or abs(used - self._last) > BUSY_SHARE * passed_s:  # It falls when an orphan ends.
+                self._busy_at = now
+            self._last, self._sampled_at = used or 0.0, now
+        return now - self._busy_at >= IDLE_S
+
+
+def program_cpu_s(launcher: int) -> float | None:
+    """Return the processor time of a process's descendants, or None where it is unknown."""
+    if not (process_family.PROC / "self/stat").exists():
+        return None
+    return sum(one.cpu_s or 0.0 for one in process_family.find(secrets.token_hex(), launcher).values())
 
 
 @contextmanager
@@ -38,7 +70,7 @@ def present(url: RunUrl, name: str, label: str, launch: str) -> Iterator[None]:
 
 
 async def _visit(url: RunUrl, name: str, visit: Visit, ending: threading.Event) -> None:
-    keys, hosted = Keys(url.run), False
+    keys, hosted, activity = Keys(url.run), False, Activity(partial(program_cpu_s, os.getpid()), time.monotonic())
 
     async def repeat() -> None:
         nonlocal hosted
@@ -46,7 +78,7 @@ async def _visit(url: RunUrl, name: str, visit: Visit, ending: threading.Event) 
             try:
                 async with asyncio.timeout(REPLY_S):
                     if hosted := hosted or await read_notice(redis, keys) is not None:
-                        await visitor.repeat()
+                        await visitor.repeat(idle=activity.is_idle(time.monotonic()))
             except (AnabranchError, *STALL) as error:
                 log.debug("the host does not know of this program: %s", error)
                 await asyncio.sleep(_RETRY_S)

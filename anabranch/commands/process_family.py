@@ -27,6 +27,7 @@ class Process:
     name: str
     marked: bool  # Its environment shows that it belongs to the program.
     caught: int = 0  # bit n - 1: it has a handler for signal n; known on Linux only
+    cpu_s: float | None = None  # with that of the children that it has waited for; likewise
 
     @property
     def is_shell(self) -> bool:
@@ -76,7 +77,8 @@ def _from_proc(mark: str) -> Iterator[Process]:
         with suppress(OSError):  # Other users' processes are private.
             name = (folder / "exe").readlink().name  # `stat` has the script's name instead of the shell's.
             marked = os.fsencode(mark) in (folder / "environ").read_bytes()
-        yield Process(int(folder.name), int(fields[1]), int(fields[2]), name, marked, int(fields[31]))
+        cpu_s = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+        yield Process(int(folder.name), int(fields[1]), int(fields[2]), name, marked, int(fields[31]), cpu_s)
 
 
 def _from_ps(mark: str) -> Iterator[Process]:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from anabranch._util.loops import end_tasks
+from anabranch.commands.allocator import release_freed_memory
 from anabranch.commands.host import averages, records, succession, summary
 from anabranch.commands.host.assignment import Decision, Phase, Situation, decide
 from anabranch.commands.host.earlier import EarlierJob
@@ -275,6 +276,7 @@ class Host:
         if (term := self._synchronizer.term) is None or not self._synchronizer.stopped.is_set():
             return
         visitors = list(self._visitors.all.values())
+        are_idle = all(one.idle for one in visitors) and not self._tickets
         if any(one.is_asking for one in visitors):
             return
         self._on_job_end()
@@ -282,8 +284,9 @@ class Host:
             self._say("the job has ended; serving its model, and waiting for the next job or Ctrl-C")
         elif term.core.state.stopped or not (visitors or self._tickets):
             self.done.set()
-        elif time.monotonic() - self._over_at > self._linger_s:
-            log.warning("no longer waiting for %s after %g s (--linger-s)", _names(visitors), self._linger_s)
+        elif are_idle or time.monotonic() - self._over_at > self._linger_s:
+            why = "has done nothing for minutes" if are_idle else f"has had {self._linger_s:g} s (--linger-s)"
+            log.warning("no longer waiting for the program on %s, which %s", _names(visitors), why)
             self.done.set()
         elif time.monotonic() - self._over_at > SUMMARY_S * 5:
             self._say(f"waiting up to {self._linger_s:g} s for programs that may train again: {_names(visitors)}")
@@ -369,6 +372,7 @@ class Host:
         self._jobs.append(following)  # Its summary must not be written before the files have moved.
         folder = records.folder_of(self._directory, job.number)
         log.info("job %d begins: %s. Job %d is now in %s", following.number, why, job.number, folder)
+        release_freed_memory()
         self._revision, self._said = self._revision + 1, ""
         self._tickets = [ticket for ticket in self._tickets if ticket.job != job.number]
         says = f"starting job {following.number}: {why}"

@@ -14,7 +14,7 @@ from anabranch._version import VERSION
 from anabranch.errors import AnabranchError
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.retries import STALL
-from anabranch.queue.protocol.host import REPEAT_S, SILENT_S, VISIT_BYTES, Answer, Visit
+from anabranch.queue.protocol.host import IDLE, REPEAT_S, SILENT_S, VISIT_BYTES, Answer, Visit
 from anabranch.queue.protocol.keys import Keys
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ log = logging.getLogger("anabranch.run")
 MOST, MOST_OF_A_NAME = 4096, 32  # visits at a time
 JOIN_S = 60.0  # for which a job is kept for a script that was told to join it
 _RETRY_S = 0.2
-_ID = re.compile(rb"[\w.-]{1,64}:[0-9a-f]{16}")
+_ID = re.compile(r"[\w.-]{1,64}:[0-9a-f]{16}", re.ASCII)
 
 
 @dataclass
@@ -34,6 +34,7 @@ class Visitor:
     visit: Visit
     heard_at: float
     answer: Answer | None = None
+    idle: bool = False  # Its program seems to hang.
     state: str = "loading"  # of a launcher: also waiting, training or between
     detail: str = ""
     since: float = field(default_factory=time.monotonic)
@@ -71,9 +72,11 @@ class Visitors:
                 await pubsub.subscribe(self._keys.visits)
                 while True:
                     message = await pubsub.get_message(ignore_subscribe_messages=True, timeout=REPEAT_S)
-                    if message is not None and _ID.fullmatch(message["data"]):
-                        await self._read(message["data"].decode())
-                    elif message is None:  # Only a host that has caught up can tell silence.
+                    if message is not None:
+                        text = message["data"].decode(errors="replace")
+                        if _ID.fullmatch(id_ := text.removesuffix(IDLE)):
+                            await self._read(id_, idle=id_ != text)
+                    else:  # Only a host that has caught up can tell silence.
                         self._forget_silent()
             except (AnabranchError, *STALL) as error:
                 log.debug("launched programs cannot be heard: %s", error)
@@ -82,10 +85,10 @@ class Visitors:
                 with suppress(*OUTAGE):
                     await pubsub.aclose()  # type: ignore[no-untyped-call]
 
-    async def _read(self, id_: str) -> None:
+    async def _read(self, id_: str, *, idle: bool) -> None:
         key, known = self._keys.visit(id_), self.all.get(id_)
         if known is not None and await self._redis.exists(key):
-            known.heard_at = time.monotonic()
+            known.heard_at, known.idle = time.monotonic(), idle
             if known.answer is not None:  # The server may have lost it.
                 await self._store(known)
         elif known is not None:

@@ -11,7 +11,7 @@ from pydantic import BaseModel, ValidationError
 
 from anabranch.errors import CommandRefused, MalformedMessage
 from anabranch.queue.client.retries import STALL
-from anabranch.queue.protocol.host import SILENT_S, Answer, Notice, Visit
+from anabranch.queue.protocol.host import IDLE, SILENT_S, Answer, Notice, Visit
 from anabranch.queue.protocol.keys import Keys
 
 if TYPE_CHECKING:
@@ -37,12 +37,12 @@ class Visitor:
         self._redis, self._keys, self._data = redis, keys, visit.model_dump_json()
         self._id = f"{name}:{secrets.token_hex(8)}"
 
-    async def repeat(self) -> None:
+    async def repeat(self, *, idle: bool = False) -> None:
         """Say that the visit lasts. It is stored again if the server has lost it."""
         key, ttl_ms = self._keys.visit(self._id), int(1000 * SILENT_S)
         if not await self._redis.pexpire(key, ttl_ms):
             await self._redis.set(key, self._data, px=ttl_ms)
-        await self._redis.publish(self._keys.visits, self._id)
+        await self._redis.publish(self._keys.visits, self._id + IDLE * idle)
 
     async def answer(self) -> Answer | None:
         return _parse(Answer, await self._redis.get(self._keys.answer(self._id)))

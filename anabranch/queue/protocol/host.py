@@ -13,6 +13,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 REPEAT_S = 2.0  # between two signs of a visit
 SILENT_S = 20.0  # after which a visit is over
+IDLE = " idle"  # follows the published suffix while the program seems to hang
 VISIT_BYTES = 256 * 1024
 
 

@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 import redis
 
+from anabranch.commands.presence import Activity
 from anabranch.queue.client.url import RunUrl
 from tests.commands.host.machines import LIMIT_S, SETTINGS, Machine, command, exported, from_page, jobs_in, states
 from tests.support.up import up
@@ -72,12 +73,14 @@ def test_a_plain_up_serves_every_fold_and_waits_for_a_machine_that_is_still_load
     assert [one["numbers"] for one in served] == [[], [], []]
 
 
-def test_a_hung_program_does_not_keep_a_plain_up_for_ever(launch, tmp_path):
-    with up(tmp_path / "run", *SETTINGS, "--linger-s", "1") as run:
+@pytest.mark.parametrize("why", ["has had 1 s (--linger-s)", "has done nothing"])
+def test_a_hung_program_does_not_keep_a_plain_up_for_ever(launch, tmp_path, monkeypatch, why):
+    monkeypatch.setattr(Activity, "is_idle", lambda *_: "nothing" in why)
+    with up(tmp_path / "run", *SETTINGS, *["--linger-s", "1"] * ("linger" in why)) as run:
         hung = launch(run.url, "hung", {}, {"before": "never"})
         assert run.child.wait(LIMIT_S) == 0
         assert hung.process.poll() is None
-        assert "no longer waiting for" in run.log.read_text()
+        assert why in run.log.read_text()
 
 
 def test_an_invited_worker_that_restarts_in_stage_two_gets_the_best_model_of_stage_one(launch, tmp_path):

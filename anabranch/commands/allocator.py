@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import os
 import platform
 
@@ -22,3 +23,10 @@ def keep_freed_memory() -> None:
     mallopt(_MMAP_MAX, 0)
     mallopt(_TRIM_THRESHOLD, -1)  # never
     mallopt(_ARENA_MAX, 1)  # Further arenas cannot hold a buffer above 64 MiB.
+
+
+def release_freed_memory() -> None:
+    """Return the buffers of a job that has ended, since the next one may be smaller."""
+    gc.collect()
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).malloc_trim(0)

@@ -11,7 +11,7 @@ PAGES = 20_000  # of one buffer, which is larger than a thread's arena
 PROGRAM = f"""
 import ctypes, resource
 from concurrent.futures import ThreadPoolExecutor
-from anabranch.cli.allocator import keep_freed_memory
+from anabranch.commands.allocator import keep_freed_memory
 
 ctypes.CDLL(None).prctl(41, 1, 0, 0, 0)  # PR_SET_THP_DISABLE: huge pages would hide the faults
 
