@@ -6,10 +6,11 @@ With a folder, it also saves the finished job and the list of jobs there.
 from __future__ import annotations
 
 import asyncio
+import os
 import subprocess
 import sys
 import tempfile
-from contextlib import ExitStack
+from contextlib import ExitStack, chdir
 from pathlib import Path
 
 from tests.support.browser import launched, opened
@@ -33,7 +34,9 @@ def launch(stack: ExitStack, url: str, folder: str, *options: str) -> list[subpr
 
 
 async def draw(more: Path | None) -> None:
-    with tempfile.TemporaryDirectory() as folder, up(Path(folder) / "sorter", "--stay") as run, ExitStack() as stack:
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        stack.enter_context(chdir(folder))  # The page then shows a short path.
+        run = stack.enter_context(up(Path("runs/sorter"), "--stay"))
         workers = launch(stack, run.url, folder)
         async with launched() as browser, opened(browser, run.page, SIZE) as shown:
             await wait_until(lambda: shown.ask(PROGRESS), "there is something to see", LIMIT_S)
@@ -50,4 +53,5 @@ async def draw(more: Path | None) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(draw(Path(sys.argv[1]) if sys.argv[1:] else None))
+    os.environ["OMP_NUM_THREADS"] = "1"  # The workers share this machine.
+    asyncio.run(draw(Path(sys.argv[1]).absolute() if sys.argv[1:] else None))

@@ -40,6 +40,7 @@ def test_a_run_record_comes_back_as_it_was(born: bool) -> None:
 def test_a_run_record_keeps_all_it_has_but_the_second_servers_password() -> None:
     layout = layout_for(make_spec("r"), [("a", (3, 4)), ("b", (5,))])
     record = RunRecord(make_spec("r"), layout, SCHEMA, "1.2", "redis://host:7/0", {"config": {"a": 1}}, (3, 9))
+    record = replace(record, job=2, dropped=("a",))
     assert RunRecord.unpack(replace(record, payloads="redis://me:secret@host:7/0").pack()) == record
     assert {each.name for each in fields(record) if getattr(record, each.name) == each.default} == {"schema"}
 

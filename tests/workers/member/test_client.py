@@ -28,7 +28,7 @@ from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunRecord, read_run
 from anabranch.workers.member.client import Client
-from anabranch.workers.member.heartbeat import resident_bytes
+from anabranch.workers.member.heartbeat import FASTEST_S, resident_bytes
 from anabranch.workers.member.incarnation import Over
 from anabranch.workers.member.ledger import Ledger
 from anabranch.workers.member.registration import Identity, default_name
@@ -496,13 +496,13 @@ async def test_pausing_is_heard_also_by_joiners(run_url: str, run_name: str) -> 
 
 
 async def test_reports_are_coalesced(run_url: str, run_name: str) -> None:
-    """However quick the steps: at most ten heartbeats per second."""
+    """However quick the steps: reports are never closer than the shortest pause."""
     async with bench(run_url, make_spec(run_name)) as run:
         worker = run.add("only", Pace(step_s=0.001))
         await wait_until(lambda: worker.step > 200, "many steps are made")
-        beats, steps = worker.client._heartbeats.beats, worker.step
+        began, beats, steps = time.monotonic(), worker.client._heartbeats.beats, worker.step
         await wait_until(lambda: worker.step > steps + 200, "many steps more")
-        assert worker.client._heartbeats.beats - beats < (worker.step - steps) / 5
+        assert worker.client._heartbeats.beats - beats <= 2 + 1.1 * (time.monotonic() - began) / FASTEST_S
         assert await run.redis.xlen(run.keys.progress("only")) <= 200
 
 

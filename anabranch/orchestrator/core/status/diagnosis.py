@@ -63,7 +63,8 @@ def _is_finished(state: State) -> bool:
 def standing(state: State, now: float) -> Finding | None:
     """Return the finding that blocks the next version, if any."""
     if _is_finished(state):
-        export = f"export the model: anabranch export URL weights{' --best' * (state.scores.best is not None)}"
+        best = state.scores.best is not None and state.job_end.best != "unwanted"  # as the scripts have ended
+        export = f"export the model: anabranch export URL weights{' --best' * best}"
         return Finding("stopped" if state.stopped else "no data left", FINISHED, export)
     if state.stopped:
         return Finding("stopped", "stopped", "restart the synchronizer to continue, or export the model")
