@@ -27,6 +27,12 @@ def spread(values: Sequence[float], digits: int = 4) -> str:
     return mean if len(values) == 1 else f"{mean} ± {interval(values):.{digits}f}"
 
 
+def markdown(lines: Sequence[Sequence[str]]) -> str:
+    """Format a table whose first line is its head, and whose first column labels the rows."""
+    head, *body = lines
+    return "\n".join(f"| {' | '.join(line)} |" for line in (head, ["---", *["--:"] * (len(head) - 1)], *body))
+
+
 def rewrite(path: Path, text: str, name: str) -> None:
     """Put `text` between a file's markers of this name; at its end if it has none."""
     old = path.read_text()

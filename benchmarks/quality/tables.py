@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from statistics import fmean, median_low
 from typing import NamedTuple
 
-from benchmarks.common.tables import spread
+from benchmarks.common.tables import markdown, spread
 from benchmarks.quality.jobs import ideal
 from benchmarks.quality.trials import Record, Trial
 
@@ -46,7 +46,7 @@ class Comparison:
             if row.trial.method == "run":
                 of_run = [str(median_low(r["H"] for r in own)), str(sum(r["quarantines"] for r in own))]
             lines.append([label, *scores, row.against or "–", spread([self._minus(*p) for p in pairs], 2), *of_run])
-        return _markdown(lines)
+        return markdown(lines)
 
     def _minus(self, own: Record, other: Record) -> float:
         return own["accuracy"] - other["accuracy"] if self.by_accuracy else 100 * (own["loss"] / other["loss"] - 1)
@@ -75,7 +75,7 @@ class Jobs:
                 cells = [self._cell(fleet, alone) for fleet in fleets]
                 lines.append([label, str(len(seeds)), f"{_mean(alone, 'loss'):.3f}", *cells])
         lines.append(["ideal", "", "", *(f"{ideal(fleet):.2f}×" for fleet in self.fleets.values())])
-        return _markdown(lines)
+        return markdown(lines)
 
     @staticmethod
     def _cell(fleet: Sequence[Record], alone: Sequence[Record]) -> str:
@@ -101,7 +101,7 @@ class Rates:
         lines = [["loss", "rate", "with half", "with it", "with twice"]]
         for label, (_, rate) in self.rates.items():
             lines.append([label, f"{rate:g}", *(f"{records[one.key]['loss']:.3f}" for one in self._tried(label))])
-        return _markdown(lines)
+        return markdown(lines)
 
 
 @dataclass(frozen=True)
@@ -125,7 +125,7 @@ class Staleness:
         lines, full = [["transfer time, sync periods", "loss reduction, %", "value, %"]], fmean(gains(self.prompt))
         for periods, trial in {0: self.prompt, **self.delayed}.items():
             lines.append([f"{periods:g}", spread(gains(trial), 2), f"{100 * fmean(gains(trial)) / full:.0f}"])
-        return _markdown(lines)
+        return markdown(lines)
 
 
 def _seeded(trial: Trial, seeds: Iterable[int], records: Records) -> list[Record]:
@@ -134,8 +134,3 @@ def _seeded(trial: Trial, seeds: Iterable[int], records: Records) -> list[Record
 
 def _mean(records: Iterable[Record], key: str) -> float:
     return fmean(record[key] for record in records)
-
-
-def _markdown(lines: Sequence[Sequence[str]]) -> str:
-    head, *body = lines
-    return "\n".join(f"| {' | '.join(line)} |" for line in (head, ["---", *["--:"] * (len(head) - 1)], *body))

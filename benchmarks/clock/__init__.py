@@ -1,0 +1,1 @@
+"""Times whole jobs with real processes on rate-limited links."""

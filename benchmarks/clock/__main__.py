@@ -1,0 +1,95 @@
+"""Time whole jobs alone, under DDP and under `anabranch launch`, and rewrite their tables in the manual.
+
+    python -m benchmarks.clock --data FOLDER
+    python -m benchmarks.clock --data FOLDER --methods launch --jobs full --links 20mbit --out rows.json
+
+The first command takes an hour. It needs root for its network namespaces, and BANKING77 in the folder.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import sys
+from collections.abc import Iterator
+from itertools import product
+from pathlib import Path
+
+from benchmarks.clock import runs, tables
+from benchmarks.clock.runs import FLEETS, SAME_MACHINE, Row, Setup
+from benchmarks.common import machine
+from benchmarks.common.tables import rewrite
+
+ROOT = Path(__file__).parents[2]
+RESULTS = ROOT / "docs" / "results" / "clock.json"
+CHOICES = {
+    "methods": ("alone", "limit", "launch", *tables.DDP),
+    "jobs": tuple(tables.JOBS),
+    "fleets": (*FLEETS, SAME_MACHINE),
+    "links": ("1gbit", "100mbit", "20mbit"),
+}
+
+
+def measure(setup: Setup, methods: list[str], jobs: list[str], fleets: list[str], links: list[str]) -> Iterator[Row]:
+    for method in methods:
+        if method in ("alone", "limit"):
+            yield from runs.alone(setup, jobs, method)
+            continue
+        for job, fleet in product(jobs, fleets):
+            if method == "launch":  # Only a large model on a slow link gains by sharing the host's machine.
+                for link in links:
+                    if fleet != SAME_MACHINE or (job == "full" and link != "1gbit"):
+                        yield from runs.launch(setup, job, fleet, link)
+            elif fleet != SAME_MACHINE:
+                yield from runs.ddp(setup, job, fleet, method.partition(" ")[2], links)
+
+
+def publish(results: dict) -> None:
+    caption = f"Measured at {results['commit']} ({results['processor']}, {results['cores']} cores)."
+    rewrite(ROOT / "docs" / "speed.md", f"{tables.complete(results['rows'])}\n\n{caption}", "clock")
+    rewrite(ROOT / "README.md", tables.headline(results["rows"]), "clock")
+
+
+def _options(arguments: list[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--data", type=Path, required=True, help="folder with the BANKING77 files")
+    for name, choices in CHOICES.items():
+        parser.add_argument(f"--{name}", nargs="+", choices=choices, default=list(choices))
+    parser.add_argument("--steps", type=int, default=Setup.steps)
+    parser.add_argument("--example-s", type=float, default=Setup.example_s, help="the fastest worker's pace")
+    parser.add_argument("--out", type=Path, help="another JSON file; the manual stays as it is")
+    parser.add_argument("--keep", type=Path, help="folder in which to keep the logs")
+    options = parser.parse_args(arguments)
+    for part in ("train", "test"):
+        if not (file := options.data / f"banking77_{part}.csv").is_file():
+            parser.error(f"{file} is missing: --data must be a folder with BANKING77 (docs/quality.md)")
+    if os.geteuid() != 0 or not shutil.which("tc"):
+        parser.error("rate-limited links need root and iproute2")
+    usual = vars(parser.parse_args([f"--data={options.data}"]))
+    if options.out is None and any(value != usual[key] for key, value in vars(options).items() if key != "keep"):
+        parser.error("the manual shows only whole benchmarks: pass --out FILE with this selection")
+    return options
+
+
+def main(arguments: list[str] | None = None) -> None:
+    from benchmarks.clock import script
+
+    options = _options(arguments)
+    script.download()  # The namespaces cannot reach the hub.
+    os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1", TOKENIZERS_PARALLELISM="false")
+    setup = Setup(options.data.absolute(), options.steps, options.example_s, options.keep)
+    where = {"processor": machine.processor(), "cores": machine.cores(), "commit": machine.commit()}
+    results = {**where, "steps": setup.steps, "example_s": setup.example_s, "rows": []}
+    for row in measure(setup, *(getattr(options, name) for name in CHOICES)):
+        results["rows"].append(row)
+        sys.stderr.write(json.dumps(row) + "\n")
+        (options.out or RESULTS).write_text(json.dumps(results, indent=1) + "\n")
+    if options.out is None:
+        publish(results)
+    sys.stdout.write(tables.complete(results["rows"]) + "\n")
+
+
+if __name__ == "__main__":
+    main()
