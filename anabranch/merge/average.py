@@ -48,6 +48,7 @@ from anabranch.merge.matrices import transform
 from anabranch.merge.names import Rule as Rule
 from anabranch.merge.packed import Update, add_multiple
 from anabranch.merge.spectrum import SPECTRAL
+from anabranch.merge.thin import STACK, Matrix, is_thin, lift_stack
 from anabranch.merge.truncated import TRUNCATED
 
 
@@ -94,6 +95,7 @@ class MergeRules:
     whole_tensors: bool = False  # every tensor is one matrix, as in archives from before release 0.3.0
     embeddings: frozenset[str] = frozenset()  # names of embeddings that match no pattern of the settings
     truncated: bool = False  # spectral rules decompose only the strongest directions of large matrices
+    stacked: bool = True  # `lift` handles thin matrices together; archives from before 0.7.0 have other rounding
 
     def __post_init__(self) -> None:
         for key, rule in (("matrix", self.matrix), ("embedding", self.embedding)):
@@ -253,6 +255,7 @@ class _Merge:
         self.theta = theta
         self.plans: list[_Plan] = []  # by tensor; a single delta needs none
         self.whole_tensors = rules.whole_tensors
+        self.stacked = rules.stacked and not rules.whole_tensors
         self.spectral = TRUNCATED if rules.truncated else SPECTRAL
         self.finish = finish
         self.map_blocks = map_blocks
@@ -275,7 +278,7 @@ class _Merge:
             )
         else:
             self._combine()
-        list(self.map_blocks(self._spectral, [at for at, rule in enumerate(self.rules) if rule in SPECTRAL]))
+        list(self.map_blocks(self._spectral, self._stacks()))
         for position in self.counters:
             _, start, stop = self.fragment.segments[position]
             counted = [delta[start:stop] for delta, free in zip(self.deltas, self.free, strict=True) if free]
@@ -388,7 +391,35 @@ class _Merge:
 
         run_blocks(self.map_blocks, scale, [block for position in factors for block in self.blocks[position]])
 
-    def _spectral(self, position: int) -> None:
+    def _is_stacked(self, position: int) -> bool:
+        return self.stacked and self.rules[position] == "lift" and is_thin(self.fragment.tensors[position])
+
+    def _stacks(self) -> list[list[int]]:
+        """List the tensors with a spectral rule: thin ones in groups of one shape, and the others alone."""
+        stacks, growing = list[list[int]](), dict[tuple[int, ...], list[int]]()
+        for position, tensor in enumerate(self.fragment.tensors):
+            if self._is_stacked(position):
+                if (stack := growing.get(tensor.shape)) is None or len(stack) * tensor.size >= STACK:
+                    stacks.append(stack := [])
+                    growing[tensor.shape] = stack
+                stack.append(position)
+            elif self.rules[position] in SPECTRAL:
+                stacks.append([position])
+        return stacks
+
+    def _spectral(self, stack: list[int]) -> None:
+        done = [False]
+        if self._is_stacked(stack[0]):
+            segments = self.fragment.segments
+            matrices = [Matrix(segments[at][1], self.plans[at].coefficients if self.plans else ()) for at in stack]
+            done = lift_stack(self.fragment.tensors[stack[0]].shape, matrices, self.out, self.theta, self.deltas)
+        for position, is_done in zip(stack, done, strict=True):
+            if not is_done:
+                self._transform(position)
+            for _, low, high in self.blocks[position]:
+                self.finish(low, self.out[low:high])
+
+    def _transform(self, position: int) -> None:
         tensor, start, stop = self.fragment.segments[position]
         update, rule = self.out[start:stop], self.spectral[self.rules[position]]
         if not self.whole_tensors:
@@ -397,8 +428,6 @@ class _Merge:
             transform(tensor, update, theta, list(pairs), start, rule)
         elif len(tensor.shape) > 1:
             rule(update.reshape(tensor.shape[0], -1), ())
-        for _, low, high in self.blocks[position]:
-            self.finish(low, self.out[low:high])
 
     def _exact(self, position: int) -> None:
         """One tensor in float64, rounded once at the end."""
