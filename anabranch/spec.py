@@ -52,6 +52,7 @@ MUTABLE = frozenset(
         "job.exact_epochs",
         "job.global_batch",
         "job.micro_batch",
+        "job.rate_boost",
         "evaluation.by",
         "evaluation.patience",
         "evaluation.prompt",
@@ -88,6 +89,7 @@ _SINCE: dict[str, int] = {
     "job.exact_epochs": 5,
     "job.global_batch": 5,
     "job.micro_batch": 5,
+    "job.rate_boost": 7,
 }
 _NEWEST = max(_SINCE.values())
 
@@ -97,6 +99,7 @@ FORMER_DEFAULTS: dict[str, Any] = {
     "workers.broadcast": "bf16",
     "merge.matrix": "orthogonal",
     "merge.weighting": "tokens",
+    "job.rate_boost": False,
 }
 
 #: Stands for `merge.weighting = "auto"` beside a definition in an older schema, whose readers reject that value.
@@ -290,6 +293,7 @@ class JobSpec(Section):
     exact_epochs: bool = False  # count every example in full, even if the fleet's batch exceeds the recipe's
     global_batch: bool = False  # divide the batch of a task, as that of a shared script always is
     micro_batch: Literal["auto", "divide", "keep"] = "auto"  # "auto": divide it where that keeps the loss
+    rate_boost: bool = True  # larger Adam steps on a part of the batch, and smaller updates (`job_share.py`)
 
 
 class EvaluationSpec(Section):
@@ -571,9 +575,13 @@ Place = Callable[[Sequence[str | int]], str]  # maps a key to its source (file a
 
 
 def parse_stored(data: Mapping[str, Any]) -> RunSpec:
-    """Validate the definition of an existing run. Runs from before `merge.weighting` keep their token weights."""
-    merge = data.get("merge", {})
-    return parse_spec({**data, "merge": {"weighting": "tokens", **merge}} if isinstance(merge, Mapping) else data)
+    """Validate the definition of an existing run, which keeps its behavior where a setting is newer than it."""
+    filled = dict(data)
+    for key in ("merge.weighting", "job.rate_boost"):
+        name, field = key.split(".")
+        if isinstance(section := data.get(name, {}), Mapping):
+            filled[name] = {field: FORMER_DEFAULTS[key], **section}
+    return parse_spec(filled)
 
 
 def parse_spec(data: Mapping[str, Any], place: Place = lambda key: "") -> RunSpec:

@@ -302,6 +302,7 @@ CHANGES: dict[str, object] = {
     "job.exact_epochs": True,
     "job.global_batch": True,
     "job.micro_batch": "keep",
+    "job.rate_boost": False,
     "serving.policy": "random",
     "serving.every_s": 5.0,
     "serving.max_bytes_per_s": 1e6,
@@ -391,6 +392,8 @@ def test_members_of_an_older_schema_are_told_what_they_know():
     """They refuse any other key, and hear of no differences."""
     spec = parse_spec({"rounds": {"quorum": 3}})
     told = spec.model_dump(mode="json")
+    assert spec.to_wire(7) == told
+    del told["job"]["rate_boost"]
     assert spec.to_wire(5) == told
     del told["job"]
     told["merge"]["weighting"] = "tokens"

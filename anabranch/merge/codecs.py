@@ -122,6 +122,22 @@ def decode(codec: Codec, buffer: bytes | bytearray | memoryview, size: int, exac
     return flat
 
 
+def scaled(codec: Codec, payload: memoryview, size: int, exact: int, factor: float) -> memoryview:
+    """Multiply an encoded vector by a `factor` between 0 and 1, except for its last `exact` elements.
+
+    The integer codecs keep their codes, so the only new error is that of rounding the scales to bfloat16.
+    """
+    if codec not in ("int4", "int8"):
+        flat = decode(codec, payload, size, exact).copy()
+        flat[: size - exact] *= np.float32(factor)
+        return encode(codec, flat, exact)
+    raw = np.frombuffer(payload, np.uint8).copy()
+    scales = raw[: 2 * -(-(size - exact) // SHARING)].view(ml_dtypes.bfloat16)
+    with np.errstate(all="ignore"):  # A subnormal scale would make decoding the zeros of its group slow.
+        scales[:] = np.maximum(scales.astype(np.float64) * factor, np.finfo(np.float32).tiny)
+    return raw.data
+
+
 def _encode_fp32(flat: Float32) -> memoryview:
     return np.ascontiguousarray(flat, dtype="<f4").view(np.uint8).data
 

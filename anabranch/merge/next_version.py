@@ -9,11 +9,13 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
+import numpy as np
+
 from anabranch.merge._blocks import Float32, MapBlocks
 from anabranch.merge.fragments import Fragment
 from anabranch.merge.merger import Merger
 from anabranch.merge.packed import Update
-from anabranch.merge.version_parts import differ, worker_copy
+from anabranch.merge.version_parts import QuantizedStep, complete, differ, implied_rest, worker_copy
 
 
 class VersionData(NamedTuple):
@@ -35,11 +37,13 @@ def next_version(
     broadcast: str,
     norms: Sequence[Sequence[float]] | None = None,
     bounded: Sequence[bool] = (),
+    last: bool = False,
     map_blocks: MapBlocks = map,
 ) -> VersionData | str:
     """Return the version after `old`, or the reason why there is none. No argument is changed.
 
-    `broadcast` is the setting `workers.broadcast`; `merge_fragment` describes the other arguments.
+    `broadcast` is the setting `workers.broadcast`. A `last` version is rounded, so that workers can compute its
+    second half. `merge_fragment` describes the other arguments.
     """
     advance = partial(
         merger.advance, fragment, old.theta, old.momentum, deltas, weights,
@@ -51,6 +55,14 @@ def next_version(
         before = worker_copy(old.theta, old.worker_weights, fragment.exact, map_blocks=map_blocks)
         step = differ(before, theta, fragment.exact, in_place=bool(deltas), map_blocks=map_blocks)
         if step is not None:
-            return VersionData(step.theta, momentum, step.worker_weights, step.difference)
+            theta = _rounded(step, fragment) if last else step.theta
+            return VersionData(theta, momentum, step.worker_weights, step.difference)
         advanced = advance()  # The difference overflowed, and has overwritten Θ.
     return advanced if isinstance(advanced, str) else VersionData(*advanced)
+
+
+def _rounded(step: QuantizedStep, fragment: Fragment) -> Float32:
+    rest = implied_rest(step.worker_weights, step.difference, fragment.size, fragment.exact)
+    theta = complete(step.worker_weights, rest, fragment.size, fragment.exact)
+    theta.flags.writeable = False
+    return theta if np.isfinite(theta).all() else step.theta

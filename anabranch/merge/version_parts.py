@@ -7,6 +7,9 @@ With `workers.broadcast = "int4"`, workers receive a quantized difference from t
 feedback. The resulting copy (`worker_weights`) is bfloat16, identical everywhere and verified by its digest. A worker
 that joins or misses a difference fetches it whole. It is within 1/14 of a step of Θ, and the second half stores that
 residual in bfloat16. Θ is rounded to the sum of the halves, by at most 2⁻⁹ of the residual.
+
+The second half is as large as four differences, and a worker needs it only for the final model. The last versions of
+a job on a slow link are therefore rounded to what their difference implies (`implied_rest`).
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from anabranch.merge.codecs import (
     encoded_bytes,
     linear_bytes,
     linear_parts,
+    widened,
 )
 from anabranch.merge.kernels import kernels_for
 
@@ -163,6 +167,28 @@ def follow(before: memoryview, difference: memoryview, size: int, exact: int = 0
         kernels.advance(old[part], step[: part.stop - part.start], halves[part])
     worker_weights[2 * weights :] = np.frombuffer(difference[cut:], np.uint8)
     return worker_weights.data
+
+
+def implied_rest(worker_weights: memoryview, difference: memoryview, size: int, exact: int = 0) -> memoryview:
+    """Return the part of a `difference` that was lost when its result was rounded to `worker_weights`.
+
+    As a second half, it leaves Θ with the difference's quantization error, which is 1/14 of the step and of
+    bfloat16's rounding error at most. The previous copy is recovered by subtraction, so that workers need not keep
+    it. That fails where a weight has grown past a power of two, which then has the precision of bfloat16.
+    """
+    weights, kernels = size - exact, kernels_for(size)
+    scales, codes = linear_parts(np.frombuffer(difference, np.uint8, linear_bytes(weights, _BITS)), weights, _BITS)
+    new, rest = np.frombuffer(worker_weights, "<u2", weights), np.empty(weights, "<u2")
+    for part in _blocks(weights):
+        at, count = _groups(part), part.stop - part.start
+        step = scratch(np.float32, len(scales[at]) * SHARING)
+        kernels.decode(scales[at], codes[at], step.reshape(-1, SHARING))
+        step, old = step[:count], scratch(np.uint16, count)
+        kernels.advance(new[part], -step, old)
+        with np.errstate(all="ignore"):
+            step += widened(old, scratch(np.float32, count, "old"))
+        kernels.residual(step, new[part], rest[part])
+    return rest.view(np.uint8).data
 
 
 def lack(theta: Float32, worker_weights: memoryview, exact: int = 0, *, map_blocks: MapBlocks = map) -> memoryview:

@@ -223,7 +223,7 @@ class World:
             self._post(worker, item.message(worker.incarnation))
             return
         entry = self._entry()
-        self._payloads[entry] = item.encoded.as_sent()
+        self._payloads[entry] = decode(item.encoded.codec, item.payload(), item.encoded.size, item.encoded.exact)
         contribution = item.message(worker.incarnation, _claim(worker.name, bytes(32)))
         worker.up_free = max(self.now, worker.up_free) + worker.up_s
         worker.moves(worker.up_free)
@@ -287,6 +287,7 @@ class World:
             [weight for _, weight in order.parts],
             broadcast=self.spec.workers.broadcast,
             bounded=[offer.message.parcel > 0 for offer, _ in order.parts],
+            last=order.last,
         )
         self._merging_until.sort()
         took_s = max(0.0, self._merging_until[0] - self.now) + self._merge_s(order.fragment, len(order.parts))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -82,6 +83,28 @@ def join(
         ServerError: The server cannot be used.
         IslandBroken: Another rank failed or has a different model.
     """
+    return start_session(
+        url, model, optimizer, name=name, label=label, duty=duty, offload_base=offload_base, warm_start=warm_start,
+        timeout_s=timeout_s, on_adopt=on_adopt, serving=serving, also_sync=also_sync, processor=processor,
+        allow_differences=allow_differences, step=step,
+    )  # fmt: skip
+
+
+def start_session(
+    url: str | RunUrl | None,
+    model: torch.nn.Module,
+    optimizer: Optimizers,
+    *,
+    name: str | None = None,
+    label: str = "",
+    duty: float = 1.0,
+    offload_base: bool = False,
+    warm_start: bool = False,
+    serving: str | Path | Hook | Source | None = None,
+    step: int | None = None,
+    **options: Any,
+) -> Participation:
+    """Do `join`. The other `options` are those of `Session`, including its internal ones."""
     note_start()
     device = next((str(parameter.device) for parameter in model.parameters()), "")
     if dist.is_available() and dist.is_initialized() and (ranks := dist.get_world_size()) > 1:
@@ -96,11 +119,7 @@ def join(
         name=member_name(name),
         **with_launch_options(label=label, duty=duty, offload_base=offload_base, warm_start=warm_start),
         device=device,
-        timeout_s=timeout_s,
-        on_adopt=on_adopt,
-        also_sync=also_sync,
-        processor=processor,
-        allow_differences=allow_differences,
         step=None if step is None else whole("step", step, 0),
         serving=serving if serving is None or isinstance(serving, Source) else Source(serving),
+        **options,
     ).start()

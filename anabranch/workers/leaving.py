@@ -19,7 +19,7 @@ def send_last_contributions(
 ) -> float:
     """Queue the last contributions, one at a time for a sharded model. Returns the seconds spent."""
     incarnation = client.current
-    if incarnation is None or client.stopped is not None or not client.joined.is_set():
+    if incarnation is None or client.stopped is not None or not client.joined.is_set() or not incarnation.has_model:
         return 0.0
     if incarnation.is_deferred:
         background.wait_for(incarnation.fetch_deferred(within_s / 2), within_s / 2 + EXTRA_S)

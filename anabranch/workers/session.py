@@ -22,7 +22,7 @@ from anabranch.errors import AnabranchError, LayoutMismatch, MemberRefused, Usag
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
-from anabranch.queue.protocol.messages import LABEL_LIMIT, MOST_LOGGED, MOST_TOKENS, Claim
+from anabranch.queue.protocol.messages import LABEL_LIMIT, MOST_LOGGED, MOST_TOKENS, Claim, JobStatus
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec
@@ -62,6 +62,7 @@ log = logging.getLogger("anabranch.worker")
 
 LOSS_EVERY_S = 0.5  # reading a loss from a GPU waits for it
 JOIN_POLL_S = 0.05
+BEGUN_STEPS = 5  # Workers that start together join within these steps, and need no warm-up of their own.
 SILENT_S = 5.0  # for which a launched script without a logging setup waits without a message
 DESCRIPTION_S = 30.0  # time limit for reading the description of a run that has just received its model
 
@@ -81,6 +82,7 @@ class Session(Participation):
         companion: Internal hooks for other ranks, called in the training thread.
         diary: Records a training trace for `anabranch replay train`.
         measures: Internal functions with which this member evaluates the run's checkpoints.
+        head_start: Internal. The session may begin while it uploads the initial model, because a job follows.
 
     Raises:
         UsageError: An argument is invalid.
@@ -96,6 +98,7 @@ class Session(Participation):
     _feed: DataFeed | None = None
     _began = _last = _loss_at = 0.0
     _trained_s = 0.0  # the last step
+    _is_uncompared = False  # It trains ahead of the run's model.
     _is_final = False  # The model holds a job's result, which nothing may replace or contribute.
 
     def __init__(
@@ -123,6 +126,7 @@ class Session(Participation):
         processor: object = None,
         allow_differences: bool = False,
         step: int | None = None,
+        head_start: bool = False,
     ) -> None:
         optimizers = optimizers_of(optimizer)
         if warm_start and len(optimizers) != 1:
@@ -140,7 +144,9 @@ class Session(Participation):
         self._new_client = partial(
             Client,
             where,
-            Identity(name, label, role, device, can_init, task, measures is not None, quantization_of(model)),
+            Identity(
+                name, label, role, device, can_init, task, measures is not None, quantization_of(model), step or 0
+            ),
             on_change=self._wake.set,
             warm_start=warm_start,
             serving=serving,
@@ -148,6 +154,7 @@ class Session(Participation):
             on_initialized=partial(setattr, self, "_first_record"),
             server_wait_s=math.inf if timeout_s < math.inf else with_launch_options(wait_s=0.0)["wait_s"],
             has_own_weights=can_init,
+            may_start_ahead=head_start,
         )
         yields = serving is not None and serving.yields
         self._new_rests = partial(Rests, duty, yields=yields)
@@ -190,12 +197,14 @@ class Session(Participation):
             self._background.end("joining again with the run's tensors", EXTRA_S)
             self._make_client()
             self._await_admission(until)
-        self._compare_with_first()
+        self._is_uncompared = self._client.current is not None and not self._client.current.has_model
+        if not self._is_uncompared:
+            self._compare_with_first(self.poll)
         report(local.selection)
         self._client.waiting.over()
         if self._client.current is None and self._client.job is not None:  # The run has stopped after its job.
             self._load_final(FINAL_S)
-        self.cold = self.cold and self.tokens > 0
+        self.cold = self.cold and (self.tokens > 0 or _has_trained(self._client.job))
         incarnation = self._client.current  # None if the run has stopped
         # The token count tells restarts apart where a restored run gives out an incarnation number again.
         self._data_seed = derive_seed(
@@ -227,7 +236,7 @@ class Session(Participation):
     def _adopted(self) -> bool:
         return self._client.joined.is_set() and all(v >= 0 for v in self.versions())
 
-    def _compare_with_first(self) -> None:
+    def _compare_with_first(self, wait: Callable[[float], object]) -> None:
         """Compare a model that joined before the run had one, so that a differing worker never contributes."""
         if not self._local.early or (incarnation := self._client.current) is None:
             return
@@ -238,7 +247,7 @@ class Session(Participation):
             if time.monotonic() > until:
                 log.warning("the run's model description could not be read, so this model is not compared with it")
                 return
-            self.poll(JOIN_POLL_S)
+            wait(JOIN_POLL_S)
         self._local.compare(record)
 
     def _await_model(self) -> None:
@@ -550,6 +559,9 @@ class Session(Participation):
         """Run the work that requires a step boundary. The next boundary is expected in `step_s`."""
         if (incarnation := self._client.current) is None or self._is_final:
             return []
+        if self._is_uncompared and incarnation.has_model:
+            self._is_uncompared = False
+            self._compare_with_first(time.sleep)
         if self._local.exchange_state(incarnation.warm_start, self._background, warming_up=self.warmup_factor < 1.0):
             self.cold = False
             self._companion.took_over()
@@ -583,6 +595,11 @@ class Session(Participation):
         if loss is not None and self.wants_loss:
             self._loss_at = now
             self._client.vitals.loss = float(loss if isinstance(loss, (int, float)) else loss.detach())
+
+
+def _has_trained(job: JobStatus | None) -> bool:
+    """Whether a job is under way. After a head start, it is so before anything is merged."""
+    return job is not None and job.done > (job.recipe.start + BEGUN_STEPS) * job.recipe.batch
 
 
 def _figure(name: str, value: torch.Tensor | float) -> float | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
 import sys
 import tempfile
 import time
@@ -14,10 +15,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from subprocess import Popen
 from typing import Any
 
-from anabranch.commands.host import records
 from benchmarks.common import live
 from benchmarks.common.hosts import Host, bits_per_s, limit, linked_hosts, traffic
 
@@ -46,7 +45,7 @@ class Scripts:
 
     setup: Setup
     folder: Path
-    processes: list[Popen[bytes]] = field(default_factory=list)
+    processes: list[subprocess.Popen[bytes]] = field(default_factory=list)
 
     def start(
         self, job: str, batch: int, speed: float = 1.0, *flags: str, prefix: Sequence[str] = (), url: str = ""
@@ -67,8 +66,13 @@ class Scripts:
         path = self.folder / f"{number}.steps"
         return [float(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
 
-    def await_steps(self, count: int) -> list[float]:
-        live.until(lambda: len(self.step_ends()) >= count, f"step {count}", PATIENCE_S, self.processes)
+    def await_steps(self, count: int, workers: int = 1) -> list[float]:
+        """Wait for so many steps of each of the first `workers`, and return the ends of the very first one's."""
+
+        def are_done() -> bool:
+            return all(len(self.step_ends(number)) >= count for number in range(workers))
+
+        live.until(are_done, f"step {count}", PATIENCE_S, self.processes)
         return self.step_ends()
 
     def results(self) -> list[Row]:
@@ -132,13 +136,20 @@ def launch(setup: Setup, job: str, fleet: str, link: str) -> Iterator[Row]:
             run.start(job, BATCH, speed, *["--score"] * (number == 0), prefix=machine.prefix, url=host.url)
         run.go()
         try:
-            row = _summary(run.results())
+            run.await_steps(setup.steps // 3, len(speeds))  # By then, every worker has measured its link.
+            estimate = _status(host, hosts[0])["job"]["speedup"]
+            row = _summary(run.results()) | {"estimated_speedup": estimate and round(estimate, 2)}
         finally:
             shutil.copy(host.directory / "log", run.folder / "host.log")
             shutil.copy(host.directory / "run" / "tape.jsonl", run.folder)
-        row["estimated_speedup"] = round(records.read_all(host.directory / "run")[0].speedup or 0.0, 3)
         row["sent_mb"], row["received_mb"] = (round(count / 1e6) for count in traffic(hosts[-1]))
     yield {"job": job, "method": "launch", "fleet": fleet, "link": link, **row}
+
+
+def _status(run: live.Live, machine: Host) -> Row:
+    """Return what the page shows."""
+    command = [*machine.prefix, "nice", sys.executable, "-m", "anabranch", "status", run.url, "--json"]
+    return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
 
 
 def ddp(setup: Setup, job: str, fleet: str, hook: str, links: Sequence[str]) -> Iterator[Row]:

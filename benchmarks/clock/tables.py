@@ -18,7 +18,7 @@ def _find(rows: Sequence[Row], **wanted: str) -> Row:
 
 
 def _cell(row: Row, key: str = "seconds", digits: int = 0) -> str:
-    return f"{row[key]:,.{digits}f}" if key in row else "–"
+    return f"{row[key]:,.{digits}f}" if row.get(key) is not None else "–"
 
 
 def _link(rate: str) -> str:

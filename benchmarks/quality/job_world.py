@@ -19,8 +19,9 @@ from anabranch.workers.member.step_sizes import StepSizes
 POLL_S = 0.05
 FINGERPRINT = "0" * 16
 
-#: Trains on these positions when this share of the job is done. Returns the tokens (0 without a step) and the loss.
-Train = Callable[[Indices, float], tuple[int, float]]
+#: Trains on these positions when this share of the job is done, with a factor on the rate. Returns the tokens
+#: (0 without a step) and the loss.
+Train = Callable[[Indices, float, float], tuple[int, float]]
 
 
 @dataclass
@@ -45,11 +46,12 @@ class JobWorld(World):
     def join(
         self, name: str, trainer: Any, recipe: Recipe, sizes: StepSizes, seconds: Callable[[int], float]
     ) -> Worker:
-        """Add a worker. `trainer` has a `store` and a `train` method."""
+        """Add a worker. `trainer` has a `store`, a `train` method and `can_boost`."""
         worker = self.add(name, seconds(recipe.batch), trainer)
         request, ask = JobRequest(recipe, sizes.capacity), partial(self._ask, worker)
         feed = DataFeed(1, FINGERPRINT, 0, worker.ledger, ask, request, lambda: self.now)
         share = JobShare(feed, sizes, lambda: self.status, lambda: worker.incarnation)
+        share.boosts = self.spec.job.rate_boost and trainer.can_boost
         self.sharing[name] = Sharing(share, trainer.train, seconds)
         self._beat(worker)
         self._begin_step(worker)
@@ -82,16 +84,16 @@ class JobWorld(World):
             self._end_of_step(worker)
             self.engine.at(self.now + POLL_S, partial(self._begin_step, worker))
             return
-        own.share.begin(items)
+        boost = own.share.begin(items)
         recipe, worker.step_s = own.share.status.recipe, own.seconds(items.indices.size)
         done = own.share.done / (recipe.steps * recipe.batch)
-        self.engine.at(self.now + worker.step_s, partial(self._train, worker, items, done))
+        self.engine.at(self.now + worker.step_s, partial(self._train, worker, items, done, boost))
 
-    def _train(self, worker: Worker, items: Items, done: float) -> None:
+    def _train(self, worker: Worker, items: Items, done: float, boost: float) -> None:
         if worker.over:
             return
         own = self.sharing[worker.name]
-        tokens, worker.loss = own.train(items.indices, done)
+        tokens, worker.loss = own.train(items.indices, done, boost)
         own.trained += items.indices.tolist()
         if tokens:
             worker.ledger.step(tokens)

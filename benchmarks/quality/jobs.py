@@ -20,7 +20,7 @@ from anabranch.model import merger_for
 from anabranch.queue.protocol.messages import Recipe
 from anabranch.simulate.merge_time import merge_seconds
 from anabranch.workers.job.order import BatchOrder
-from anabranch.workers.job.rates import rate_factor
+from anabranch.workers.job.rates import can_boost, rate_factor
 from anabranch.workers.job.sources import DatasetSource
 from anabranch.workers.job.splitting import choose
 from anabranch.workers.model.description import described
@@ -51,13 +51,17 @@ class Script:
         self.source = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None)
         self.recipe = Recipe(steps=steps, batch=workload.batch, epoch_steps=len(loader), seed=trial.seed)
 
-    def train(self, positions: Indices, done: float) -> tuple[int, float]:
+    @property
+    def can_boost(self) -> bool:
+        return can_boost([self._optimizer], self.store.parameters)
+
+    def train(self, positions: Indices, done: float, boost: float = 1.0) -> tuple[int, float]:
         items = self.source.order.at(self.recipe, self.recipe.seed, positions)
         if not (chosen := [self._examples[item] for item in items]):
             return 0, 0.0
         self._steps += 1
         factor = max(0.0, min(done / WARMUP, (1 - done) / (1 - WARMUP)))
-        factor *= rate_factor(self._optimizer, positions.size, self.recipe.batch)
+        factor *= boost * rate_factor(self._optimizer, positions.size, self.recipe.batch)
         for group in self._optimizer.param_groups:
             group["lr"] = self._rate * factor * (min(1.0, self._steps / REWARM_STEPS) if self.cold else 1.0)
         logits, targets = self._workload.predict(self.model, chosen)

@@ -10,7 +10,7 @@ from torch import nn
 
 import anabranch
 from anabranch.errors import LayoutMismatch
-from anabranch.workers.member.incarnation import Incarnation
+from anabranch.workers.member.initial_model import InitialUpload
 from anabranch.workers.model import selection
 from anabranch.workers.session import Session
 from tests.support.harness import bench
@@ -67,15 +67,15 @@ async def test_another_base_model_is_refused_unless_that_is_allowed(run_url, run
 
 
 async def test_a_member_that_waited_for_the_first_worker_follows_its_selection(run_url, run_name, monkeypatch):
-    send, model = Incarnation._send_init, tiny()
+    send, model = InitialUpload.offer, tiny()
     optimizer = torch.optim.SGD([*model.parameters(), nn.Parameter(torch.ones(1))])
     async with bench(run_url, spec_of(run_name)) as run:
 
-        async def send_later(self):
+        async def send_later(*arguments):
             await wait_until(lambda: len(run.state.members) == 2, "both have registered")
-            await send(self)
+            await send(*arguments)
 
-        monkeypatch.setattr(Incarnation, "_send_init", send_later)
+        monkeypatch.setattr(InitialUpload, "offer", send_later)
         evaluator = Session(run.url, tiny(), role="evaluator", can_init=False)
         waiting = asyncio.create_task(asyncio.to_thread(evaluator.start))
         async with joined(run, "w", model, optimizer=optimizer) as session:

@@ -23,7 +23,7 @@ from anabranch.errors import CommandRefused, LayoutMismatch, MemberRefused, Serv
 from anabranch.orchestrator.core.status.view import view
 from anabranch.queue.client.streams import send_command
 from anabranch.workers.data.datasets import TokenWindows
-from anabranch.workers.member.incarnation import Incarnation
+from anabranch.workers.member.initial_model import InitialUpload
 from anabranch.workers.session import Session
 from tests.conftest import ServerFactory
 from tests.support.harness import Bench, bench, make_spec
@@ -141,14 +141,14 @@ async def test_a_worker_that_joined_before_there_was_a_model_is_compared_with_it
     for model, alpha in zip(models, (8, 16), strict=True):
         adapter = SimpleNamespace(to_dict=partial(dict, lora_alpha=alpha), init_lora_weights=True)
         model.peft_config = {"default": adapter}
-    send = Incarnation._send_init
+    send = InitialUpload.offer
     async with bench(run_url, spec_of(run_name)) as run:
 
-        async def send_later(self: Incarnation) -> None:
+        async def send_later(*arguments):
             await wait_until(lambda: len(run.state.members) == 2, "both have joined")
-            await send(self)
+            await send(*arguments)
 
-        monkeypatch.setattr(Incarnation, "_send_init", send_later)
+        monkeypatch.setattr(InitialUpload, "offer", send_later)
         joining = [asyncio.to_thread(anabranch.join, run.url, model) for model in models]
         results = await asyncio.gather(*joining, return_exceptions=True)
         for session in (result for result in results if not isinstance(result, BaseException)):

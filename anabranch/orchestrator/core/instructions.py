@@ -81,6 +81,7 @@ class Merge(Instruction):
     fragment: int
     base: int
     parts: tuple[tuple[Offer, float], ...]  # with token weights, in a fixed order by worker
+    last: bool = False  # The result may be final, and should need no further download (`merge/version_parts.py`).
 
 
 # --- in the write -----------------------------------------------------------------------------------------

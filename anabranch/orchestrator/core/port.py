@@ -44,7 +44,7 @@ from anabranch.orchestrator.core.events import (
     Unreadable,
 )
 from anabranch.orchestrator.core.instructions import AT_ONCE, Consume, Instruction, Note, SetTimer
-from anabranch.orchestrator.core.job import facts, lifecycle, scores
+from anabranch.orchestrator.core.job import facts, head_start, lifecycle, scores
 from anabranch.orchestrator.core.members import (
     agreement,
     deferral,
@@ -236,6 +236,9 @@ class Core:
             yield from opening.call_able(state, state.members.values(), now)
             yield from closing.review_all(state, now)
             yield from leaving.close_finished(state)
+            if head_start.is_abandoned(state):
+                yield head_start.forget(state)
+                yield from leaving.ask_for_init(state)
             yield from lifecycle.review(state, now)
             yield from ranges.serve_waiting(state)
             yield from evaluations.review(state, now)

@@ -20,7 +20,7 @@ from anabranch._util.shuffle import Indices, range_order
 from anabranch.orchestrator.core import ending, evaluations
 from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note, Send
-from anabranch.orchestrator.core.job import progress
+from anabranch.orchestrator.core.job import head_start, progress
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import DataQueue, LeasedRange, Member, State
 from anabranch.queue.protocol.messages import Farewell, Held, Lease, Leases, RangeRequest
@@ -35,7 +35,11 @@ def asked(state: State, event: Received, request: RangeRequest) -> Iterator[Inst
     """Grant ranges that are free. Grants that the worker has not confirmed are repeated: a repeat does no harm."""
     yield Consume("range request read", event.sender, (event.entry,))
     member = yield from outcomes.speaker(state, request.incarnation, event.sender)
-    if member is None or not member.is_worker or not state.initialized:
+    if (
+        member is None
+        or not member.is_worker
+        or not (state.initialized or head_start.is_allowed(state, member, request))
+    ):
         return
     if state.data is None and request.recipe is not None and request.recipe.steps:
         yield from progress.declare_script(state, member, request, request.recipe)

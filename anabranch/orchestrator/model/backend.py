@@ -150,6 +150,7 @@ class LocalBackend(MergeBackend):
             broadcast=self.spec.workers.broadcast,
             norms=[part.norms for part in parts],
             bounded=bounded,
+            last=order.last,
             map_blocks=self._parts.map,
         )
         result = await asyncio.get_running_loop().run_in_executor(self._threads, advance)

@@ -9,7 +9,9 @@ from typing import Any, Literal, cast
 
 from numpy.typing import NDArray
 
+from anabranch._util.loops import off_loop
 from anabranch.errors import CheckpointError, LayoutMismatch, MalformedMessage, SpecError
+from anabranch.merge.codecs import codec_named, decode, encoded_bytes
 from anabranch.merge.fragments import Fragment, Layout
 from anabranch.merge.merger import inspect
 from anabranch.merge.names import Kind
@@ -41,7 +43,7 @@ async def from_worker(store: VersionStore, offer: messages.Init) -> ModelVersion
         raise MalformedMessage(f"{len(claims)} fragments sent, {len(layout.fragments)} expected")
     versions = []
     for fragment, claim in zip(layout.fragments, claims, strict=True):
-        versions.append(await _verified(fragment, await store.download_fp32(claim, fragment.size)))
+        versions.append(await _verified(fragment, await _downloaded(store, fragment, claim)))
     described = {}
     if offer.description:
         described = messages.unpack(bytes(await store.blobs.get(offer.description, messages.DESCRIPTION_LIMIT)))
@@ -52,6 +54,11 @@ async def from_worker(store: VersionStore, offer: messages.Init) -> ModelVersion
         for claim in claims:
             await store.blobs.delete(claim)
     return ModelVersions(layout, versions, described)
+
+
+async def _downloaded(store: VersionStore, fragment: Fragment, claim: messages.Claim) -> Float32:
+    data = await store.blobs.get(claim, encoded_bytes("fp32", fragment.size))
+    return await off_loop(data.nbytes, decode, codec_named(claim.codec), data, fragment.size, fragment.exact)
 
 
 async def from_file(spec: RunSpec, path: Path) -> ModelVersions:

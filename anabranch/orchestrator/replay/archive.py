@@ -2,11 +2,12 @@
 
 `anabranch replay merges RUN` recomputes it and reports the first version whose bits differ. Frames of a segment:
 
-    [RUN, spec, layout, "medians", matrix rule, embeddings, truncated]    the first frame. Release 0.3.0 wrote six
-        items, releases that treated every tensor as one matrix four, and those that merged mean norms three
+    [RUN, spec, layout, "medians", matrix rule, embeddings, truncated, stacked]    the first frame. Releases before
+        0.7.0 wrote seven items, 0.3.0 six, those that treated every tensor as one matrix four, and those that merged
+        mean norms three
     [BASE, fragment, Θ, momentum, claims, weights]   where the last merge did not lead to it; momentum None: zeros;
         weights: the workers' copy, if differences led there
-    [MERGED, fragment, round, base, codec, parts, claims]
+    [MERGED, fragment, round, base, codec, parts, claims]    and True, if it was rounded as a last version
         parts: [sender, incarnation, tokens, digest of the base, weight, payload] of each, and its push number
         claims: [part, digest, bytes of a chunk] of each uploaded part
 
@@ -74,7 +75,7 @@ class Archive(Segments):
             if not self.open and time.monotonic() < self._again_at:
                 return
             if begins := not self.open or self.full:
-                merging = LENGTHS, rules.matrix, sorted(rules.embeddings), rules.truncated
+                merging = LENGTHS, rules.matrix, sorted(rules.embeddings), rules.truncated, rules.stacked
                 self.start(msgpack.packb([RUN, spec.model_dump(mode="json"), layout.to_wire(), *merging]))
                 self._reached = {}
                 for fragment, version in enumerate(versions):  # members may hold one that is never merged again
@@ -94,7 +95,7 @@ class Archive(Segments):
                 for message in [offer.message]
             ]
             frame = [MERGED, order.fragment, order.round, order.base, spec.workers.codec, parts, _claims(new)]
-            self.add(msgpack.packb(frame))
+            self.add(msgpack.packb(frame + [True] * order.last))
             self.flush()
             self._reached[order.fragment] = _claims(new)
             if not self.open:
@@ -190,11 +191,13 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
             new = VersionData(theta, momentum, memoryview(later[0]) if later and later[0] is not None else None)
             where = f"the base version of fragment {fragment.index}"
         else:
-            _, _, round_, base, codec, parts, claims = frame
+            _, _, round_, base, codec, parts, claims, *last = frame
             deltas = [decode(cast("Codec", codec), part[5], fragment.size, fragment.exact) for part in parts]
             weights, bounded = [part[4] for part in parts], [_push_number(part) > 0 for part in parts]
             old = reached[fragment.index]
-            made = next_version(merger, fragment, old, deltas, weights, broadcast=broadcast, bounded=bounded)
+            made = next_version(
+                merger, fragment, old, deltas, weights, broadcast=broadcast, bounded=bounded, last=any(last)
+            )
             where = f"round {round_}, fragment {fragment.index}, version {base + 1}"
             if isinstance(made, str):
                 total.difference = f"{where}: {made}"
@@ -223,8 +226,8 @@ def _merger(spec: RunSpec, recorded: list[Any]) -> Merger:
     merger = merger_for(spec)
     if len(recorded) <= 1:
         return replace(merger, rules=replace(merger.rules, means=not recorded, whole_tensors=True))
-    rules = replace(merger.rules, matrix=recorded[1], embeddings=frozenset(recorded[2]), truncated=any(recorded[3:]))
-    return replace(merger, rules=rules)
+    rules = replace(merger.rules, matrix=recorded[1], embeddings=frozenset(recorded[2]))
+    return replace(merger, rules=replace(rules, truncated=any(recorded[3:4]), stacked=any(recorded[4:])))
 
 
 def _as_uploaded(old: VersionData, new: VersionData, exact: int, claims: list[list[Any]]) -> VersionData:

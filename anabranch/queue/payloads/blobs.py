@@ -126,9 +126,7 @@ class RedisBlobs:
     async def put(self, owner: str, data: memoryview, codec: str, ttl_s: float) -> Claim:
         """Upload under a fresh id; every chunk expires after `ttl_s` unless refreshed or kept."""
         data = data.cast("B")
-        # Asked each time: it may be lowered while we run, and costs little beside an upload.
-        limit = await value_limit(self._redis) if data.nbytes > LEAST_BULK_BYTES else None
-        most = limit.bytes if limit is not None else None
+        most = await self._most_bytes(data.nbytes)
         slot = self._next_slot(data.nbytes)
         blob_id = payload_id(slot)
         parts = _chunks(data, _chunk_bytes(data.nbytes, most))
@@ -136,6 +134,16 @@ class RedisBlobs:
         hashes = [b""] * len(parts)
         await self._at(slot)._store(keys, parts, ttl_s, hashes)
         return make_claim(owner, data, codec, blob_id, most, hashes)
+
+    async def _most_bytes(self, size: int) -> int | None:
+        # Asked each time: it may be lowered while we run, and costs little beside an upload.
+        limit = await value_limit(self._redis) if size > LEAST_BULK_BYTES else None
+        return limit.bytes if limit is not None else None
+
+    async def digest(self, data: memoryview) -> bytes:
+        """Return the digest that `put` would give these bytes."""
+        chunk_bytes = _chunk_bytes(data.nbytes, await self._most_bytes(data.nbytes))
+        return await off_loop(data.nbytes, digest_of, data, chunk_bytes)
 
     async def put_again(self, claim: Claim, data: memoryview, ttl_s: float) -> None:
         """Upload the bytes of an earlier claim once more."""

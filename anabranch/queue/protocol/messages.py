@@ -24,7 +24,7 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 6
+SCHEMA = 7
 OLDEST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -165,7 +165,7 @@ Holding = Annotated[list[Held], Field(max_length=256)]
 class Register(Message):
     """Asks for an incarnation. `nonce` tells two processes with one name apart."""
 
-    since: ClassVar[dict[str, int]] = {"task": 2, "evaluates": 4, "quantization": 5}
+    since: ClassVar[dict[str, int]] = {"task": 2, "evaluates": 4, "quantization": 5, "step": 7, "beside": 7}
 
     nonce: Nonce
     name: Name
@@ -178,6 +178,8 @@ class Register(Message):
     task: Label = ""  # "" for a custom loop
     evaluates: bool = False  # answers `Evaluate`
     quantization: Label = ""  # of its frozen weights, which changes the losses that it measures
+    step: Count = 0  # of the checkpoint that its model has loaded
+    beside: bool = False  # It runs on the server's machine, so it can upload the initial model at once.
 
 
 class Contribution(Message):

@@ -10,15 +10,16 @@ from typing import Any
 
 from anabranch.errors import DatasetMismatch, UsageError
 from anabranch.queue.protocol.messages import JobStatus, Recipe
+from anabranch.spec import RunSpec
 from anabranch.workers.controls import Controls
 from anabranch.workers.job.comparison import compare_data, compare_settings, optimizer_settings
 from anabranch.workers.job.facts import JobFacts
 from anabranch.workers.job.link import JobLink
 from anabranch.workers.job.notes import rank_and_size, show
 from anabranch.workers.job.order import BatchOrder, is_stream, plain_loader
-from anabranch.workers.job.rates import RateComparison
+from anabranch.workers.job.rates import RateComparison, can_boost
 from anabranch.workers.job.sources import DatasetSource, Source
-from anabranch.workers.job.splitting import Splitting, choose
+from anabranch.workers.job.splitting import Splitting, choose, too_short
 from anabranch.workers.job.streams import StreamSource
 from anabranch.workers.model.comparison import allowed
 from anabranch.workers.participation import Participation
@@ -78,7 +79,7 @@ class Admission:
             steps=script.steps, batch=batch, epoch_steps=script.epoch_steps, start=start, seed=script.seed
         )
         if session.stopped is None:
-            setting = lead(_micro_batch_setting)
+            setting = lead(lambda controls: _settings(controls).job.micro_batch)
             splitting = choose(
                 source, batch, session._model, setting, script.divisible, whole_steps=script.whole_steps
             )
@@ -113,6 +114,13 @@ class Admission:
     def _enter(self, controls: Controls, splitting: Splitting) -> None:
         source, sizes, own_data = self.source, splitting.sizes(), self._script.own_data
         self.link = JobLink(controls, self._own, sizes, source.size, source.fingerprint(), own_data=own_data)
+        settings = _settings(controls)
+        self.link.share.boosts = (
+            settings.job.rate_boost
+            and not own_data  # Larger steps on different data would drift further apart.
+            and controls.store is not None
+            and can_boost(self._session._optimizers, controls.store.parameters)
+        )
         try:
             status = self.link.admission()
         except DatasetMismatch as error:
@@ -124,6 +132,8 @@ class Admission:
             ) from None
         if status is not None and status.stage == "training":
             show(splitting.describe(status.recipe, source.unit, others=len(status.incarnations) - 1))
+            if warning := too_short(status.recipe, len(status.incarnations), settings.rounds.inner_steps):
+                show(warning)
 
     def _compare(self, data: dict[str, Any]) -> None:
         assert self.status is not None
@@ -179,6 +189,6 @@ def _batch_size(loader: Any) -> int | None:
     return getattr(loader.batch_sampler, "batch_size", None)
 
 
-def _micro_batch_setting(controls: Controls) -> str:
+def _settings(controls: Controls) -> RunSpec:
     incarnation = controls.client.current
-    return "auto" if incarnation is None else incarnation.settings.job.micro_batch
+    return RunSpec() if incarnation is None else incarnation.settings

@@ -28,7 +28,7 @@ from anabranch.queue.protocol.keys import Keys
 from anabranch.workers.job.admission import Script
 from anabranch.workers.job.notes import is_rank_0, rank_and_size, show
 from anabranch.workers.job.outline import outline_of
-from anabranch.workers.joining import join
+from anabranch.workers.joining import start_session
 from anabranch.workers.launch.options import LaunchOptions, launched, member_name
 from anabranch.workers.member.registration import name_for
 from anabranch.workers.model.comparison import allowed
@@ -73,7 +73,9 @@ def join_job(
             asking.join(REPEAT_S)
     if isinstance(choice, BaseException):
         raise choice
-    return join(choice[0], model, optimizer, **{**options, "name": choice[1]})
+    # The collectives of further ranks could time out while an evaluation waits for the upload.
+    options |= {"name": choice[1], "head_start": rank_and_size()[1] == 1}
+    return start_session(choice[0], model, optimizer, **options)
 
 
 def note_finish() -> None:

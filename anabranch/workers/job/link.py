@@ -33,6 +33,7 @@ class Turn:
     size: int  # items of the step that begins; 0 if the worker's training is over
     done: float  # the job's trained work, in items
     held: list[tuple[int, int]]  # on request: the ranges of positions that are leased and not yet reserved
+    boost: float = 1.0  # the factor on the step's learning rate
 
 
 class JobLink:
@@ -78,17 +79,18 @@ class JobLink:
                 self._reserved.append(items)
                 reserved.append(items)
             if self._reserved:
-                return Turn(reserved, self._begin_step(), share.done, share.feed.held if with_held else [])
+                size, boost = self._begin_step()
+                return Turn(reserved, size, share.done, share.feed.held if with_held else [], boost)
             if self.is_trained or not self._wait(idle=share.idle):
                 break
         return Turn([], 0, share.done, [])
 
-    def _begin_step(self) -> int:
+    def _begin_step(self) -> tuple[int, float]:
         self._current = items = self._reserved.popleft()
         self._vitals.idle = self._vitals.waiting_for_data = False
-        self.share.begin(items)
+        boost = self.share.begin(items)
         self._began = time.monotonic()
-        return items.indices.size
+        return items.indices.size, boost
 
     def _end_step(self) -> None:
         if self._current is not None:
@@ -106,8 +108,17 @@ class JobLink:
 
     # --- evaluation and the end ---------------------------------------------------------------------------
 
+    def _await_model(self) -> None:
+        """End a head start. Its steps may still be discarded, so no checkpoint or evaluation may depend on them."""
+        while (latest := self._controls.client.current) and not latest.has_model and not self._controls.stopped():
+            self._controls.background.check()
+            self._controls.await_data(False)
+            time.sleep(POLL_S)
+        self._vitals.waiting_for_data = False
+
     def await_merges(self) -> None:
         """Wait briefly until the local model is the global one, so that its loss describes the run's checkpoint."""
+        self._await_model()
         controls, deadline = self._controls, time.monotonic() + MERGES_S
         while (latest := controls.client.current) and any(map(latest.ledger.holds, range(len(latest.ledger)))):
             if controls.stopped() or controls.client.paused or time.monotonic() > deadline:
@@ -118,6 +129,7 @@ class JobLink:
 
     def pause(self, paused: bool) -> None:
         """Keep an evaluation or a save out of the speed, and tell the run that this worker is not stuck."""
+        self._await_model()
         self._vitals.evaluating, self._began = paused, None
         self._controls.restart_clock()
         self._controls.background.call_soon(self._controls.client.progressed)

@@ -1,10 +1,11 @@
-"""The learning rates of a job's worker: lowers them for single steps, and compares them with the other workers'."""
+"""The learning rates of a job's worker: scales them for single steps, and compares them with the other workers'."""
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -20,6 +21,7 @@ log = logging.getLogger("anabranch.worker")
 SAMPLES = 256  # steps of a job at which the rates are compared, at most
 GROUPS = 32  # parameter groups that are compared
 TOLERANCE = 0.05  # relative
+ADAM = re.compile(r"(Fused|Paged)?AdamW?(\d+bit)?")  # class names in torch, Apex, bitsandbytes and torchao
 
 
 def rate_factor(optimizer: object, part: int, batch: int) -> float:
@@ -32,16 +34,32 @@ def rate_factor(optimizer: object, part: int, batch: int) -> float:
     return math.sqrt(min(1.0, part / batch)) if isinstance(plain, torch.optim.SGD) else 1.0
 
 
-class LoweredRates:
-    """Lowers the rates only while `optimizer.step` runs, so the script and its schedulers never see that."""
+def can_boost(optimizers: Sequence[Any], synchronized: Iterable[torch.Tensor]) -> bool:
+    """Whether a larger rate lengthens the whole update in proportion, so that dividing the update undoes it.
+
+    That fails for a weight that no optimizer trains, such as a moving average. Only Adam was measured.
+    """
+    plain = [inner(optimizer) for optimizer in optimizers]
+    groups = [group for optimizer in plain for group in optimizer.param_groups]
+    trained = {id(parameter) for group in groups if group.get("lr") is not None for parameter in group["params"]}
+    are_adam = all(_has_hooks(one) and ADAM.fullmatch(type(one).__name__) for one in plain)
+    return are_adam and all(id(parameter) in trained for parameter in synchronized)
+
+
+def _has_hooks(optimizer: object) -> bool:
+    return hasattr(optimizer, "_optimizer_step_pre_hooks")  # A wrapper may skip the constructor of its base.
+
+
+class ScaledRates:
+    """Scales the rates only while `optimizer.step` runs, so the script and its schedulers never see that."""
 
     def __init__(self, optimizers: Sequence[Any], factor: Callable[[Any], float], stack: ExitStack) -> None:
         self._optimizers, self._factor = [inner(optimizer) for optimizer in optimizers], factor
-        self._lowered: list[tuple[dict[str, Any], Any, Any]] = []  # group, the script's rate, the lowered rate
+        self._scaled: list[tuple[dict[str, Any], Any, Any]] = []  # group, the script's rate, the scaled rate
         self._used: dict[int, list[Any]] = {}  # the script's rates in each optimizer's last step
         outside_graphs: Any = torch.compiler.disable
         for optimizer in self._optimizers:
-            if hasattr(optimizer, "_optimizer_step_pre_hooks"):  # A wrapper may skip the constructor of its base.
+            if _has_hooks(optimizer):
                 stack.enter_context(optimizer.register_step_pre_hook(outside_graphs(self._before_step)))
                 stack.enter_context(optimizer.register_step_post_hook(outside_graphs(self._after_step)))
 
@@ -53,15 +71,15 @@ class LoweredRates:
         return [float(rate) for one in self._optimizers for rate in used[id(one)] if rate is not None][:GROUPS]
 
     def _before_step(self, optimizer: Any, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        self._lower(optimizer)
+        self._scale(optimizer)
         closure = named.get("closure", args[1] if len(args) > 1 else None)
-        if not callable(closure) or not self._lowered:
+        if not callable(closure) or not self._scaled:
             return None
 
         def with_own_rates() -> Any:  # Lightning runs the whole training step in the closure.
             self._restore()
             loss = closure()
-            self._lower(optimizer)
+            self._scale(optimizer)
             return loss
 
         if "closure" in named:
@@ -72,19 +90,19 @@ class LoweredRates:
         self._restore()
         self._used[id(optimizer)] = [group.get("lr") for group in optimizer.param_groups]
 
-    def _lower(self, optimizer: Any) -> None:
+    def _scale(self, optimizer: Any) -> None:
         self._restore()  # A subclass's step may call its base's, which runs the hooks again.
-        if (factor := self._factor(optimizer)) < 1:
+        if (factor := self._factor(optimizer)) != 1:
             for group in optimizer.param_groups:
                 if (rate := group.get("lr")) is not None:
                     group["lr"] = rate * factor
-                    self._lowered.append((group, rate, group["lr"]))
+                    self._scaled.append((group, rate, group["lr"]))
 
     def _restore(self) -> None:
-        for group, rate, lowered in self._lowered:
-            if group["lr"] is lowered:  # Otherwise the optimizer has set a rate of its own.
+        for group, rate, scaled in self._scaled:
+            if group["lr"] is scaled:  # Otherwise the optimizer has set a rate of its own.
                 group["lr"] = rate
-        self._lowered.clear()
+        self._scaled.clear()
 
 
 class RateComparison:

@@ -20,7 +20,7 @@ from anabranch.workers.job.departure import end_script
 from anabranch.workers.job.facts import JobFacts
 from anabranch.workers.job.link import RESULT_S, JobLink, Turn
 from anabranch.workers.job.notes import is_rank_0, rank_and_size, show
-from anabranch.workers.job.rates import LoweredRates, rate_factor
+from anabranch.workers.job.rates import ScaledRates, rate_factor
 from anabranch.workers.job.result import Result
 from anabranch.workers.job.streams import StreamSource
 from anabranch.workers.member.outgoing import finite
@@ -58,6 +58,7 @@ class Share:
         self._admission = admission = Admission(session, script)
         self._source, self._recipe, self._link = admission.source, admission.recipe, admission.link
         self._size = 0  # items of the reserved or current step
+        self._boost = 1.0
         self._reserved = self.has_trained = False
         self._loaded: list[Any] = []
         self._timed, self._read_at = True, time.monotonic()
@@ -69,7 +70,7 @@ class Share:
         self._read_progress()
         self._most_missed = 0  # steps in a row that other workers trained
         self.first_step = self._own_step(self.agree("first step", max(self.point(self.step), self._recipe.start)))
-        self._rates = LoweredRates(session._optimizers, self._rate_factor, stack)
+        self._rates = ScaledRates(session._optimizers, self._rate_factor, stack)
         if admission.status is not None and admission.status.stage == "trained":
             self.reserve()
 
@@ -138,7 +139,7 @@ class Share:
                 self._source.expect(items.indices)
             if isinstance(self._source, StreamSource):
                 self._source.held = turn.held
-            self._size, self._timed, self._over = turn.size, True, not turn.size
+            self._size, self._boost, self._timed, self._over = turn.size, turn.boost, True, not turn.size
             if self._over:
                 self._end()
                 break
@@ -221,7 +222,7 @@ class Share:
     def _rate_factor(self, optimizer: Any) -> float:
         if self._over:
             return 1.0
-        return self._session.warmup_factor * rate_factor(optimizer, self._size, self._recipe.batch)
+        return self._session.warmup_factor * self._boost * rate_factor(optimizer, self._size, self._recipe.batch)
 
     def compare_rates(self, step: int) -> None:
         """Call this after training the step that follows `step`."""

@@ -12,6 +12,7 @@ import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -31,7 +32,7 @@ from anabranch.workers.member.data_ranges import DataFeed
 from anabranch.workers.member.heartbeat import Heartbeats, Vitals, resident_bytes
 from anabranch.workers.member.incarnation import Incarnation, Over, Process
 from anabranch.workers.member.log_lines import EVERY_S, MemberLog, Waiting
-from anabranch.workers.member.registration import REPEAT_S, Admission, Identity, Registration
+from anabranch.workers.member.registration import REPEAT_S, Admission, Identity, Registration, is_beside
 
 log = logging.getLogger("anabranch.worker")
 
@@ -68,11 +69,13 @@ class Client:
         on_initialized: Callable[[RunRecord], None] = lambda _: None,
         server_wait_s: float = 0.0,
         has_own_weights: bool = False,
+        may_start_ahead: bool = False,
     ) -> None:
         """`on_change` is called when a call, a version or a stop arrives, and `on_initialized` when the run gets its
         initial model; both run in the I/O thread. `description` describes the model for exports.
         `open` waits `server_wait_s` for a server that is not up yet. With `has_own_weights`, only the parts of
-        version 0 that differ from the store's weights are downloaded."""
+        version 0 that differ from the store's weights are downloaded. `initial_model.py` explains
+        `may_start_ahead`."""
         self._server_wait_s = server_wait_s
         self.identity = identity
         self.connection = RunConnection.to(url, identity.name)
@@ -88,6 +91,7 @@ class Client:
             description=description or {},
             on_initialized=on_initialized,
             has_own_weights=has_own_weights,
+            may_start_ahead=may_start_ahead,
         )
         self.joined = self._process.joined
         self.range_requests = self._process.range_requests
@@ -250,7 +254,8 @@ class Client:
         if await self._job_is_finished():
             return finished
         try:
-            answer = await Registration(self.connection, record, self.identity, layout, self.waiting).answer()
+            identity = replace(self.identity, beside=record.layout is None and await is_beside(self.connection.url))
+            answer = await Registration(self.connection, record, identity, layout, self.waiting).answer()
         except MemberRefused as error:
             if isinstance(error, LayoutMismatch) or not await self._job_is_finished():
                 raise

@@ -24,6 +24,7 @@ class HeldVersion:
 
     record: FragmentRecord
     data: memoryview
+    difference: memoryview | None = None  # that led to it, and may imply the rest of a final version
 
     def path_to(self, wanted: FragmentRecord, announced: Iterable[FragmentRecord]) -> list[Claim]:
         """Return the chain of differences, or [] if it is incomplete or not smaller than the full version."""

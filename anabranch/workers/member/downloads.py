@@ -13,18 +13,16 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
-import numpy as np
-
 from anabranch._util.loops import in_daemon_thread, off_loop
 from anabranch.errors import BlobMissing, PayloadError
-from anabranch.merge.codecs import Codec, codec_named, decode, encode, encoded_bytes
+from anabranch.merge.codecs import Codec, codec_named, decode, encoded_bytes
 from anabranch.merge.fragments import Fragment
-from anabranch.merge.version_parts import split
 from anabranch.queue.protocol.messages import Claim
 from anabranch.queue.protocol.records import FragmentRecord
 from anabranch.workers.member.adoption import Float32
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.differences import HeldVersion
+from anabranch.workers.member.initial_model import as_version
 from anabranch.workers.member.learner import NewVersion
 from anabranch.workers.member.packed import PackedVersion
 from anabranch.workers.member.transfers import Transfers
@@ -69,6 +67,12 @@ class Fetcher:
         if not self.deferred:
             self._begin(fragment)
 
+    def has(self, fragment: int, record: FragmentRecord, data: memoryview) -> None:
+        """Note a version that the learner holds without a download."""
+        self._there.add(fragment)
+        if self.differences:
+            self._held[fragment] = HeldVersion(record, data)
+
     def defer(self, deferred: bool) -> None:
         """Suspend or resume downloads. On resuming, only the newest version of each fragment is fetched."""
         self.deferred = deferred
@@ -85,9 +89,12 @@ class Fetcher:
         """Return the version that was fetched last, and the recent ones with a difference. Thread-safe."""
         return self._held.get(fragment), self._differing.get(fragment, ())
 
+    def is_fetching(self, fragment: int) -> bool:
+        """Thread-safe."""
+        return (running := self._running.get(fragment)) is not None and not running.done()
+
     def _begin(self, fragment: int) -> None:
-        running = self._running.get(fragment)
-        if running is None or running.done():
+        if not self.is_fetching(fragment):
             work = self._fetch_all(fragment)
             self._running[fragment] = self.tasks.create_task(work, name=f"fetch fragment {fragment}")
 
@@ -125,14 +132,19 @@ class Fetcher:
                 log.error("fragment %d, version %d: %s", fragment, record.version, error)
                 return
         if self.differences:
-            self._held[fragment] = HeldVersion(record, data)
-        theta: Float32 | PackedVersion
+            self._held[fragment] = HeldVersion(record, data, followed.differences[-1] if followed else None)
+        theta = await self.opened(fragment, codec, followed or PackedVersion(data, record.theta.digest))
+        await self.hand_over(NewVersion(fragment, record.version, record.theta.digest, theta, record.timeline))
+
+    async def opened(self, fragment: int, codec: Codec, version: PackedVersion) -> Float32 | PackedVersion:
+        """Decode a version, unless the learner takes it as it is."""
+        size, exact, data = self.fragments[fragment].size, self.fragments[fragment].exact, version.data
         if self.packed and codec == "bf16" and data.nbytes == encoded_bytes(codec, size, exact):
-            theta = followed or PackedVersion(data, record.theta.digest)
-        else:
-            theta = await off_loop(data.nbytes, decode, codec, data, size, exact)
-        version = NewVersion(fragment, record.version, record.theta.digest, theta, record.timeline)
-        await off_loop(4 * size, self.prepare, version)
+            return version
+        return await off_loop(data.nbytes, decode, codec, data, size, exact)
+
+    async def hand_over(self, version: NewVersion) -> None:
+        await off_loop(4 * self.fragments[version.fragment].size, self.prepare, version)
         self.deliver(version)
 
     async def _own_version(self, fragment: int, record: FragmentRecord, codec: Codec) -> memoryview | None:
@@ -140,14 +152,9 @@ class Fetcher:
         if (own := self.own) is None or record.version > 0 or fragment in self._there:
             return None
         exact = self.fragments[fragment].exact
-
-        def encoded() -> memoryview:
-            weights = own(fragment)
-            # Downloads are written into the result, so it must not be a view of the model.
-            return split(weights, exact)[0] if codec == "bf16" else encode(codec, np.array(weights), exact)
-
         async with self._encoding:  # A sharded model may not fit on one host in float32.
-            data = await in_daemon_thread(encoded)  # It may wait for ranks that are gone.
+            # It may wait for ranks that are gone.
+            data = await in_daemon_thread(lambda: as_version(own(fragment), codec, exact))
         return data if data.nbytes == record.theta.bytes and not data.readonly else None
 
     async def _get(self, claim: Claim, codec: Codec, size: int, exact: int) -> memoryview:

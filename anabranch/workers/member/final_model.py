@@ -1,9 +1,9 @@
 """Reads the exact global model for a worker that has finished training.
 
 During training a worker holds rounded global weights plus its own unmerged work. The server also stores the rounding
-remainder (`merge/version_parts.py`), so the float32 weights can be restored. Only that remainder is downloaded
-where the worker has the rounded weights (`leftovers.py`). The reader only reads, and uses its own connections: a
-failure here cannot cost a contribution.
+remainder (`merge/version_parts.py`), so the float32 weights can be restored. A worker that has the rounded
+weights (`leftovers.py`) downloads only that remainder, and only as far as their last difference does not imply it.
+The reader only reads, and uses its own connections: a failure here cannot cost a contribution.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from anabranch._util.loops import leaf, run_async
 from anabranch.errors import BlobMissing, ServerError
 from anabranch.merge.codecs import codec_named, decode, encode
 from anabranch.merge.fragments import Fragment, Layout
-from anabranch.merge.version_parts import LACK, complete, join
+from anabranch.merge.version_parts import LACK, complete, implied_rest, join
 from anabranch.queue.protocol.keys import fragment_field, leaders_field
 from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, FragmentHead, pack, read_claims
 from anabranch.queue.protocol.records import RunRecord, read_record, read_run, read_view, unpack_claim
@@ -117,15 +117,23 @@ async def fetch_fragment(
                     codec_named(head.claim.codec), await connection.blobs.get(head.claim, 4 * size), size, exact
                 )
             rest = unpack_claim(stored[1])
-            # The remainder comes first: meanwhile, the I/O thread may still receive the last differences.
-            remainder = await connection.blobs.get(rest, 4 * size)
-            rounded = await leftovers.rounded(fragment, head, connection) if leftovers is not None else None
-            if rounded is None:
-                rounded = await connection.blobs.get(head.claim, 4 * size)
-            return (complete if rest.codec == LACK else join)(rounded, remainder, size, exact)
+            return await _from_halves(fragment, head, rest, connection, leftovers)
         except BlobMissing:
             if await connection.redis.hmget(keys.state, fields) == stored:  # otherwise a newer version replaced it
                 raise
+
+
+async def _from_halves(
+    fragment: Fragment, head: FragmentHead, rest: Claim, connection: RunConnection, leftovers: Leftovers | None
+) -> Float32:
+    size, exact, blobs = fragment.size, fragment.exact, connection.blobs
+    held = await leftovers.rounded(fragment, head, connection) if leftovers is not None else None
+    rounded = held.data if held is not None else await blobs.get(head.claim, 4 * size)
+    if held is not None and held.difference is not None and rest.codec == LACK:
+        remainder = await blobs.repair(rest, implied_rest(rounded, held.difference, size, exact))
+    else:
+        remainder = await blobs.get(rest, 4 * size)
+    return (complete if rest.codec == LACK else join)(rounded, remainder, size, exact)
 
 
 async def _fetch_published(listing: Claim, fragment: Fragment, connection: RunConnection) -> Float32:

@@ -14,10 +14,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from anabranch._util.loops import in_daemon_thread
 from anabranch._util.values import brief
 from anabranch.errors import MalformedMessage, MessageError
-from anabranch.merge.codecs import encode
 from anabranch.merge.fragments import Layout
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import FragmentRecord, RunRecord, RunView, read_view
@@ -26,17 +24,17 @@ from anabranch.workers.member.adoption import ParameterStore, adoption_of
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.data_ranges import RangeRequests
 from anabranch.workers.member.downloads import Fetcher
+from anabranch.workers.member.initial_model import InitialUpload, OwnWeights
 from anabranch.workers.member.learner import Learner, NewVersion
 from anabranch.workers.member.ledger import Ledger
 from anabranch.workers.member.leftovers import Leftovers
 from anabranch.workers.member.outbox import Outbox
+from anabranch.workers.member.packed import PackedVersion
 from anabranch.workers.member.registration import Admission, refusal
 from anabranch.workers.member.transfers import Transfers
 from anabranch.workers.member.warm_start import WarmStart
 
 log = logging.getLogger("anabranch.worker")
-
-OFFER_AGAIN_S = 60.0
 
 BLOCK_MS = 1000
 UNREADABLE_HEARTBEATS = 3
@@ -70,6 +68,8 @@ class Process:
     description: Mapping[str, Any] = field(default_factory=dict)  # sent with the initial model, if this supplies it
     on_initialized: Callable[[RunRecord], None] = lambda _: None  # called when a run without a model gets its first
     has_own_weights: bool = False  # whether the store still holds the script's weights, which may be version 0
+    may_start_ahead: bool = False  # whether it may train while it uploads the initial model
+    weights: OwnWeights = field(default_factory=OwnWeights)
 
     def stop(self, reason: str) -> None:
         self.stopped = reason
@@ -139,8 +139,9 @@ class Incarnation:
         )
         process.has_own_weights = False  # A later incarnation would read them during a training step.
         self._timeline = ""  # of the versions we follow
-        self._offering: asyncio.Task[None] | None = None  # uploads version 0
-        self._initialized = False  # the run has a model
+        self._upload = InitialUpload(connection, self.record, layout, store, process.weights)
+        self._offering: list[asyncio.Task[None]] = []  # for version 0
+        self.has_model = False  # whether the run has one
         self._leaving = False
         self._sending = tasks.create_task(self.outbox.run(), name="client: send")
         self._background: list[asyncio.Task[None]] = []  # background tasks that leaving does not wait for
@@ -235,6 +236,8 @@ class Incarnation:
                 self.warm_start.receive(message)
             case messages.SendInit() if message.incarnation == self.number:
                 self._answer_init()
+            case messages.SendInit():
+                self._upload.is_contested = bool(self._offering)
             case messages.Born():
                 await self._catch_up()
             case messages.Refused() if message.nonce == self.nonce:
@@ -280,7 +283,7 @@ class Incarnation:
         """After a gap in the broadcast: take outcomes, versions and calls from `state`, and send the rest again."""
         if (snapshot := await self._snapshot()) is None:
             return
-        if (reason := self.learner.lost_to(snapshot, self._timeline)) is None:
+        if (reason := self._lost_head_start(snapshot) or self.learner.lost_to(snapshot, self._timeline)) is None:
             self.learner.switch_timeline(snapshot.head.timeline)
             self._fetcher.defer(False)  # a recall may be among what was missed
             await self._take_state(snapshot)
@@ -312,12 +315,8 @@ class Incarnation:
         if restored:
             with suppress(MessageError):
                 await self._connection.read_run()  # a restored run may keep payloads on other nodes
-        if snapshot.fragments:
-            if self.record.layout is None and not self._initialized:
-                self._tasks.create_task(self._report_initialized(), name="client: look at the model's description")
-            self._initialized = True
-            if self._offering is not None:  # Another worker's upload may have finished first.
-                self._offering.cancel()
+        if snapshot.fragments and not self.has_model:
+            self._on_model(snapshot)
         elif head.asked_init == self.number:
             self._answer_init()
         for fragment, record in enumerate(snapshot.fragments):
@@ -358,37 +357,39 @@ class Incarnation:
         self.learner.offer(version)
         self._process.on_change()
 
+    # --- the initial model --------------------------------------------------------------------------------
+
     def _answer_init(self) -> None:
         """Send the initial model once, although the request may arrive both by message and in `state`."""
-        if self._offering is None:
-            self._offering = self._tasks.create_task(self._send_init(), name="client: send version 0")
+        if self._offering or self.has_model:
+            return
+        offer = self._upload.offer(self.number, self._process.description, self.post)
+        self._offering.append(self._tasks.create_task(offer, name="client: send version 0"))
+        if self._process.may_start_ahead:
+            ahead = self._upload.start_ahead(self._adopt_own)
+            self._offering.append(self._tasks.create_task(ahead, name="client: start ahead"))
 
-    async def _send_init(self) -> None:
-        """Upload the initial model. The layout and blob references may be large, so they are blobs too."""
-        ttl_s, sent = self.record.spec.limits.blob_ttl_s, list[messages.Claim]()
+    async def _adopt_own(self, fragment: int, data: memoryview, digest: bytes) -> None:
+        theta = await self._fetcher.opened(fragment, self.record.spec.workers.whole, PackedVersion(data, digest))
+        await self._fetcher.hand_over(NewVersion(fragment, 0, digest, theta))
 
-        async def upload(data: memoryview, codec: str) -> messages.Claim:
-            put = partial(self._connection.blobs.put, self._connection.name, data, codec, ttl_s)
-            sent.append(await self._connection.persist(put, "upload version 0", bounded=False))
-            return sent[-1]
+    def _lost_head_start(self, snapshot: RunView) -> str | None:
+        ahead, records = self._upload.ahead, snapshot.fragments
+        if records and any(records[fragment].theta.digest != digest for fragment, (_, digest) in ahead.items()):
+            return "the run began with another worker's initial model, which arrived sooner"
+        return None
 
-        def initial(fragment: int) -> memoryview:
-            return encode("fp32", self._store.initial(fragment))
-
-        async with self._connection.blobs.keeping(sent, ttl_s):  # the transfer may outlast the TTL
-            layout = await upload(memoryview(messages.pack(self._layout.to_wire())), "msgpack")
-            # With a sharded model it waits for the other ranks, and must not hold up the end of the process.
-            parts = [partial(initial, fragment.index) for fragment in self._layout.fragments]
-            claims = [await upload(await in_daemon_thread(part), "fp32") for part in parts]
-            listed = await upload(memoryview(messages.pack([claim.model_dump() for claim in claims])), "msgpack")
-            about = memoryview(messages.pack(self._process.description) if self._process.description else b"")
-            known = 0 < about.nbytes <= messages.DESCRIPTION_LIMIT
-            described = await upload(about, "msgpack") if known else None
-            offer = messages.Init(incarnation=self.number, layout=layout, fragments=listed, description=described)
-            # The run drops an offer that arrives while it verifies another, which may then fail.
-            while not self._initialized:
-                await self.post(offer)
-                await asyncio.sleep(OFFER_AGAIN_S)
+    def _on_model(self, snapshot: RunView) -> None:
+        if self.record.layout is None:
+            self._tasks.create_task(self._report_initialized(), name="client: look at the model's description")
+        self.has_model = True
+        for task in self._offering:  # Another worker's upload may have finished first.
+            task.cancel()
+        for fragment, (data, digest) in self._upload.ahead.items():
+            if self.learner.holds(fragment, 0, digest):
+                self._fetcher.has(fragment, snapshot.fragments[fragment], data)
+        self._upload.ahead.clear()
+        self._process.weights.release()
 
     # --- leaving ------------------------------------------------------------------------------------------
 
@@ -423,7 +424,7 @@ class Incarnation:
 
     def farewell(self, reason: str) -> messages.Farewell:
         """Build the leave message with the final counters. Unsent work counts as discarded."""
-        figures, leases = self.ledger.farewell(), self.ledger.parting()
+        figures, leases = self.ledger.farewell(), self.ledger.parting() if self.has_model else []
         return messages.Farewell(
             incarnation=self.number, figures=figures, reason=reason[: messages.REASON_LIMIT], leases=leases
         )

@@ -16,6 +16,7 @@ from anabranch.workers.member.step_sizes import StepSizes
 
 LAG_S = 0.25  # by which an announcement may trail the training
 UNCONFIRMED = 3  # such lags of the other workers' work count without an announcement
+BOOST_POWER, MOST_BOOST = 0.25, 2.0  # measured on up to eight workers (docs/defaults.md)
 
 
 class JobShare:
@@ -26,6 +27,7 @@ class JobShare:
     ) -> None:
         self.feed, self.sizes = feed, sizes
         self._status, self._incarnation = status, incarnation
+        self.boosts = False  # whether the optimizer's steps will follow `boost`
         self._seen: JobStatus | None = None
         self._part: int | None = None
         self._gain = 1.0
@@ -64,6 +66,17 @@ class JobShare:
         return (status := self.status) is not None and any(one != self._incarnation() for one in status.incarnations)
 
     @property
+    def boost(self) -> float:
+        """The factor on the learning rate of the next step. Updates are divided by it before they are sent.
+
+        A merge restores the norm that averaging M noisy updates takes away, and so lengthens their common part up to
+        √M times. That overshoots where the loss is curved. Larger local steps meet that curvature themselves.
+        """
+        if not self.boosts or not self.has_company or (status := self.status) is None or self._part is None:
+            return 1.0
+        return float(min(MOST_BOOST, max(1.0, status.recipe.batch / self._part) ** BOOST_POWER))
+
+    @property
     def is_training(self) -> bool:
         return (status := self.status) is None or status.stage == "training"
 
@@ -84,9 +97,12 @@ class JobShare:
         size = self.sizes.next(self._part or 0) if trains else 0
         return self.feed.next(size, timeout_s, reserve=True)
 
-    def begin(self, items: Items) -> None:
+    def begin(self, items: Items) -> float:
+        """Begin a step, and return its `boost`."""
         self._step = self._gain * items.indices.size
         self.feed.deliver(items)
+        self.feed.ledger.boost(boost := self.boost)
+        return boost
 
     def end(self, items: Items, seconds: float | None) -> None:
         """Count a step. `seconds` is None for a step that says nothing about the worker's speed."""

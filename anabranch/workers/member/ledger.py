@@ -149,6 +149,7 @@ class UnmergedWork:
     steps: int
     figures: Figures
     push: int = 0  # sequence number of a pushed update; 0 for an answer
+    boost: float = 1.0  # mean factor on the learning rate of its steps
 
 
 class Ledger:
@@ -163,6 +164,7 @@ class Ledger:
         self.steps = 0
         self.merged = [0] * fragments  # tokens of each that became part of the global model
         self._read = 0
+        self._boosts = [(0, 1.0)]  # the step count from which each factor applies
 
     def __len__(self) -> int:
         return len(self._pages)
@@ -178,6 +180,23 @@ class Ledger:
                 page.tokens += tokens
                 page.steps += 1
             self._mark_delivered()
+
+    def boost(self, factor: float) -> None:
+        """Note the factor on the learning rate of the steps from now on."""
+        with self._lock:
+            if factor != self._boosts[-1][1]:
+                oldest = self.steps - max(page.steps for page in self._pages)
+                while len(self._boosts) > 1 and self._boosts[1][0] <= oldest:
+                    del self._boosts[0]
+                self._boosts.append((self.steps, factor))
+
+    def _mean_boost(self, steps: int) -> float:
+        """Average over the last `steps` steps, which are always those of a Δ."""
+        first, end, excess = self.steps - steps, self.steps, 0.0
+        for since, factor in reversed(self._boosts):
+            excess += (factor - 1) * max(0, end - max(since, first))
+            end = since
+        return 1 + excess / max(1, steps)
 
     def pass_over(self) -> None:
         """Count delivered data that no step will follow, as after a skipped step, so that its range can end."""
@@ -213,7 +232,7 @@ class Ledger:
         with self._lock:
             page = self._pages[fragment]
             figures = Figures(processed=self.processed, discarded=page.discarded, pending=page.pending)
-            return UnmergedWork(page.version, page.tokens, page.steps, figures)
+            return UnmergedWork(page.version, page.tokens, page.steps, figures, boost=self._mean_boost(page.steps))
 
     def idle(self, fragment: int) -> bool:
         """Whether nothing was sent on the fragment's present base."""
@@ -260,7 +279,7 @@ class Ledger:
             tokens, steps = page.unpushed, page.steps - page.steps_inside
             page.newest += 1
             page.pushes[page.newest] = _Push(self.processed - tokens, tokens, steps, page.version)
-            return UnmergedWork(page.version, tokens, steps, figures, page.newest)
+            return UnmergedWork(page.version, tokens, steps, figures, page.newest, self._mean_boost(steps))
 
     def left_by_pushes(self, fragment: int) -> int:
         """Count the tokens in the parameters that were not pushed."""

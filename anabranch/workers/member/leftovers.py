@@ -1,7 +1,8 @@
-"""The rounded global weights that a worker still holds after training, which are half of the final model."""
+"""The rounded global weights that a worker still holds after training, from which the final model follows."""
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -11,7 +12,10 @@ from anabranch.queue.protocol.messages import FragmentHead, Merged
 from anabranch.queue.protocol.records import FragmentRecord
 from anabranch.workers.member.broadcast import Broadcast
 from anabranch.workers.member.connection import RunConnection
+from anabranch.workers.member.differences import HeldVersion
 from anabranch.workers.member.downloads import Fetcher
+
+POLL_S = 0.01
 
 
 @dataclass(eq=False, repr=False)
@@ -22,8 +26,10 @@ class Leftovers:
     broadcast: Broadcast  # continues where the worker stopped reading: its last merges follow its departure
     _later: list[Merged] = field(default_factory=list, init=False)
 
-    async def rounded(self, fragment: Fragment, head: FragmentHead, connection: RunConnection) -> memoryview | None:
+    async def rounded(self, fragment: Fragment, head: FragmentHead, connection: RunConnection) -> HeldVersion | None:
         """Return the verified content of `head.claim`, or None if it has to be downloaded."""
+        while self.fetcher.is_fetching(fragment.index) and not self._has(fragment, head):  # noqa: ASYNC110 (threads)
+            await asyncio.sleep(POLL_S)  # A second download of the same difference would halve the bandwidth.
         held, announced = self.fetcher.held(fragment.index)
         if held is None:
             return None
@@ -39,4 +45,11 @@ class Leftovers:
                 return None
         get = partial(connection.blobs.get, limit_bytes=encoded_bytes("int4", fragment.size, fragment.exact))
         version = await held.advance(fragment, wanted, path, get)
-        return version.data if version is not None else None
+        if version is None:
+            return None
+        return HeldVersion(wanted, version.data, version.differences[-1] if path else held.difference)
+
+    def _has(self, fragment: Fragment, head: FragmentHead) -> bool:
+        """Whether the fetcher has reached this version. In a run that goes on, it may never be idle."""
+        held, _ = self.fetcher.held(fragment.index)
+        return held is not None and held.record.version >= head.version

@@ -90,7 +90,7 @@ class Outbox:
         fail_at("worker before upload")
         encoded = item.encoded
         # Even a small packed update may have to wait for its device, which must not block the event loop.
-        data = await (asyncio.to_thread(encoded.data) if encoded.packed else off_loop(4 * encoded.size, encoded.data))
+        data = await (asyncio.to_thread(item.payload) if encoded.packed else off_loop(4 * encoded.size, item.payload))
         put = partial(self.payloads.put, self.connection.name, data, encoded.codec, self.ttl_s)
         with self.transfers.measured("up", encoded.size):
             claim = await self.connection.persist(put, "upload a contribution", bounded=False)

@@ -9,7 +9,7 @@ from functools import reduce
 from operator import add
 from threading import Lock
 
-from anabranch.merge.codecs import Codec, decode, encode
+from anabranch.merge.codecs import Codec, decode, encode, scaled
 from anabranch.queue.protocol import messages
 from anabranch.workers.member.adoption import ComingDelta, Float32
 from anabranch.workers.member.ledger import UnmergedWork
@@ -31,7 +31,7 @@ class EncodedDelta:
         self.codec: Codec = codec
         self.size = delta.size
         self.packed = isinstance(delta, ComingBytes)
-        self._exact = exact
+        self.exact = exact
         self._delta: Float32 | ComingDelta | ComingBytes | None = delta  # until it is encoded
         self._data: memoryview | None = None
         self._as_sent: Float32 | None = None
@@ -44,7 +44,7 @@ class EncodedDelta:
             elif self._data is None:
                 assert self._delta is not None
                 delta = self._delta.wait() if isinstance(self._delta, ComingDelta) else self._delta
-                self._data, self._delta = encode(self.codec, delta, self._exact), None
+                self._data, self._delta = encode(self.codec, delta, self.exact), None
             return self._data
 
     def as_sent(self) -> Float32:
@@ -52,7 +52,7 @@ class EncodedDelta:
         data = self.data()
         with self._lock:
             if self._as_sent is None:
-                self._as_sent = decode(self.codec, data, self.size, self._exact)
+                self._as_sent = decode(self.codec, data, self.size, self.exact)
             return self._as_sent
 
 
@@ -82,6 +82,12 @@ class Outgoing:
     encoded: EncodedDelta
     needed_again: bool
     kept: bool = True
+
+    def payload(self) -> memoryview:
+        """Return Δ without its steps' rate boost. The worker still subtracts all of Δ when it adopts the merge."""
+        encoded, boost = self.encoded, self.snapshot.boost
+        data = encoded.data()
+        return data if boost == 1 else scaled(encoded.codec, data, encoded.size, encoded.exact, 1 / boost)
 
     def message(self, incarnation: int, claim: messages.Claim) -> messages.Contribution:
         """Build the message for the uploaded payload `claim`."""

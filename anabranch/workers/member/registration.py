@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import random
 import re
@@ -42,6 +43,20 @@ def name_for(url: RunUrl, requested: str | None, role: str = "worker") -> str:
     return requested or invited or default_name(role)
 
 
+async def is_beside(url: RunUrl) -> bool:
+    """Whether the server is on this machine: only then can a socket be bound to its address."""
+    if not url.hosts:
+        return True
+    with suppress(OSError):
+        family, kind, _, _, address = (
+            await asyncio.get_running_loop().getaddrinfo(url.hosts[0][0], 0, type=socket.SOCK_STREAM)
+        )[0]
+        with socket.socket(family, kind) as probe:
+            probe.bind(address)
+        return True
+    return False
+
+
 @dataclass(frozen=True)
 class Identity:
     """The attributes that a member registers with."""
@@ -54,6 +69,8 @@ class Identity:
     task: str = ""  # as in `task.name`; "" for a custom loop
     evaluates: bool = False  # whether it can evaluate checkpoints
     quantization: str = ""  # of its frozen weights
+    step: int = 0  # of the checkpoint that its model has loaded
+    beside: bool = False  # whether it runs on the server's machine
 
     def __post_init__(self) -> None:
         if not re.fullmatch(ID_PATTERN, self.name) or self.name.startswith(SYNCHRONIZER):
@@ -111,6 +128,8 @@ class Registration:
             task=identity.task[:LABEL_LIMIT],
             evaluates=identity.evaluates,
             quantization=identity.quantization,
+            step=identity.step,
+            beside=identity.beside,
         )
         self._broadcast = Broadcast(connection)
         self._heartbeat_s = record.spec.workers.heartbeat_s

@@ -69,9 +69,14 @@ class TorchStore:
         self.known_finite: set[int] = set()  # fragments checked by `wait`; its caller clears this before training
 
     @property
+    def parameters(self) -> list[torch.nn.Parameter]:
+        """The synchronized parameters."""
+        return [part[1] for parts in self._parts for part in parts]
+
+    @property
     def accelerators(self) -> set[torch.device]:
         """The model's current devices other than the CPU, which may change after joining."""
-        return accelerators(part[1] for parts in self._parts for part in parts)
+        return accelerators(self.parameters)
 
     @torch.no_grad()
     def wait(self, fragments: Sequence[int], loss: torch.Tensor | None) -> float | None:

@@ -147,6 +147,8 @@ def a_register() -> msg.Register:
         task="hf",
         evaluates=True,
         quantization="4 bits",
+        step=3,
+        beside=True,
     )
 
 

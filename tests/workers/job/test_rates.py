@@ -9,7 +9,7 @@ from anabranch.errors import UsageError
 from anabranch.workers.integrations.supported import SUPPORTED, check_version
 from anabranch.workers.job.comparison import compare_settings, optimizer_settings
 from anabranch.workers.job.metrics import shareable
-from anabranch.workers.job.rates import LoweredRates, RateComparison
+from anabranch.workers.job.rates import RateComparison, ScaledRates
 
 
 @pytest.mark.parametrize("call", [lambda step, closure: step(closure), lambda step, closure: step(closure=closure)])
@@ -22,7 +22,7 @@ def test_a_rate_that_the_script_sets_within_a_step_is_lowered_for_that_step_and_
         optimizer.param_groups[0]["lr"], weight.grad = 0.5, torch.ones(())
 
     with ExitStack() as stack:
-        rates = LoweredRates([optimizer], lambda _: 0.25, stack)
+        rates = ScaledRates([optimizer], lambda _: 0.25, stack)
         call(optimizer.step, closure)
     assert (seen, weight.item(), optimizer.param_groups[0]["lr"], rates.take_used()) == ([1.0], -0.125, 0.5, [0.5])
     optimizer.step()

@@ -40,12 +40,12 @@ class Bench:
         tasks: Any = asyncio  # starts them as a group does
         self.life: Any = Incarnation(connection, self.process, admission, NumpyStore(layout), layout, tasks)
         self.life._fetcher.want = lambda fragment, record: self.wanted.append((fragment, record.version))
-        self.life._send_init = self._init
+        self.life._upload.offer = self._init
 
     async def _nothing(self) -> None:
         pass
 
-    async def _init(self) -> None:
+    async def _init(self, *_) -> None:
         self.said.append("version 0")
 
     async def catch_up(self, *versions: int, **stands: Any) -> None:
@@ -203,9 +203,10 @@ async def test_what_is_said_to_us_acts(bench, monkeypatch):
     life._fetcher.defer(True)
     await life._take(messages.Recall(incarnations=[OTHER, US]))
     assert not life.is_deferred
-    await life._take(messages.SendInit(incarnation=US))
-    await asyncio.sleep(0)
-    assert bench.said == ["version 0"]
+    for life.has_model, said in ((True, []), (False, ["version 0"])):
+        await life._take(messages.SendInit(incarnation=US))
+        await asyncio.sleep(0)
+        assert bench.said == said
     with pytest.raises(MemberRefused, match="refused 'w': in use"):
         await life._take(messages.Refused(name="w", nonce=NONCE, reason="in use", retry=False))
 
@@ -278,8 +279,8 @@ async def test_last_work_that_could_not_be_sent_is_said(
 
 
 async def test_the_upload_of_version_0_ends_when_another_worker_was_faster(bench, monkeypatch):
-    monkeypatch.setattr(bench.life, "_send_init", asyncio.Event().wait)
+    monkeypatch.setattr(bench.life._upload, "offer", lambda *_: asyncio.Event().wait())
     await bench.catch_up(asked_init=US)
     await bench.catch_up(0, 0)
-    assert bench.life._offering.cancelling()
-    await asyncio.wait([bench.life._offering])
+    assert bench.life._offering[0].cancelling()
+    await asyncio.wait(bench.life._offering)

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from anabranch.queue.protocol.messages import JobStatus, Recipe
 from anabranch.workers.member.data_ranges import Items
 from anabranch.workers.member.job_share import JobShare
+from anabranch.workers.member.ledger import Ledger
 from anabranch.workers.member.step_sizes import StepSizes
 
 BATCH, OURS, OTHER = 4, 1, 2
@@ -17,7 +18,7 @@ BATCH, OURS, OTHER = 4, 1, 2
 class Worker:
     def __init__(self, *others):
         self.announce(0, *others)
-        feed = SimpleNamespace(deliver=lambda items: None)
+        feed = SimpleNamespace(deliver=lambda items: None, ledger=Ledger(1))
         self.share = JobShare(feed, StepSizes(BATCH, BATCH, BATCH, BATCH), lambda: self.status, lambda: OURS)
         assert self.share.is_admitted
 

@@ -29,7 +29,7 @@ def reported(state: State, event: Received, report: JobReport) -> Iterator[Instr
     if member is None or member.capacity is None or (job := state.job) is None or not job.recipe.steps:
         return
     match report.what:
-        case "evaluating":
+        case "evaluating" if state.initialized:
             yield from scores.begun(state, job, member, report.step)
         case "evaluated":
             yield from scores.measured(state, member, report)
@@ -89,7 +89,7 @@ def _is_stuck(member: Member, state: State, now: float) -> bool:
 def finish_training(state: State, now: float) -> Iterator[Instruction]:
     """Announce the final model once nothing is left to train or to merge."""
     job, data = state.job, state.data
-    if job is None or data is None or not data.in_order or job.stage == "trained":
+    if job is None or data is None or not data.in_order or job.stage == "trained" or not state.initialized:
         return
     if job.stage != "closing" and not _is_merged(state, data, job, now):
         return

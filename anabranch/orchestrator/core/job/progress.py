@@ -7,6 +7,7 @@ leased once, apart from the work of dead workers.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from itertools import islice
 
@@ -19,6 +20,9 @@ RANGES = 1024  # per job, up to twice as many; a range has a whole number of the
 AHEAD_SHARE = 1 / 16  # of a worker's remaining work that it may hold, so that all workers end together
 AHEAD_STEPS, AHEAD_S = 2, 0.5  # It may always hold this much, to hide the time that a request takes.
 MOST_WORKERS = 2048  # as many as one announcement can list; later ones wait for a place
+END_CYCLES = 2  # After the last step, the updates in transit and then the remaining ones cross the link.
+LAST_STEPS = 2  # Reports of the trained items may trail the updates by a step.
+REST_CYCLES, REST_S = 4, 1.0  # A model's second half takes so many cycles to download, which matters from this time.
 
 
 def declare_script(state: State, member: Member, request: RangeRequest, recipe: Recipe) -> Iterator[Instruction]:
@@ -130,8 +134,24 @@ def status(state: State, job: JobState) -> JobStatus:
     )
 
 
+def cycle_s(state: State) -> float:
+    """Return the time in which an update of the whole model crosses the slowest link of the job's workers."""
+    return max((state.members[number].transfer_s for number in workers(state)), default=0.0) * len(state.fragments)
+
+
+def ends_on_a_slow_link(state: State) -> bool:
+    """Whether a merge may be its fragment's last, and a worker would wait long for the model's second half."""
+    if state.revision < 7 or (job := state.job) is None or not job.recipe.steps:
+        return False
+    is_near = job.stage != "training" or job.recipe.steps - trained(state, job) / job.recipe.batch <= LAST_STEPS
+    return is_near and REST_CYCLES * cycle_s(state) >= REST_S
+
+
 def speedup(state: State, job: JobState) -> float | None:
-    """Estimate how many times sooner the live workers finish than the fastest of them would alone."""
+    """Estimate how many times sooner the live workers finish the job than the fastest of them would alone."""
     fleet = workers(state).values()
-    alone = max((one.alone_per_s for one in fleet), default=0.0)
-    return job.discount * sum(one.items_per_s for one in fleet) / alone if alone > division.SLOWEST else None
+    if (alone := max((one.alone_per_s for one in fleet), default=0.0)) <= division.SLOWEST:
+        return None
+    together = job.discount * sum(one.items_per_s for one in fleet)
+    end_share = END_CYCLES * cycle_s(state) * together / (length(state, job) or math.inf)
+    return together / alone / (1 + end_share)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from anabranch.orchestrator.core import evaluations, ranges, timelines
 from anabranch.orchestrator.core.instructions import Instruction, Note
-from anabranch.orchestrator.core.job import lifecycle
+from anabranch.orchestrator.core.job import head_start, lifecycle
 from anabranch.orchestrator.core.ledger import imbalance
 from anabranch.orchestrator.core.members import deferral, joining, leaving
 from anabranch.orchestrator.core.rounds import credit, eligibility, opening, outcomes
@@ -33,7 +33,11 @@ def progressed(state: State, sender: str, message: Progress, now: float) -> Iter
         yield Note(why, "back", leaving.who(member))
     could, earlier, fetched = _able(member, state, now), member.load, joining.is_fetching(member, now)
     _take_steps(state, member, message, before, now)
-    if not state.initialized:
+    if not state.initialized and state.revision >= 7 and not message.timeline:  # Its versions are its own.
+        if member.capacity is not None:
+            head_start.reported(member, message)
+            yield from ranges.serve_waiting(state)
+    elif not state.initialized:
         yield from _look_for_a_lost_run(state, member, message)
     if fits:
         yield from _take_figures(state, member, message)

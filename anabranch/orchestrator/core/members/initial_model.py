@@ -15,12 +15,14 @@ MOST_UPLOADS = 2  # Each takes server memory for a float32 model, and they may s
 
 
 def ask_another(state: State, now: float) -> Iterator[Instruction]:
-    """Ask a second worker if the upload is slow, since no link has been measured yet. The first offer wins."""
+    """Ask a second worker if the upload is slow, or if it needs no network. The first offer wins."""
     if state.revision < 3 or not state.asked_init or not (candidates := leaving.init_candidates(state)):
         return
     waited_s = now - state.init_requests.setdefault(state.asked_init, now)
     others = [member for member in candidates if member.incarnation not in state.init_requests]
-    if others and waited_s >= ASK_ANOTHER_S and len(candidates) - len(others) < MOST_UPLOADS:
+    asked = [member for member in candidates if member.incarnation in state.init_requests]
+    is_closer = bool(others) and others[0].register.beside and not any(member.register.beside for member in asked)
+    if others and (is_closer or waited_s >= ASK_ANOTHER_S) and len(asked) < MOST_UPLOADS:
         state.init_requests[others[0].incarnation] = now
         yield leaving.request_init(state, others[0])
 

@@ -62,10 +62,13 @@ def ask_for_init(state: State) -> Iterator[Instruction]:
 
 
 def init_candidates(state: State) -> list[Member]:
-    """Return the workers that can be asked for the initial model now."""
+    """Return the workers that can be asked for the initial model now, those on the server's machine first."""
     if state.initialized or state.stopped or state.orphaned or state.init_given or state.init_reading:
         return []
-    return [m for m in state.members.values() if m.live and m.register.can_init and m.is_worker]
+    able = [m for m in state.members.values() if m.live and m.register.can_init and m.is_worker]
+    # After a head start, the model must belong to the step at which the job began.
+    fitting = [m for m in able if state.job is None or m.register.step == state.job.recipe.start]
+    return sorted(fitting, key=lambda member: not member.register.beside)
 
 
 def request_init(state: State, member: Member) -> Send:

@@ -7,6 +7,7 @@ from typing import Literal
 
 from anabranch.orchestrator.core.events import MergeFinished
 from anabranch.orchestrator.core.instructions import Commit, Drop, Instruction, Merge, Send, SetTimer
+from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.members import agreement
 from anabranch.orchestrator.core.rounds import credit, eligibility, outcomes, standstill, weighting
 from anabranch.orchestrator.core.rounds.grace import average
@@ -97,7 +98,9 @@ def _close(state: State, round_: Round, how: Closed, now: float) -> Iterator[Ins
     round_.reason = f"{how} after {waited:.2f} s: {len(offers)} of {len(offers) + len(missing)}"
     if missing:
         round_.reason += ", without " + ", ".join(m.name for m in missing[:8])
-    yield Merge(round_.reason, round_.number, fragment.index, round_.base, round_.parts)
+    yield Merge(
+        round_.reason, round_.number, fragment.index, round_.base, round_.parts, progress.ends_on_a_slow_link(state)
+    )
 
 
 def _give_up(state: State, round_: Round, reason: str, now: float) -> Iterator[Instruction]:

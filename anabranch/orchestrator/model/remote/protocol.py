@@ -44,6 +44,7 @@ class MergeRequest(NamedTuple):
     base: int
     parts: list[tuple[str, bytes, Contribution, float]]  # sender, entry, message, weight
     before: dict[Part, Claim]
+    last: bool = False
 
 
 class InstallRequest(NamedTuple):
