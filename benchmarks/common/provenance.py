@@ -13,7 +13,8 @@ PACKAGE = Path(__file__).parents[2] / "anabranch"
 #: The code that decides what is merged, when, and how.
 DECISIVE = (
     "spec.py", "merge", "orchestrator/core/rounds", "orchestrator/core/job", "orchestrator/core/members",
-    "workers/member/adoption.py", "workers/member/learner.py", "simulate/merge_time.py", "simulate/world.py",
+    "workers/member/adoption.py", "workers/member/learner.py", "workers/member/job_share.py", "workers/job/rates.py",
+    "simulate/merge_time.py", "simulate/world.py",
 )  # fmt: skip
 
 

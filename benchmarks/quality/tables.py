@@ -63,22 +63,28 @@ class Jobs:
     def trials(self) -> list[Trial]:
         ways = [Trial(method="alone"), *self.fleets.values()]
         names = self.workloads.values()
-        return [replace(way, workload=name, seed=seed) for seed in self.seeds for name in names for way in ways]
+        return [replace(way, workload=name, seed=seed) for name in names for way in ways for seed in self.seeds]
 
     def table(self, records: Records) -> str:
-        """Use the seeds that are complete for a workload, so that an interrupted benchmark shows what it has."""
-        lines = [["sooner by; loss difference, %", "seeds", "loss alone", *self.fleets]]
+        """Leave out the cells that lack a seed, so that an interrupted benchmark shows what it has."""
+
+        def found(way: Trial, name: str) -> list[Record]:
+            keys = [replace(way, workload=name, seed=seed).key for seed in self.seeds]
+            return [records[key] for key in keys] if all(key in records for key in keys) else []
+
+        lines = [["sooner by; loss difference, %", "loss alone", *self.fleets]]
         for label, name in self.workloads.items():
-            ways = [replace(way, workload=name) for way in (Trial(method="alone"), *self.fleets.values())]
-            if seeds := [s for s in self.seeds if all(replace(way, seed=s).key in records for way in ways)]:
-                alone, *fleets = (_seeded(way, seeds, records) for way in ways)
-                cells = [self._cell(fleet, alone) for fleet in fleets]
-                lines.append([label, str(len(seeds)), f"{_mean(alone, 'loss'):.3f}", *cells])
-        lines.append(["ideal", "", "", *(f"{ideal(fleet):.2f}×" for fleet in self.fleets.values())])
+            if alone := found(Trial(method="alone"), name):
+                losses = [record["loss"] for record in alone]
+                cells = [self._cell(found(fleet, name), alone) for fleet in self.fleets.values()]
+                lines.append([label, f"{min(losses):.3f}–{max(losses):.3f}", *cells])
+        lines.append(["ideal", "", *(f"{ideal(fleet):.2f}×" for fleet in self.fleets.values())])
         return markdown(lines)
 
     @staticmethod
     def _cell(fleet: Sequence[Record], alone: Sequence[Record]) -> str:
+        if not fleet:
+            return "not run"
         differences = [100 * (own["loss"] / other["loss"] - 1) for own, other in zip(fleet, alone, strict=True)]
         return f"{_mean(fleet, 'sooner'):.2f}×; {spread(differences, 1)}"
 

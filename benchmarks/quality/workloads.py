@@ -299,12 +299,19 @@ class Fashion(Workload):
 
 
 class WholeCNN(Fashion):
-    steps, batch, learning_rate, step_s, train_size = 625, 32, 0.05, 0.006, 20_000
+    steps, batch, learning_rate, step_s, train_size = 2500, 32, 0.05, 0.006, 20_000
     clips = False
 
 
 class WholeGPT(ByteGPT):
+    """As a user's model, which sets nothing for Anabranch."""
+
     steps, batch, step_s = 400, 8, 0.028
+
+    def model(self) -> nn.Module:
+        model = super().model()
+        model.trains_from_scratch = False
+        return model
 
 
 class WholeFineTuning(FullFineTuning):
@@ -345,7 +352,7 @@ class WholeLoRA(WholeFineTuning):
 class WholeClassifier(Banking):
     """The first two layers of MiniLM, and only the tokens that occur."""
 
-    steps, batch, learning_rate, step_s, train_size = 250, 16, 5e-4, 0.15, 10_003
+    steps, batch, learning_rate, step_s, train_size = 2500, 16, 5e-4, 0.15, 10_003
 
     @cached_property
     def _used(self) -> dict[int, int]:
