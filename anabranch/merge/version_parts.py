@@ -174,7 +174,7 @@ def implied_rest(worker_weights: memoryview, difference: memoryview, size: int, 
 
     As a second half, it leaves Θ with the difference's quantization error, which is 1/14 of the step and of
     bfloat16's rounding error at most. The previous copy is recovered by subtraction, so that workers need not keep
-    it. That fails where a weight has grown past a power of two, which then has the precision of bfloat16.
+    it. That fails for a weight that is at or has passed a power of two, which then has the precision of bfloat16.
     """
     weights, kernels = size - exact, kernels_for(size)
     scales, codes = linear_parts(np.frombuffer(difference, np.uint8, linear_bytes(weights, _BITS)), weights, _BITS)
@@ -183,10 +183,12 @@ def implied_rest(worker_weights: memoryview, difference: memoryview, size: int, 
         at, count = _groups(part), part.stop - part.start
         step = scratch(np.float32, len(scales[at]) * SHARING)
         kernels.decode(scales[at], codes[at], step.reshape(-1, SHARING))
-        step, old = step[:count], scratch(np.uint16, count)
-        kernels.advance(new[part], -step, old)
+        step, old = step[:count], widened(new[part], scratch(np.float32, count, "old"))
         with np.errstate(all="ignore"):
-            step += widened(old, scratch(np.float32, count, "old"))
+            bits = np.subtract(old, step, out=old).view(np.uint32)
+            bits += _HALF - 1  # Ties go toward zero, because the addition rounded them away from it.
+            bits &= np.uint32(0xFFFF0000)
+            step += old
         kernels.residual(step, new[part], rest[part])
     return rest.view(np.uint8).data
 

@@ -74,9 +74,9 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
 
 
 def main(arguments: list[str] | None = None) -> None:
+    options = _options(arguments)
     from benchmarks.clock import script
 
-    options = _options(arguments)
     script.download()  # The namespaces cannot reach the hub.
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1", TOKENIZERS_PARALLELISM="false")
     setup = Setup(options.data.absolute(), options.steps, options.example_s, options.keep)

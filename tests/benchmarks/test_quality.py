@@ -114,12 +114,16 @@ def last_row(study, losses):
     return study.table(records).splitlines()[-1]
 
 
-def test_jobs_are_relative_to_one_machine_and_use_only_complete_seeds():
+def test_jobs_are_relative_to_one_machine_and_show_only_complete_cells():
     study = Jobs({"x": "cnn"}, {"f": Trial(method="job", speeds=(1, 1), joins=(0, 0.5))}, [1, 2])
-    records = {
-        trial.key: {"loss": loss, "sooner": 1.25} for trial, loss in zip(study.trials(), [2, 2.1, 9], strict=False)
-    }
-    assert study.table(records).splitlines()[-2:] == ["| x | 1 | 2.000 | 1.25×; 5.0 |", "| ideal |  |  | 1.33× |"]
+    losses = zip(study.trials(), [2, 4, 2.1, 4.2], strict=True)
+    records = {trial.key: {"loss": loss, "sooner": 1.25} for trial, loss in losses}
+    assert study.table(records).splitlines()[-2:] == [
+        "| x | 2.000–4.000 | 1.25×; 5.0 ± 0.0 |",
+        "| ideal |  | 1.33× |",
+    ]
+    records.popitem()
+    assert study.table(records).splitlines()[-2] == "| x | 2.000–4.000 | not run |"
 
 
 def test_one_worker_of_a_job_without_rounding_or_spectral_rule_equals_the_recipe_alone():

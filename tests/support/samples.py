@@ -70,7 +70,8 @@ JOB_STATUS = {
     "no_best": text,
 }  # fmt: skip
 FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
-    "register": {"evaluates": st.booleans(), "quantization": text, "step": st.integers(0, 2**31), "beside": st.booleans(),
+    "register": {"evaluates": st.booleans(), "quantization": text,
+                 "step": st.integers(0, 2**31), "beside": st.booleans(),
                  "nonce": nonce, "name": name, "label": text, "role": st.sampled_from(["worker", "evaluator"]),
                  "layout_hash": st.none() | text, "can_init": st.booleans(), "device": text, "release": text,
                  "task": text},

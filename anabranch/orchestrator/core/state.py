@@ -101,6 +101,7 @@ class JobState:
     settled: float = 0.0  # work of the leases that have ended
     done: float = 0.0  # the work that was last announced
     discount: float = 1.0  # the work that one trained item counts as
+    head_start: float = 0.0  # the work that one worker did before the run had a model
     batches: dict[int, int] = field(default_factory=dict)  # items per step, by incarnation
     stage: JobStage = "training"
     reason: str = ""  # why it ends

@@ -11,19 +11,21 @@ from benchmarks.quality.job_world import JobWorld
 
 
 class Script:
-    can_boost = False
+    can_boost = True
 
     def __init__(self, spec):
         self.model = torch.nn.Linear(2, 2)
         self.layout = layout_of(spec, self.model, {})
         self.store = TorchStore(self.model, self.layout)
         self.steps = []  # size and share of the job that was done
+        self.boosts = []
 
     def train(self, positions, done, boost):
         with torch.no_grad():
             for parameter in self.model.parameters():
-                parameter += 0.01
+                parameter += 0.01 * boost
         self.steps.append((positions.size, done))
+        self.boosts.append(boost)
         return positions.size, 1.0
 
 

@@ -8,6 +8,8 @@ from torch.utils.data import DataLoader
 
 import anabranch
 from anabranch.merge.codecs import encoded_bytes
+from anabranch.orchestrator.replay.archive import replay_merges
+from anabranch.workers.member.transfers import Transfers
 from tests.support.downloads import count_downloads
 from tests.support.harness import bench
 from tests.support.training.sessions import joined, parameters, run_model, spec_of, tiny, train_step
@@ -85,3 +87,22 @@ async def test_damaged_leftovers_cost_only_a_download(run_url, run_name, downloa
         await run.settle()
         assert bits(parameters(model)) == bits(run_model(run))
         assert bytes_of("theta", run, downloaded) == HALF
+
+
+async def test_on_a_slow_link_the_final_model_needs_no_download(run_url, run_name, downloaded, monkeypatch, tmp_path):
+    monkeypatch.setattr(Transfers, "transfer_s", 0.2)
+    model = tiny(hidden=HIDDEN)
+
+    def train(url):
+        with anabranch.join(url, model, torch.optim.SGD(model.parameters(), 0.01)) as session:
+            for _ in anabranch.Job(session, DataLoader(torch.ones(2, 4), 1), epochs=1):
+                while not any(member.transfer_s for member in run.state.members.values()):
+                    session.skip()
+                train_step(session, model)
+
+    async with bench(run_url, spec_of(run_name), directory=tmp_path, archive_mb=8) as run:
+        await asyncio.to_thread(train, run.url)
+        await run.reach(1)
+        assert bits(parameters(model)) == bits(run_model(run))
+        assert downloaded.total() == 0
+    assert replay_merges(tmp_path).difference is None

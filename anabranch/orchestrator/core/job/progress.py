@@ -7,7 +7,6 @@ leased once, apart from the work of dead workers.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from itertools import islice
 
@@ -152,6 +151,8 @@ def speedup(state: State, job: JobState) -> float | None:
     fleet = workers(state).values()
     if (alone := max((one.alone_per_s for one in fleet), default=0.0)) <= division.SLOWEST:
         return None
-    together = job.discount * sum(one.items_per_s for one in fleet)
-    end_share = END_CYCLES * cycle_s(state) * together / (length(state, job) or math.inf)
-    return together / alone / (1 + end_share)
+    together, items = job.discount * sum(one.items_per_s for one in fleet), length(state, job)
+    if not items or not together:
+        return together / alone
+    seconds = job.head_start / alone + (items - job.head_start) / together + END_CYCLES * cycle_s(state)
+    return items / alone / seconds

@@ -63,6 +63,8 @@ def ready(state: State, event: InitReady) -> Iterator[Instruction]:
     if state.initialized or state.orphaned:
         return
     state.init_requests.clear()
+    if (job := state.job) is not None:
+        job.head_start = max(0.0, job.done - job.recipe.start * job.recipe.batch)
     state.layout_hash, state.timeline = event.layout_hash, f"0-{state.nonce}"
     state.fragments = [
         FragmentState(index, size, digest)

@@ -37,3 +37,12 @@ def test_the_first_requested_offer_is_verified(name, accepted):
     blob = make_claim(name, memoryview(b"x"), "msgpack")
     offer = Init(incarnation=bench.puppets[name].incarnation, layout=blob, fragments=blob)
     assert bool(only(FetchInit, bench.say(name, offer))) is accepted
+
+
+@pytest.mark.parametrize(("first_is_beside", "expected"), [(False, [1, 3]), (True, [1])])
+def test_a_worker_on_the_servers_machine_is_asked_at_once(first_is_beside, expected):
+    bench = Bench(born=False)
+    for name, beside in zip("abc", (first_is_beside, False, True), strict=True):
+        bench.join(name, can_init=True, beside=beside)
+    bench.elapse(1)
+    assert asked(bench) == expected

@@ -1,0 +1,44 @@
+"""The manual shows the recorded clock times, and the benchmark refuses what it cannot publish."""
+
+import json
+
+import pytest
+
+from benchmarks.clock import __main__ as clock
+from benchmarks.clock import runs, tables
+from benchmarks.common.hosts import bits_per_s
+
+WHERE = {"job": "lora", "fleet": "two equal", "link": "20mbit"}
+ROWS = [
+    {"job": "lora", "method": "alone", "seconds": 200.0, "loss": 1.0},
+    {"job": "lora", "method": "limit", "seconds": 100.0, "loss": 1.5},
+    {**WHERE, "method": "launch", "seconds": 125.0, "loss": 1.1, "estimated_speedup": 1.7},
+    {**WHERE, "method": "ddp", "seconds": 1200.0, "loss": 1.01},
+    {**WHERE, "method": "ddp bf16", "seconds": 600.0},
+    {**WHERE, "method": "ddp powersgd", "seconds": 150.0},
+    {**WHERE, "link": "1gbit", "method": "ddp powersgd", "seconds": 101.0},
+]
+
+
+def test_a_launched_job_is_compared_with_the_rows_of_its_own_link():
+    expected = "| LoRA, two equal, 20 Mbit/s | 125 | 1,200 | 600 | 150 | 0.80 | 1.60 | 1.70 | 1.10 |"
+    assert tables.complete(ROWS).splitlines()[-1] == expected
+    assert tables.headline(ROWS).splitlines()[-1] == "| LoRA, 20 Mbit/s | 200 | 125 | 1,200 | 150 |"
+
+
+def test_the_manual_shows_a_whole_recorded_benchmark(monkeypatch):
+    rows = json.loads(clock.RESULTS.read_text())["rows"]
+    assert tables.complete(rows) in (clock.ROOT / "docs/speed.md").read_text()
+    assert tables.headline(rows) in (clock.ROOT / "README.md").read_text()
+    monkeypatch.setattr(runs, "alone", lambda _, jobs, method: jobs)
+    monkeypatch.setattr(runs, "launch", lambda *run: [run])
+    monkeypatch.setattr(runs, "ddp", lambda *run: run[-1])
+    assert len(rows) == len(list(clock.measure(None, *clock.CHOICES.values())))
+
+
+def test_missing_data_and_a_wrong_rate_are_named(tmp_path, capsys):
+    with pytest.raises(SystemExit):
+        clock.main([f"--data={tmp_path}"])
+    assert "banking77_train.csv is missing" in capsys.readouterr().err
+    with pytest.raises(ValueError, match="'fast': expected a rate such as 100mbit"):
+        bits_per_s("fast")

@@ -1,0 +1,96 @@
+"""The worker that uploads the initial model trains meanwhile, and nothing counts before that model has arrived."""
+
+import pytest
+
+from anabranch.orchestrator.core.events import InitReady
+from anabranch.orchestrator.core.job import progress
+from anabranch.orchestrator.core.members.initial_model import ASK_ANOTHER_S
+from anabranch.orchestrator.core.status.view import view
+from anabranch.queue.protocol.messages import Capacity, Held, Leases, RangeRequest, Recipe, SendInit
+from tests.support.core.bench import Bench, digest, notes, told
+
+BATCH = 8
+CAPACITY = Capacity(least=1, most=BATCH, grain=1, items_per_s=8.0, alone_per_s=8.0)
+
+
+def waiting(**steps):
+    bench = Bench(born=False)
+    for name, step in (steps or {"a": 0, "b": 0}).items():
+        bench.join(name, can_init=True, step=step)
+    return bench
+
+
+def ask(bench, name, start=0):
+    """Return the leases that a request gets."""
+    request = RangeRequest(
+        incarnation=bench.puppets[name].incarnation, items=800, fingerprint="0" * 16, wanted=64, after=0,
+        recipe=Recipe(steps=100, batch=BATCH, start=start), capacity=CAPACITY,
+    )  # fmt: skip
+    return [lease for message in told(Leases, bench.say(name, request)) for lease in message.leases]
+
+
+def train(bench, name, leases):
+    """Report these leases as trained, and wrongly as settled too."""
+    held = [Held(number=lease.number, delivered=lease.stop, settled=lease.stop) for lease in leases]
+    bench.puppets[name].extra = {"leases": held, "leased": leases[-1].number, "adopted": [0, 0], "capacity": CAPACITY}
+    return bench.elapse(1.5)
+
+
+def asked(bench):
+    return [message.incarnation for message in told(SendInit, bench.log)]
+
+
+def test_only_the_uploading_worker_gets_ranges_and_none_is_settled():
+    bench = waiting()
+    assert not ask(bench, "b")
+    leases = ask(bench, "a")
+    assert told(Leases, train(bench, "a", leases)), "it gets further ranges as it trains"
+    job = bench.state.job
+    assert (job.done, job.settled, bench.state.orphaned) == (BATCH * len(leases), 0, False)
+    bench.elapse(ASK_ANOTHER_S)
+    assert (asked(bench), ask(bench, "b")) == ([1, 2], [])
+    assert view(bench.state, bench.now)["job"]["step"] == len(leases)
+    assert bench.reload().job == job
+
+
+def test_an_older_journal_has_no_head_start():
+    bench = waiting()
+    bench.state.revision = 6
+    assert (ask(bench, "a"), bench.state.job) == ([], None)
+
+
+def test_the_job_is_forgotten_if_its_worker_leaves_first():
+    bench = waiting(a=0, b=30)
+    train(bench, "a", ask(bench, "a"))
+    bench.elapse(ASK_ANOTHER_S)
+    assert asked(bench) == [1], "the model of another step does not fit the job"
+    bench.leave("a")
+    assert "begins again" in notes("job", bench.elapse(1))[0].reason
+    assert (asked(bench), bench.state.job, bench.state.data) == ([1, 2], None, None)
+    assert ask(bench, "b", start=30)[0].first == 30 * BATCH
+
+
+def test_no_head_start_while_a_model_of_another_step_may_win():
+    bench = waiting(a=0, b=30)
+    bench.elapse(ASK_ANOTHER_S + 1)
+    assert (ask(bench, "a"), ask(bench, "b", start=30), bench.state.job) == ([], [], None)
+
+
+def test_a_job_without_steps_left_is_not_finished_before_it_has_a_model():
+    bench = waiting(a=100)
+    ask(bench, "a", start=100)
+    bench.elapse(2)
+    assert bench.state.job.stage == "training"
+
+
+def test_the_estimated_speedup_counts_the_head_start_and_the_last_transfers():
+    bench = waiting()
+    ask(bench, "a")
+    bench.state.job.done = 20 * BATCH
+    bench.send(InitReady(0, "layout", (10, 10), (digest(0, 0), digest(1, 0))))
+    ask(bench, "b")
+    puppet = bench.puppets["b"]
+    puppet.fragments, puppet.extra = 2, {"transfer_s": 2.5}
+    puppet.__post_init__()
+    bench.send(puppet.heartbeat())
+    assert progress.speedup(bench.state, bench.state.job) == pytest.approx(100 / (20 + 80 / 2 + 2 * 5))
