@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Add the programs that tests/support/tools.py installs, including the server that the tests use.
 test test-slow test-oldest flaky: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup demo test test-slow test-all test-oldest audit flaky soak promises lint docs format bench bench-quality bench-peers simulate chaos serving-bench clean
+.PHONY: help setup demo test test-slow test-all test-oldest audit flaky soak promises lint docs format bench bench-clock bench-quality bench-peers simulate chaos serving-bench clean
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -86,8 +86,11 @@ lint: $(STAMP)  ## ruff and strict type checking
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-bench: $(STAMP)  ## speed benchmarks; writes docs/speed.md
+bench: $(STAMP)  ## speed benchmarks; writes benchmarks/speed/README.md
 	$(BIN)/python -m benchmarks
+
+bench-clock: $(STAMP)  ## whole jobs compared with one machine and DDP on slow links (DATA=folder; an hour, as root); writes docs/speed.md
+	$(BIN)/python -m benchmarks.clock --data '$(or $(DATA),data)'
 
 bench-quality: $(STAMP)  ## model quality compared with one machine, DDP and FedAvg (DATA=folder; hours, resumable); writes docs/quality.md
 	$(BIN)/python -m benchmarks.quality $(if $(DATA),--data '$(DATA)') $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)')
@@ -101,7 +104,7 @@ simulate: $(STAMP)  ## goodput, bandwidth and uneven fleets compared with the pa
 serving-bench: $(STAMP)  ## compare serving policies (an hour, resumable; SHORT=1: 20 minutes)
 	$(BIN)/python -m benchmarks.serving.policies $(if $(SHORT),--short)
 
-bench-peers: $(STAMP)  ## whole rounds compared with torchft's and hivemind's, each installed into .peers/ first; writes docs/speed.md
+bench-peers: $(STAMP)  ## whole rounds compared with torchft's and hivemind's, each installed into .peers/ first; writes benchmarks/speed/README.md
 	$(BIN)/python -m benchmarks.peers
 
 docs: $(STAMP)  ## regenerate the API, command and metric references

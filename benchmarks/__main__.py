@@ -1,4 +1,4 @@
-"""Runs the speed benchmarks and writes docs/results/bench.json and docs/speed.md.
+"""Runs the speed benchmarks and writes docs/results/bench.json and speed/README.md.
 
 `--only PART` replaces the rows of some parts. `--quick` only checks that the benchmarks run.
 """
@@ -18,7 +18,7 @@ from benchmarks.common.tables import rewrite
 from benchmarks.speed import fleet_speed, gpu_pace, merge_speed, payload_speed
 
 RESULTS = Path(__file__).parents[1] / "docs" / "results" / "bench.json"
-PAGE = Path(__file__).parents[1] / "docs" / "speed.md"
+PAGE = Path(__file__).parent / "speed" / "README.md"
 PARTS: dict[str, Callable[[bool], Iterator[Row]]] = {
     "pace": gpu_pace.rows,
     "merge": merge_speed.rows,
@@ -41,7 +41,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS), metavar="PART")
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--out", type=Path, help="another JSON file; docs/speed.md stays as it is")
+    parser.add_argument("--out", type=Path, help="another JSON file; the notes stay as they are")
     options = parser.parse_args(arguments)
     where = f"{machine.processor()}, {machine.cores()} cores"
     sys.stdout.write(f"{where}\n\n{HEAD}\n")

@@ -22,7 +22,7 @@ from anabranch.commands import sizing
 from anabranch.commands.operate import operator, status
 from anabranch.commands.remembered import Remembered
 from anabranch.commands.run_directory import has_begun
-from anabranch.commands.sizing import folder_needed, memory_needed, merging_needed
+from anabranch.commands.sizing import PROCESS_BYTES, folder_needed, memory_needed, merging_needed
 from anabranch.errors import AnabranchError, CommandRefused, UsageError
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.names import COARSE
@@ -366,7 +366,7 @@ def _merging(spec: RunSpec, size: int, workers: int, machine: int = 0) -> Check:
     message = f"the synchronizer needs up to {size_text(alone)} on its machine, {shared}"
     if not machine:
         return Check("merging", None, message)
-    total = alone + memory_needed(spec, size, workers)
+    total = alone + memory_needed(spec, size, workers) + PROCESS_BYTES
     message += f"; with the servers, `up` needs {size_text(total)} of this machine's {size_text(machine)}"
     fits = total < HEADROOM * machine
     return Check("merging", fits, message, "" if fits else "use a larger machine, or mergers on other machines")

@@ -16,7 +16,7 @@ plain average lacks this protection, so each delta is first clipped to `LONGEST`
 
 `orthogonal` gives every direction the same step, as Muon and IsoLoCo (Horoi et al. 2026) do. That shrinks the few
 strong directions on which fine-tuning depends, so `lift` only raises the weak ones. Both are in `merge/spectrum.py`;
-`merge/matrices.py` defines what they are applied to, and docs/quality.md compares them.
+`merge/matrices.py` defines what they are applied to, and `benchmarks/quality` compares them.
 
 Means take three passes over cache-sized blocks: norms of the deltas (unless they are known), combination (and its
 norm), scaling. Values that leave float32's comfortable range take a float64 path.

@@ -25,7 +25,7 @@ from benchmarks.common.tables import rewrite
 HERE = Path(__file__).parent
 ENVIRONMENTS = Path(__file__).parents[2] / ".peers"
 RESULTS = HERE.parents[1] / "docs" / "results" / "peers.json"
-PAGE = HERE.parents[1] / "docs" / "speed.md"
+PAGE = HERE.parent / "speed" / "README.md"
 WIDTH, LAYERS = 1024, 24  # the model "square"
 STEP_S = 0.02
 

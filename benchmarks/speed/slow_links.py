@@ -1,4 +1,4 @@
-"""Compares the throughput of two workers on slow links with DDP on Gloo, for docs/speed.md.
+"""Compares the throughput of two workers on slow links with DDP on Gloo, for README.md.
 
 Steps sleep instead of computing, so the processes do not compete for cores.
 """
@@ -199,7 +199,7 @@ def main() -> None:
     text = json.dumps({"processor": processor, "points": [asdict(point) for point in found]}, indent=1)
     (DOCS / "results" / "slow_links.json").write_text(text + "\n")
     (DOCS / "slow_links.svg").write_text(plot(found))
-    rewrite(DOCS / "speed.md", table(found), "slow links")
+    rewrite(Path(__file__).with_name("README.md"), table(found), "slow links")
 
 
 if __name__ == "__main__":

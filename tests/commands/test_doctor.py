@@ -22,6 +22,7 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
 from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.member.synthetic import Pace
+from benchmarks.__main__ import RESULTS as BENCH
 from benchmarks.scale import payload_nodes
 from tests.conftest import ServerFactory
 from tests.support.harness import bench, make_spec
@@ -45,6 +46,16 @@ def test_whoever_merges_needs_no_more_than_is_said() -> None:
         needed = doctor.merging_needed(spec, row["parameters"], row["workers"], share) / 1e6
         measured = max(row["merger_mb"], default=row["leader_mb"]) - decides
         assert needed / 4 < measured < needed
+
+
+def test_a_whole_host_needs_no_more_than_is_said():
+    rows = [row for row in json.loads(BENCH.read_text()) if row["name"].endswith(": host memory")]
+    assert len(rows) >= 3
+    for row in rows:
+        millions, workers = map(int, re.search(r"\((\d+)M\), (\d+) workers", row["name"]).groups())
+        case = RunSpec(), millions * 10**6, workers
+        said = memory_needed(*case) + doctor.merging_needed(*case) + doctor.PROCESS_BYTES
+        assert said / 2 < row["value"] * case[1] < said, row["name"]
 
 
 async def test_a_run_that_goes_on(server_factory: ServerFactory, run_name: str, tmp_path: Path) -> None:
@@ -83,7 +94,10 @@ def test_the_layouts_in_the_documents_hold_what_is_said() -> None:
     for row, (nodes, shared) in zip(rows, layouts, strict=True):
         for said, workers in zip(row, (4, 16), strict=True):
             cases = [(RunSpec(), int((float(said) + more) * 1e9), workers) for more in (0, 0.1)]
-            needed = [memory_needed(*case) + shared * doctor.merging_needed(*case) for case in cases]
+            needed = [
+                memory_needed(*case) + shared * (doctor.merging_needed(*case) + doctor.PROCESS_BYTES)
+                for case in cases
+            ]
             assert needed[0] <= nodes * free < needed[1], said
     besides = re.findall(r"(\d+) GB with (\d+)", text)
     assert len(besides) == 2

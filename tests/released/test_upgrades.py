@@ -39,6 +39,7 @@ RELEASES = [
     Release("3badb5e", "0.3.0", 3),
     Release("4597efd", "0.4.0", 4),
     Release("6a51937", "0.5.1", 5),
+    Release("bc0cdc1", "0.6.0", 6),
 ]
 
 
