@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
 
+from anabranch.merge.kernels import COMPILED_FROM, kernels_for
 from benchmarks.clock import runs, tables
 from benchmarks.clock.runs import FLEETS, SAME_MACHINE, Row, Setup
 from benchmarks.common import machine
@@ -78,6 +79,7 @@ def main(arguments: list[str] | None = None) -> None:
     from benchmarks.clock import script
 
     script.download()  # The namespaces cannot reach the hub.
+    kernels_for(COMPILED_FROM)  # An installation compiles them once.
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1", TOKENIZERS_PARALLELISM="false")
     setup = Setup(options.data.absolute(), options.steps, options.example_s, options.keep)
     where = {"processor": machine.processor(), "cores": machine.cores(), "commit": machine.commit()}

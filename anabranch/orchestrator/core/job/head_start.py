@@ -21,6 +21,11 @@ def is_allowed(state: State, member: Member, request: RangeRequest) -> bool:
     return member in asked and all(one.register.step == recipe.start for one in asked)
 
 
+def holds_its_own_model(state: State, message: Progress) -> bool:
+    """Whether a heartbeat's versions are those of a head start, and not of a run that the server has lost."""
+    return state.revision >= 7 and not message.timeline and max(message.adopted, default=0) <= 0
+
+
 def reported(member: Member, message: Progress) -> None:
     """Take the worker's speed and progress from a heartbeat. Without fragments, its other figures mean nothing."""
     member.capacity = message.capacity or member.capacity

@@ -33,7 +33,7 @@ def progressed(state: State, sender: str, message: Progress, now: float) -> Iter
         yield Note(why, "back", leaving.who(member))
     could, earlier, fetched = _able(member, state, now), member.load, joining.is_fetching(member, now)
     _take_steps(state, member, message, before, now)
-    if not state.initialized and state.revision >= 7 and not message.timeline:  # Its versions are its own.
+    if not state.initialized and head_start.holds_its_own_model(state, message):
         if member.capacity is not None:
             head_start.reported(member, message)
             yield from ranges.serve_waiting(state)
