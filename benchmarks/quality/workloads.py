@@ -299,7 +299,7 @@ class Fashion(Workload):
 
 
 class WholeCNN(Fashion):
-    steps, batch, learning_rate, step_s, train_size = 2500, 32, 0.05, 0.006, 20_000
+    steps, batch, learning_rate, step_s, train_size = 2500, 32, 0.025, 0.006, 20_000
     clips = False
 
 

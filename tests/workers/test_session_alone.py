@@ -43,14 +43,14 @@ class Alone:
             boundary=lambda loss, send, step_s: call("boundary", loss, step_s, gives=[]),
         )  # fmt: skip
         self.life = SimpleNamespace(
-            number=3, ledger=self.ledger, learner=self.learner, record=record, is_deferred=False,
+            number=3, ledger=self.ledger, learner=self.learner, record=record, is_deferred=False, has_model=True,
             warm_start=SimpleNamespace(discard_parts=False, wanted=False, arrived=None, over=False),
             outbox=SimpleNamespace(submit=partial(call, "submit"), flush=lambda: "all is sent"),
         )  # fmt: skip
         self.waiting = SimpleNamespace(what="", waited_s=2.0, on=partial(call, "waits"), over=lambda: None)
         session._client = self.client = SimpleNamespace(
             identity=session._client.identity, vitals=self.vitals, current=self.life, joined=Event(), stopped=None,
-            over=None, tokens=0, waiting=self.waiting, progressed=partial(call, "progressed"),
+            over=None, job=None, tokens=0, waiting=self.waiting, progressed=partial(call, "progressed"),
         )  # fmt: skip
         session._background = self.background = SimpleNamespace(
             is_there=True, goes_on=True, error=None, start=lambda: None, check=lambda: None,

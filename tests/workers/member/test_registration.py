@@ -203,11 +203,12 @@ def test_one_that_cannot_pass_is_final(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_who_joins_says_everything_of_itself() -> None:
     spec, connection = make_spec("run"), SimpleNamespace(keys=SimpleNamespace(broadcast="b"))
     layout = layout_for(spec, [("a", (3,)), ("b", (3,))])
-    identity = Identity("w", "A100", "evaluator", "cuda", can_init=False, task="x" * 201)
+    identity = Identity("w", "A100", "evaluator", "cuda", can_init=False, task="x" * 201, step=7, beside=True)
     said = registration.Registration(connection, RunRecord(spec, None), identity, layout)._request
     assert said.model_dump(exclude={"nonce"}) == {
         "name": "w", "label": "A100", "role": "evaluator", "layout_hash": layout.hash, "can_init": False,
         "device": "cuda", "release": VERSION, "task": "x" * 200, "evaluates": False, "quantization": "",
+        "step": 7, "beside": True,
     }  # fmt: skip
 
 
