@@ -224,6 +224,8 @@ class Incarnation:
             case messages.Evaluate() if message.incarnation == self.number:
                 self.evaluation = message
                 process.on_change()
+            case messages.JobStatus() | messages.Facts() if not (self.has_model or self._upload.ahead):
+                self._upload.is_contested = True  # Another worker's head start may still be forgotten.
             case messages.JobStatus():
                 process.job = message
             case messages.Facts():
@@ -237,7 +239,7 @@ class Incarnation:
             case messages.SendInit() if message.incarnation == self.number:
                 self._answer_init()
             case messages.SendInit():
-                self._upload.is_contested = bool(self._offering)
+                self._upload.is_contested |= bool(self._offering)
             case messages.Born():
                 await self._catch_up()
             case messages.Refused() if message.nonce == self.nonce:
@@ -305,6 +307,8 @@ class Incarnation:
         restored = self._timeline not in ("", head.timeline)
         # Await nothing until the outcomes are settled: a heartbeat would report the new timeline with old counts.
         self._on_head(head)
+        if head.job is not None and not (snapshot.fragments or self._upload.ahead):
+            self._process.job, self._upload.is_contested = None, True
         same, self._timeline = self._timeline == head.timeline, head.timeline
         self.learner.switch_timeline(head.timeline)
         self._settle(own.outcomes if own is not None else [])

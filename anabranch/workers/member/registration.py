@@ -47,6 +47,8 @@ async def is_beside(url: RunUrl) -> bool:
     """Whether the server is on this machine: only then can a socket be bound to its address."""
     if not url.hosts:
         return True
+    if url.gateway:
+        return False
     with suppress(OSError):
         family, kind, _, _, address = (
             await asyncio.get_running_loop().getaddrinfo(url.hosts[0][0], 0, type=socket.SOCK_STREAM)

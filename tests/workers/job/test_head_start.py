@@ -145,19 +145,22 @@ async def test_a_worker_whose_frozen_weights_differ_from_the_faster_upload_stops
         assert run.state.tokens == 0
 
 
-async def test_after_a_departure_the_next_worker_trains_the_whole_job(run_url, run_name, uploads):
-    first, second, model = [], [], tiny(1)
+async def test_after_a_departure_a_waiting_worker_trains_the_whole_job(run_url, run_name, uploads):
+    first, second, steps, model = [], [], [], tiny(1)
 
     def leave(job, session):
+        while len(first) == 5 and not (len(run.state.members) == 2 and run.state.job.done == 5):
+            session.skip()
         if len(first) == 5:
             session.notice.give("preempted")
 
     async with bench(run_url, spec_of(run_name, **EXACT)) as run:
-        await asyncio.to_thread(train, run.url, "first", tiny(0), first, leave)
-        await wait_until(lambda: not run.state.members and run.state.job is None, "the job is forgotten")
+        leaving = asyncio.create_task(asyncio.to_thread(train, run.url, "first", tiny(0), first, leave))
+        await wait_until(lambda: run.state.job and run.state.job.done == 5, "the first worker has made five steps")
         uploads["second"].set()
-        await asyncio.to_thread(train, run.url, "second", model, second)
-    assert (first, second) == (list(range(5)), list(range(STEPS)))
+        await asyncio.to_thread(train, run.url, "second", model, second, lambda job, _: steps.append(job.step))
+        await leaving
+    assert (first, second, steps) == (list(range(5)), list(range(STEPS)), list(range(STEPS)))
     assert_close(model, alone(tiny(1)))
 
 
@@ -195,7 +198,13 @@ def test_one_weight_outside_the_sample_keeps_float32_and_buffers_stay_exact():
 
 
 @pytest.mark.parametrize(
-    ("url", "beside"), [("redis://127.0.0.1/0", True), ("unix:///run.sock", True), ("redis://192.0.2.200/0", False)]
+    ("url", "beside"),
+    [
+        ("redis://127.0.0.1/0", True),
+        ("unix:///run.sock", True),
+        ("redis://192.0.2.200/0", False),
+        (f"ws://127.0.0.1/?cert={'0' * 64}", False),
+    ],
 )
 async def test_a_worker_knows_whether_it_is_on_the_servers_machine(url, beside):
     assert await is_beside(RunUrl.parse(url)) is beside

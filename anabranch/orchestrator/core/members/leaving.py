@@ -65,6 +65,8 @@ def init_candidates(state: State) -> list[Member]:
     """Return the workers that can be asked for the initial model now, those on the server's machine first."""
     if state.initialized or state.stopped or state.orphaned or state.init_given or state.init_reading:
         return []
+    if state.job is not None and not any(m.live and m.capacity for m in state.members.values()):
+        return []  # The job of a head start is about to be forgotten.
     able = [m for m in state.members.values() if m.live and m.register.can_init and m.is_worker]
     # After a head start, the model must belong to the step at which the job began.
     fitting = [m for m in able if state.job is None or m.register.step == state.job.recipe.start]
