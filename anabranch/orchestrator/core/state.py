@@ -102,6 +102,7 @@ class JobState:
     done: float = 0.0  # the work that was last announced
     discount: float = 1.0  # the work that one trained item counts as
     head_start: float = 0.0  # the work that one worker did before the run had a model
+    head_start_s: float = 0.0  # and the time that it took
     batches: dict[int, int] = field(default_factory=dict)  # items per step, by incarnation
     stage: JobStage = "training"
     reason: str = ""  # why it ends

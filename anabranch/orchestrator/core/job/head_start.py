@@ -34,6 +34,14 @@ def reported(member: Member, message: Progress) -> None:
             lease.delivered = max(lease.delivered, min(held.delivered, lease.stop))
 
 
+def end(state: State) -> None:
+    """Note what was trained before the model arrived, for the estimate of the job's speed-up."""
+    speed = sum(member.capacity.items_per_s for member in state.members.values() if member.capacity is not None)
+    if (job := state.job) is not None and speed > 0:
+        job.head_start = max(0.0, job.done - job.recipe.start * job.recipe.batch)
+        job.head_start_s = job.head_start / speed
+
+
 def is_abandoned(state: State) -> bool:
     return state.job is not None and not state.initialized and not any(m.capacity for m in state.members.values())
 

@@ -154,5 +154,5 @@ def speedup(state: State, job: JobState) -> float | None:
     together, items = job.discount * sum(one.items_per_s for one in fleet), length(state, job)
     if not items or not together:
         return together / alone
-    seconds = job.head_start / alone + (items - job.head_start) / together + END_CYCLES * cycle_s(state)
+    seconds = job.head_start_s + (items - job.head_start) / together + END_CYCLES * cycle_s(state)
     return items / alone / seconds

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from anabranch.orchestrator.core.events import InitFailed, InitReady, Received
 from anabranch.orchestrator.core.instructions import Birth, Consume, FetchInit, Instruction, Note, Send
+from anabranch.orchestrator.core.job import head_start
 from anabranch.orchestrator.core.members import joining, leaving
 from anabranch.orchestrator.core.state import FragmentState, State
 from anabranch.queue.protocol.messages import Born, Init
@@ -63,8 +64,7 @@ def ready(state: State, event: InitReady) -> Iterator[Instruction]:
     if state.initialized or state.orphaned:
         return
     state.init_requests.clear()
-    if (job := state.job) is not None:
-        job.head_start = max(0.0, job.done - job.recipe.start * job.recipe.batch)
+    head_start.end(state)
     state.layout_hash, state.timeline = event.layout_hash, f"0-{state.nonce}"
     state.fragments = [
         FragmentState(index, size, digest)

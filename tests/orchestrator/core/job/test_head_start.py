@@ -87,10 +87,11 @@ def test_the_estimated_speedup_counts_the_head_start_and_the_last_transfers():
     bench = waiting()
     ask(bench, "a")
     bench.state.job.done = 20 * BATCH
+    bench.state.members[1].capacity = CAPACITY.model_copy(update={"items_per_s": 4.0, "alone_per_s": 4.0})
     bench.send(InitReady(0, "layout", (10, 10), (digest(0, 0), digest(1, 0))))
     ask(bench, "b")
     puppet = bench.puppets["b"]
     puppet.fragments, puppet.extra = 2, {"transfer_s": 2.5}
     puppet.__post_init__()
     bench.send(puppet.heartbeat())
-    assert progress.speedup(bench.state, bench.state.job) == pytest.approx(100 / (20 + 80 / 2 + 2 * 5))
+    assert progress.speedup(bench.state, bench.state.job) == pytest.approx(100 / (20 / 0.5 + 80 / 1.5 + 2 * 5))
