@@ -14,7 +14,7 @@ from anabranch.workers.job.sources import Source
 from anabranch.workers.member.step_sizes import StepSizes
 
 BATCH_NORM_LEAST = 16  # examples per rank. Statistics of fewer are too noisy (Wu and He 2018, Group Normalization).
-MERGES_PER_WORKER = 16  # for each worker after the second; shorter jobs ended above one machine (docs/defaults.md)
+MERGES_PER_WORKER = 16  # for each worker after the second; shorter jobs ended above one machine in our trials
 
 
 @dataclass(frozen=True)

@@ -293,3 +293,9 @@ async def test_a_negative_zero_is_replayed_as_the_release_stored_it(older, tmp_p
     kept.close()
     again = replay_merges(tmp_path)
     assert (again.difference, again.merges) == (None, 1)
+
+
+@pytest.mark.parametrize(("recorded", "stacked"), [([True], False), ([True, True], True)])
+def test_an_archive_from_before_stacks_is_replayed_without_them(recorded, stacked):
+    rules = archive._merger(make_spec("run"), [archive.LENGTHS, "lift", [], *recorded]).rules
+    assert (rules.truncated, rules.stacked) == (True, stacked)
