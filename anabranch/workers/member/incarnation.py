@@ -239,7 +239,7 @@ class Incarnation:
             case messages.SendInit() if message.incarnation == self.number:
                 self._answer_init()
             case messages.SendInit():
-                self._upload.is_contested |= bool(self._offering)
+                self._upload.is_contested = True
             case messages.Born():
                 await self._catch_up()
             case messages.Refused() if message.nonce == self.nonce:
@@ -307,8 +307,9 @@ class Incarnation:
         restored = self._timeline not in ("", head.timeline)
         # Await nothing until the outcomes are settled: a heartbeat would report the new timeline with old counts.
         self._on_head(head)
-        if head.job is not None and not (snapshot.fragments or self._upload.ahead):
-            self._process.job, self._upload.is_contested = None, True
+        if not (snapshot.fragments or self._upload.ahead):
+            self._process.job = None
+            self._upload.is_contested |= head.job is not None or head.asked_init not in (0, self.number)
         same, self._timeline = self._timeline == head.timeline, head.timeline
         self.learner.switch_timeline(head.timeline)
         self._settle(own.outcomes if own is not None else [])

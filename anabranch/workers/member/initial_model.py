@@ -82,7 +82,7 @@ class InitialUpload:
     layout: Layout
     store: ParameterStore
     weights: OwnWeights
-    is_contested: bool = False  # Another worker has a head start, or was asked later and may be faster.
+    is_contested: bool = False  # Another worker was asked too, and its model may arrive first.
     ahead: dict[int, tuple[memoryview, bytes]] = field(default_factory=dict)  # a head start's versions and digests
 
     async def offer(self, incarnation: int, description: Mapping[str, Any], post: Post) -> None:

@@ -284,3 +284,11 @@ async def test_the_upload_of_version_0_ends_when_another_worker_was_faster(bench
     await bench.catch_up(0, 0)
     assert bench.life._offering[0].cancelling()
     await asyncio.wait(bench.life._offering)
+
+
+@pytest.mark.parametrize(("asked", "contested"), [(0, False), (US, False), (OTHER, True)])
+async def test_only_the_first_worker_that_is_asked_may_start_ahead(bench, asked, contested):
+    await bench.catch_up(asked_init=asked)
+    assert bench.life._upload.is_contested is contested
+    await bench.life._take(messages.SendInit(incarnation=OTHER))
+    assert bench.life._upload.is_contested

@@ -20,8 +20,9 @@ def ask_another(state: State, now: float) -> Iterator[Instruction]:
     if state.revision < 3 or not state.asked_init or not (candidates := leaving.init_candidates(state)):
         return
     waited_s = now - state.init_requests.setdefault(state.asked_init, now)
-    others = [member for member in candidates if member.incarnation not in state.init_requests]
     asked = [member for member in candidates if member.incarnation in state.init_requests]
+    steps = {member.register.step for member in asked}  # A head start may be about to declare its job at this step.
+    others = [m for m in candidates if m.incarnation not in state.init_requests and steps <= {m.register.step}]
     is_closer = bool(others) and others[0].register.beside and not any(member.register.beside for member in asked)
     if others and (is_closer or waited_s >= ASK_ANOTHER_S) and len(asked) < MOST_UPLOADS:
         state.init_requests[others[0].incarnation] = now

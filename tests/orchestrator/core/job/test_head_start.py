@@ -70,10 +70,11 @@ def test_the_job_is_forgotten_if_its_worker_leaves_first():
     assert ask(bench, "b", start=30)[0].first == 30 * BATCH
 
 
-def test_no_head_start_while_a_model_of_another_step_may_win():
+def test_a_model_of_another_step_does_not_compete():
     bench = waiting(a=0, b=30)
     bench.elapse(ASK_ANOTHER_S + 1)
-    assert (ask(bench, "a"), ask(bench, "b", start=30), bench.state.job) == ([], [], None)
+    assert asked(bench) == [1]
+    assert (ask(bench, "a", start=5), ask(bench, "b", start=30), bench.state.job) == ([], [], None)
 
 
 def test_a_job_without_steps_left_is_not_finished_before_it_has_a_model():
