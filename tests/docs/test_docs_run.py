@@ -45,7 +45,6 @@ NOT_RUN = {  # the beginning of a line: why it is not run here
     "ssh ": "there is nobody to log in at",
     "anabranch calibrate": "it needs ten minutes of a recording; tests/simulate/test_calibrate.py has simulated ones",
     "anabranch status --watch": "it goes on until Ctrl-C; tests/commands/output/test_terminal.py has what it shows",
-    "python -m benchmarks": "hours of training; they rewrite results",
 }
 GRANTED = {  # document, beginning of a line: what is typed before it, since the text takes it for granted
     ("operating.md", "anabranch stop"): [
