@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Add the programs that tests/support/tools.py installs, including the server that the tests use.
 test test-slow test-oldest flaky: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup demo test test-slow test-all test-oldest audit flaky soak promises lint docs format bench bench-clock bench-quality bench-peers simulate chaos serving-bench clean
+.PHONY: help setup demo test test-slow test-all test-oldest audit flaky soak promises lint docs format bench bench-clock bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -103,6 +103,9 @@ simulate: $(STAMP)  ## goodput, bandwidth and uneven fleets compared with the pa
 
 serving-bench: $(STAMP)  ## compare serving policies (an hour, resumable; SHORT=1: 20 minutes)
 	$(BIN)/python -m benchmarks.serving.policies $(if $(SHORT),--short)
+
+serving-confirm: $(STAMP)  ## test workload-aware against random timing on 45 blocks (70 minutes, resumable)
+	$(BIN)/python -m benchmarks.serving.confirmation
 
 bench-peers: $(STAMP)  ## whole rounds compared with torchft's and hivemind's, each installed into .peers/ first; writes benchmarks/speed/README.md
 	$(BIN)/python -m benchmarks.peers

@@ -11,9 +11,9 @@ import csv
 import json
 import random
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -32,7 +32,8 @@ from benchmarks.common import machine
 from benchmarks.common.plots import drawing, svg
 from benchmarks.common.provenance import code_digest
 from benchmarks.common.tables import interval, rewrite, spread
-from benchmarks.serving.colocated import EVERY_S, LASTS_S, SETTLE_S, WIDTH, Beside, Seen
+from benchmarks.serving.blocks import BLOCK_2_S, cut, play_at_random, play_without_synchronizing, play_workload_aware
+from benchmarks.serving.colocated import WIDTH, Beside, Seen
 
 TRACES = Path(__file__).parent / "traces"
 DOCS = Path(__file__).parents[2] / "docs"
@@ -51,7 +52,6 @@ LINE = 125e6  # bytes/s
 
 KIND = {1: "simulated", 2: "real processes"}
 FELT_S = 1.0  # after a synchronization there may still be more waiting than without
-BLOCK_2_S = 40.0
 BLOCKS_2 = 9  # over a trace's hour; later ones follow these directly
 APART_S = 280.0  # between their beginnings
 ALONE = 3  # blocks without training, at every start: machines differ, and one burst decides a block's percentiles
@@ -209,25 +209,29 @@ def tier_1(trace: str, seeds: Sequence[int], policies: Sequence[str], done: Call
 # --- tier 2 -----------------------------------------------------------------------------------------------
 
 
+def block_of(hour: Sequence[Request], block_s: float, block: int) -> list[Request]:
+    later, place = divmod(block, BLOCKS_2)
+    begins = FIRST_2_S + place * APART_S + later * block_s
+    # The bursty trace has minutes without a request.
+    return cut(hour, next(r.at for r in hour if r.at >= begins), block_s)
+
+
+def objective_of(without_training: Iterable[Seen]) -> float:
+    """Return the time to the first token, in seconds, beyond which a request is late."""
+    return float(np.median([np.percentile(seen.first_s, LATE) for seen in without_training]))
+
+
 def tier_2(
     trace: str, blocks: Sequence[int], block_s: float, alone: int = ALONE, width: int = WIDTH
 ) -> Iterator[list[Row]]:
     """Yield the rows of each block. `alone` blocks are played without training first, and set the latency objective.
     `width` is that of the worker's model."""
-    hour = load(trace)
-
-    def requests_of(block: int) -> list[Request]:
-        later, place = divmod(block, BLOCKS_2)
-        begins = FIRST_2_S + place * APART_S + later * block_s
-        begins = next(r.at for r in hour if r.at >= begins)  # The bursty trace has minutes without a request.
-        return [r._replace(at=r.at - begins) for r in hour if begins <= r.at < begins + block_s]
-
     if not blocks:
         return
-    beside = Beside(trace, width)
+    beside, requests_of = Beside(trace, width), partial(block_of, load(trace), block_s)
     with beside.served():
         calm = {block: beside.play(requests_of(block), block_s) for block in range(alone)}
-        objective_s = beside.objective_s = float(np.median([np.percentile(s.first_s, LATE) for s in calm.values()]))
+        objective_s = beside.objective_s = objective_of(calm.values())
         with beside.trained():
             for block in blocks:
                 played = _play_all(beside, requests_of(block), block_s, random.Random(block))
@@ -239,29 +243,18 @@ def tier_2(
 
 
 def _play_all(beside: Beside, requests: Sequence[Request], block_s: float, rng: random.Random) -> dict[str, Seen]:
-    """Play one block with each policy. In so short a block, the credits of two policies buy unequal numbers of
-    synchronizations. So `random` follows `workload-aware`, and schedules as many as that made, at random times."""
+    """Play one block with each policy. `random` follows `workload-aware`, and synchronizes as often as that did."""
     order, played = ["workload-aware", "random"], dict[str, Seen]()
     order.insert(rng.randrange(3), "no sync")
     for policy in order:
-        beside.rest()
         if policy == "workload-aware":
-            beside.set(every_s=EVERY_S, policy=policy)
-        elif policy == "random" and (count := round(played["workload-aware"].synchronizations)):
-            from_s = beside.watched_s + SETTLE_S
-            times = [from_s + at for at in random_times(count, block_s, rng)]
-            beside.set(schedule=times, every_s=EVERY_S)
-        time.sleep(SETTLE_S)
-        sys.stderr.write(f"playing policy={policy} requests={len(requests)} seconds={block_s:g}\n")
-        played[policy] = beside.play(requests, block_s)
+            played[policy] = play_workload_aware(beside, requests, block_s)
+        elif policy == "random":
+            count = round(played["workload-aware"].synchronizations)
+            played[policy] = play_at_random(beside, requests, block_s, count, rng)
+        else:
+            played[policy] = play_without_synchronizing(beside, requests, block_s)
     return played
-
-
-def random_times(count: int, block_s: float, rng: random.Random) -> list[float]:
-    """Return uniformly random starts of synchronizations that overlap neither each other nor the block's end."""
-    lasts_s = min(LASTS_S, block_s / count)
-    starts = sorted(rng.uniform(0, block_s - count * lasts_s) for _ in range(count))
-    return [start + number * lasts_s for number, start in enumerate(starts)]
 
 
 def _row_of(
@@ -323,9 +316,13 @@ def compare(rows: Sequence[Row], policy: str, other: str, draws: int = 20_000) -
         fewer(pairs[rng.integers(len(pairs), size=(draws, len(pairs)))].sum(axis=1)), [2.5, 97.5]
     )
     apart = pairs[:, 0] - pairs[:, 2] * sums[1] / sums[3]
-    flipped = np.abs((rng.choice([-1, 1], size=(draws, len(pairs))) * apart).sum(axis=1))
-    p = float(np.mean(flipped >= abs(apart.sum()) - 1e-9))
-    return Compared(len(pairs), float(fewer(sums)), float(low), float(high), p)
+    return Compared(len(pairs), float(fewer(sums)), float(low), float(high), sign_flip_p(apart, rng, draws))
+
+
+def sign_flip_p(differences: NDArray[np.float64], rng: np.random.Generator, draws: int) -> float:
+    """Return the two-sided p-value for the hypothesis that each paired difference could have had either sign."""
+    flipped = np.abs((rng.choice([-1, 1], size=(draws, len(differences))) * differences).sum(axis=1))
+    return float(np.mean(flipped >= abs(differences.sum()) - 1e-9))
 
 
 def groups(rows: Sequence[Row]) -> dict[tuple[int, str], list[Row]]:

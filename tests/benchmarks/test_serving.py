@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.serving import policies as serving
+from benchmarks.serving.blocks import random_times
 
 pytestmark = pytest.mark.slow
 
@@ -50,7 +51,7 @@ def test_the_results_in_the_repository_are_those_of_the_document() -> None:
 
 @pytest.mark.parametrize("count", [1, 3, 8])
 def test_random_synchronizations_have_the_wanted_number_and_do_not_overlap(count: int) -> None:
-    draws = [serving.random_times(count, 40.0, random.Random(seed)) for seed in range(200)]
+    draws = [random_times(count, 40.0, random.Random(seed)) for seed in range(200)]
     for times in draws:
         assert len(times) == count
         assert all(later - earlier > 4.999 for earlier, later in pairwise([-5.0, *times, 40.0]))
