@@ -86,7 +86,8 @@ async def test_figures_that_change_by_themselves_are_stored_beside_the_rest(run_
 @pytest.mark.slow
 async def test_a_run_at_rest_hardly_writes(server_factory: ServerFactory, run_name: str) -> None:
     """However long it has lived: all that it stores passes through the append-only file."""
-    async with bench(f"{server_factory().url}?run={run_name}", make_spec(run_name)) as run:
+    server = server_factory(appendfsync="always")  # With `everysec`, a running fsync postpones the next write.
+    async with bench(f"{server.url}?run={run_name}", make_spec(run_name)) as run:
         for number in range(DEPARTED_KEPT):
             run.state.bury(Departed(number, f"w{number}", "worker", 9.0, 9.0, 0.0, 0.0, 0.0, gone="it left"))
         sizes = list[int]()

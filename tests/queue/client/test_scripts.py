@@ -318,8 +318,11 @@ async def test_streams_are_trimmed_but_numbers_go_on(redis: Redis, keys: Keys, w
     assert entries[0][1][b"n"] == b"400"
 
 
-async def test_what_a_hash_holds_already_is_not_written_again(redis: Redis, keys: Keys, writer: FencedWriter) -> None:
+async def test_what_a_hash_holds_already_is_not_written_again(
+    server_factory: ServerFactory, run_name: str, keys: Keys
+) -> None:
     """Everything that is written passes through the append-only file."""
+    server = server_factory(appendfsync="always")  # With `everysec`, a running fsync postpones the next write.
 
     async def written_bytes(*fields: str) -> int:
         before: Any = await redis.info("persistence")
@@ -327,10 +330,13 @@ async def test_what_a_hash_holds_already_is_not_written_again(redis: Redis, keys
         after: Any = await redis.info("persistence")
         return int(after["aof_current_size"] - before["aof_current_size"])
 
-    assert await written_bytes("a", "b") > 2 * len(LARGE)
-    assert await written_bytes("a", "b") < len(LARGE)
-    assert len(LARGE) < await written_bytes("a", "b", "c") < 2 * len(LARGE)
-    assert await redis.hmget(keys.state, ["a", "b", "c"]) == [LARGE] * 3
+    async with connect(RunUrl.parse(f"{server.url}?run={run_name}"), name="test") as redis:
+        writer = FencedWriter(redis, keys, "one")
+        await writer.acquire(LONG_S)
+        assert await written_bytes("a", "b") > 2 * len(LARGE)
+        assert await written_bytes("a", "b") < len(LARGE)
+        assert len(LARGE) < await written_bytes("a", "b", "c") < 2 * len(LARGE)
+        assert await redis.hmget(keys.state, ["a", "b", "c"]) == [LARGE] * 3
 
 
 async def test_more_fields_than_lua_can_unpack(redis: Redis, keys: Keys, writer: FencedWriter) -> None:
