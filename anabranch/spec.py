@@ -53,6 +53,7 @@ MUTABLE = frozenset(
         "job.global_batch",
         "job.micro_batch",
         "job.rate_boost",
+        "job.scale_clipping",
         "evaluation.by",
         "evaluation.patience",
         "evaluation.prompt",
@@ -90,6 +91,7 @@ _SINCE: dict[str, int] = {
     "job.global_batch": 5,
     "job.micro_batch": 5,
     "job.rate_boost": 7,
+    "job.scale_clipping": 7,
 }
 _NEWEST = max(_SINCE.values())
 
@@ -100,6 +102,7 @@ FORMER_DEFAULTS: dict[str, Any] = {
     "merge.matrix": "orthogonal",
     "merge.weighting": "tokens",
     "job.rate_boost": False,
+    "job.scale_clipping": False,
 }
 
 #: Stands for `merge.weighting = "auto"` beside a definition in an older schema, whose readers reject that value.
@@ -294,6 +297,7 @@ class JobSpec(Section):
     global_batch: bool = False  # divide the batch of a task, as that of a shared script always is
     micro_batch: Literal["auto", "divide", "keep"] = "auto"  # "auto": divide it where that keeps the loss
     rate_boost: bool = True  # larger Adam steps on a part of the batch, and smaller updates (`job_share.py`)
+    scale_clipping: bool = True  # a higher limit on the gradient norm of such a part (`workers/job/clipping.py`)
 
 
 class EvaluationSpec(Section):
@@ -577,9 +581,9 @@ Place = Callable[[Sequence[str | int]], str]  # maps a key to its source (file a
 def parse_stored(data: Mapping[str, Any]) -> RunSpec:
     """Validate the definition of an existing run, which keeps its behavior where a setting is newer than it."""
     filled = dict(data)
-    for key in ("merge.weighting", "job.rate_boost"):
+    for key in ("merge.weighting", "job.rate_boost", "job.scale_clipping"):
         name, field = key.split(".")
-        if isinstance(section := data.get(name, {}), Mapping):
+        if isinstance(section := filled.get(name, {}), Mapping):
             filled[name] = {field: FORMER_DEFAULTS[key], **section}
     return parse_spec(filled)
 

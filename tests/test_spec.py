@@ -303,6 +303,7 @@ CHANGES: dict[str, object] = {
     "job.global_batch": True,
     "job.micro_batch": "keep",
     "job.rate_boost": False,
+    "job.scale_clipping": False,
     "serving.policy": "random",
     "serving.every_s": 5.0,
     "serving.max_bytes_per_s": 1e6,
@@ -393,7 +394,7 @@ def test_members_of_an_older_schema_are_told_what_they_know():
     spec = parse_spec({"rounds": {"quorum": 3}})
     told = spec.model_dump(mode="json")
     assert spec.to_wire(7) == told
-    del told["job"]["rate_boost"]
+    del told["job"]["rate_boost"], told["job"]["scale_clipping"]
     assert spec.to_wire(5) == told
     del told["job"]
     told["merge"]["weighting"] = "tokens"

@@ -14,7 +14,7 @@ PACKAGE = Path(__file__).parents[2] / "anabranch"
 DECISIVE = (
     "spec.py", "merge", "orchestrator/core/rounds", "orchestrator/core/job", "orchestrator/core/members",
     "workers/member/adoption.py", "workers/member/learner.py", "workers/member/job_share.py", "workers/job/rates.py",
-    "simulate/merge_time.py", "simulate/world.py",
+    "workers/job/clipping.py", "simulate/merge_time.py", "simulate/world.py",
 )  # fmt: skip
 
 

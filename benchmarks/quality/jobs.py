@@ -19,6 +19,7 @@ from anabranch._util.shuffle import Indices
 from anabranch.model import merger_for
 from anabranch.queue.protocol.messages import Recipe
 from anabranch.simulate.merge_time import merge_seconds
+from anabranch.workers.job.clipping import limit_factor
 from anabranch.workers.job.order import BatchOrder
 from anabranch.workers.job.rates import can_boost, rate_factor
 from anabranch.workers.job.sources import DatasetSource
@@ -47,6 +48,7 @@ class Script:
         self.model = workload.model().train()
         self._workload, self._examples, self._optimizer = workload, examples, workload.optimizer(self.model)
         self._rate, self._steps, self.cold = trial.rate or workload.learning_rate, 0, False
+        self._scales_clipping = trial.spec.job.scale_clipping
         loader = DataLoader(range(len(examples)), workload.batch, shuffle=True)
         self.source = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None)
         self.recipe = Recipe(steps=steps, batch=workload.batch, epoch_steps=len(loader), seed=trial.seed)
@@ -68,7 +70,8 @@ class Script:
         loss = torch.nn.functional.cross_entropy(logits, targets)
         loss.backward()
         if self._workload.clips:
-            torch.nn.utils.clip_grad_norm_(self.model.parameters(), 1.0)
+            limit = limit_factor(self._optimizer, positions.size, self.recipe.batch) if self._scales_clipping else 1.0
+            torch.nn.utils.clip_grad_norm_(self.model.parameters(), limit)
         self._optimizer.step()
         self._optimizer.zero_grad()
         return len(targets), float(loss.detach())

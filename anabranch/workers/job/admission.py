@@ -68,6 +68,7 @@ class Admission:
     facts: JobFacts
     link: JobLink | None = None  # None also if the run has stopped
     rates: RateComparison | None = None  # None also if this script's steps are not the job's
+    scales_clipping = False
 
     def __init__(self, session: Participation, script: Script) -> None:
         self._session, self._script, self._strict = session, script, script.strict and not allowed(False)
@@ -80,6 +81,7 @@ class Admission:
         )
         if session.stopped is None:
             setting = lead(lambda controls: _settings(controls).job.micro_batch)
+            self.scales_clipping = lead(lambda controls: _settings(controls).job.scale_clipping)
             splitting = choose(
                 source, batch, session._model, setting, script.divisible, whole_steps=script.whole_steps
             )

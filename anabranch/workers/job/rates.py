@@ -42,8 +42,12 @@ def can_boost(optimizers: Sequence[Any], synchronized: Iterable[torch.Tensor]) -
     plain = [inner(optimizer) for optimizer in optimizers]
     groups = [group for optimizer in plain for group in optimizer.param_groups]
     trained = {id(parameter) for group in groups if group.get("lr") is not None for parameter in group["params"]}
-    are_adam = all(_has_hooks(one) and ADAM.fullmatch(type(one).__name__) for one in plain)
+    are_adam = all(_has_hooks(one) and is_adam(one) for one in plain)
     return are_adam and all(id(parameter) in trained for parameter in synchronized)
+
+
+def is_adam(optimizer: object) -> bool:
+    return ADAM.fullmatch(type(optimizer).__name__) is not None
 
 
 def _has_hooks(optimizer: object) -> bool:

@@ -16,6 +16,7 @@ from typing import Any, NoReturn, TypeVar
 from anabranch.workers.controls import Controls
 from anabranch.workers.job.admission import Admission, Script
 from anabranch.workers.job.choice import note_finish
+from anabranch.workers.job.clipping import limit_factor, scale_limits
 from anabranch.workers.job.departure import end_script
 from anabranch.workers.job.facts import JobFacts
 from anabranch.workers.job.link import RESULT_S, JobLink, Turn
@@ -71,6 +72,8 @@ class Share:
         self._most_missed = 0  # steps in a row that other workers trained
         self.first_step = self._own_step(self.agree("first step", max(self.point(self.step), self._recipe.start)))
         self._rates = ScaledRates(session._optimizers, self._rate_factor, stack)
+        if admission.scales_clipping:
+            scale_limits(session._optimizers, self._limit_factor, stack)
         if admission.status is not None and admission.status.stage == "trained":
             self.reserve()
 
@@ -223,6 +226,9 @@ class Share:
         if self._over:
             return 1.0
         return self._session.warmup_factor * self._boost * rate_factor(optimizer, self._size, self._recipe.batch)
+
+    def _limit_factor(self, optimizer: Any) -> float:
+        return 1.0 if self._over else limit_factor(optimizer, self._size, self._recipe.batch)
 
     def compare_rates(self, step: int) -> None:
         """Call this after training the step that follows `step`."""

@@ -79,10 +79,10 @@ def test_only_weights_that_adam_trains_can_be_boosted():
 
 
 @pytest.mark.parametrize("schema", [6, 7])
-def test_a_stored_run_keeps_its_rule(schema):
+def test_a_stored_run_keeps_its_rules(schema):
     older = parse_stored(RunSpec().to_wire(6))
-    assert not older.job.rate_boost
-    assert not parse_spec({"seed": 0}).as_before(older).job.rate_boost
+    for job in (older.job, parse_spec({"seed": 0}).as_before(older).job):
+        assert (job.rate_boost, job.scale_clipping) == (False, False)
     for spec in (older, RunSpec()):
         assert RunRecord.unpack(RunRecord(spec, None, schema).pack()).spec == spec
 
