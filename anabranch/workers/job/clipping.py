@@ -40,10 +40,11 @@ def _wrap_torch() -> None:
     """Wrap the function that `clip_grad_norm_` ends in, since a script may have imported that one by name already."""
     if (original := getattr(clip_grad, "_clip_grads_with_norm_", None)) is None:
         raise UsageError(
-            f"torch {torch.__version__} clips gradients in an unknown way: install a version that docs/launch.md "
-            "lists as tested, or start the host with --set job.scale_clipping=false"
+            f"torch {torch.__version__} clips gradients in an unknown way: install torch 2.13, or start the host "
+            "with --set job.scale_clipping=false"
         )
-    factor_for: Any = torch.compiler.disable(_factor_for)
+    outside_graphs: Any = torch.compiler.disable
+    factor_for = outside_graphs(_factor_for)
 
     @wraps(original)
     def clip(parameters: torch.Tensor | Iterable[torch.Tensor], max_norm: float, *args: Any, **named: Any) -> Any:

@@ -1,4 +1,4 @@
-"""A step on a part of the batch is clipped only if its contribution to the batch's mean exceeds the script's limit."""
+"""A part of the batch is clipped only if its contribution to the mean gradient exceeds the script's limit."""
 
 import asyncio
 from contextlib import ExitStack
