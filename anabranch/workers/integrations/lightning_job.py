@@ -99,6 +99,9 @@ class SharedLoop:
         self._step = steps_done(trainer)  # the job's steps that Lightning has passed
         self.is_training = False  # whether Lightning's current batch is work for the job
         self._gradient_factor, self._has_batch = 1.0, False
+        self._compares_rates = (
+            True  # until it leaves an epoch at another step than the job, which shifts its schedule
+        )
         self._scheduler_steps: set[tuple[int, ...]] = set()  # how a manual module has stepped each one in a batch
         stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
         if callback.reseed:
@@ -162,7 +165,8 @@ class SharedLoop:
                 "on_train_batch_start returned -1, which a job can follow only if its length is in epochs: set "
                 "max_epochs instead of max_steps"
             )
-        share.agree(f"end of epoch {place.epoch}", share.point(self._step))
+        if share.agree(f"end of epoch {place.epoch}", share.point(self._step)) != share.point(self._step):
+            self._compares_rates = False
         cut, self._step = self._step, (place.epoch + 1) * share.epoch_steps
         share.skip(cut, self._step)
         for batches in share.extra_steps(self._step):
@@ -238,7 +242,7 @@ class SharedLoop:
                 "so the job's length is unknown: set max_epochs and limit_train_batches instead"
             )
         self._per_step = optimized or self._per_step
-        if is_own:
+        if is_own and self._compares_rates:
             share.compare_rates(self._step)
         self._step += 1
         for batches in share.extra_steps(self._step):

@@ -13,6 +13,7 @@ import torch
 from anabranch.errors import UsageError
 from anabranch.workers.integrations import membership
 from anabranch.workers.integrations.lightning import AnabranchCallback, _by_name, _model_of
+from anabranch.workers.job.share import Share
 from anabranch.workers.notice import Notice
 from tests.support.harness import bench, make_spec
 from tests.support.training.sessions import run_model
@@ -43,9 +44,9 @@ class Module(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=1e-3)
 
 
-def trainer_of(where, callback, **options):
+def trainer_of(where, callback, max_epochs=-1, **options):
     return lightning.Trainer(
-        accelerator="cpu", default_root_dir=where, logger=False, enable_checkpointing=False, max_epochs=-1,
+        accelerator="cpu", default_root_dir=where, logger=False, enable_checkpointing=False, max_epochs=max_epochs,
         enable_progress_bar=False, enable_model_summary=False, callbacks=[callback], **options,
     )  # fmt: skip
 
@@ -227,3 +228,23 @@ def test_a_model_has_the_names_that_it_has_without_lightning():
     module = Module()
     module.head = torch.nn.Linear(1, 1)
     assert _model_of(module) is module
+
+
+@pytest.mark.parametrize(("others_left_at", "compared"), [(3, [0, 1, 2, 6, 7, 8, 9, 10, 11]), (2, [0, 1, 2])])
+async def test_a_worker_that_left_an_epoch_later_than_the_job_is_not_stopped_for_its_rates(
+    run_url, run_name, tmp_path, monkeypatch, others_left_at, compared
+):
+    class Skipping(Module):
+        def on_train_batch_start(self, batch, index):
+            return -1 if (self.current_epoch, index) == (0, 3) else None
+
+    def agree(share, key, value, original=Share.agree, **named):
+        return original(share, key, others_left_at if key == "end of epoch 0" else value, **named)
+
+    steps, data = [], torch.utils.data.DataLoader([torch.ones(2)] * 6)
+    monkeypatch.setattr(Share, "agree", agree)
+    monkeypatch.setattr(Share, "compare_rates", lambda _, step: steps.append(step))
+    async with bench(run_url, spec_of(run_name)) as run:
+        with AnabranchCallback(run.url, share_job=True) as callback:
+            await asyncio.to_thread(trainer_of(tmp_path, callback, max_epochs=2).fit, Skipping(), data)
+    assert steps == compared
