@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -66,6 +66,7 @@ class Context:
     writer: FencedWriter
     stack: AsyncExitStack  # closes the term's resources
     tasks: asyncio.TaskGroup
+    ended: asyncio.Event = field(default_factory=asyncio.Event)  # The term's tasks are being cancelled.
     applied: frozenset[str] = frozenset()  # see `LeadOptions.applied`
     stay: bool = False  # see `LeadOptions.stay`
 
@@ -101,8 +102,15 @@ class Context:
     ) -> T:
         """Retry an action through outages. With `reading`, the clock pauses while it fails. Pass `bounded=False` for
         payload transfers, which have a timeout per chunk."""
+
+        def attempt() -> Awaitable[T]:
+            # A transfer that fails while it is cancelled raises only its error. Retrying would block the term's end.
+            if self.ended.is_set() and (task := asyncio.current_task()) is not None and task.cancelling():
+                raise asyncio.CancelledError
+            return action()
+
         return await persist(
-            action,
+            attempt,
             what,
             log,
             timeout_s=REPLY_S if bounded else None,

@@ -324,7 +324,7 @@ class Synchronizer:
                     stack=stack,
                     tasks=tasks,
                 )
-                context.spawn(self._end_term(), "watch for the end")
+                context.spawn(self._end_term(), "watch for the end").add_done_callback(lambda _: context.ended.set())
                 context.spawn(self._keep_lease(context, lease_s), "keep lease")  # loading a large model outlasts it
                 self.term = Term(context, await load_run(context, self._memory))
                 self.term.begin()
