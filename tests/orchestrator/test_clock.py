@@ -74,7 +74,9 @@ async def test_only_reading_the_streams_holds_it_and_only_payloads_take_their_ti
 ) -> None:
     monkeypatch.setattr("anabranch.queue.client.retries.FIRST_S", 0.0)
     clock, heard, tries = SteadyClock(Source()), list[bool](), list[str]()
-    context: Any = SimpleNamespace(clock=clock, outages=Outages(logging.getLogger("anabranch")))
+    context: Any = SimpleNamespace(
+        clock=clock, outages=Outages(logging.getLogger("anabranch")), ended=asyncio.Event()
+    )
 
     async def fail_once() -> None:
         heard.append(clock.receiving)

@@ -61,6 +61,7 @@ async def test_a_term_is_given_everything_that_outlives_it(tmp_path, monkeypatch
     assert (mine.payloads, mine.init) == ("7001", Path("w"))
     assert None not in (mine.journal, mine.archive, mine.checkpoints)
     found = {field.name: getattr(context, field.name) for field in fields(Context) if field.name != "tasks"}
+    assert found.pop("ended").is_set(), "also when the term ends with an error"
     assert found == told
     for kept in (mine.tape, mine.journal, mine.archive):
         kept.close()
