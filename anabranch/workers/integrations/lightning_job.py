@@ -99,9 +99,7 @@ class SharedLoop:
         self._step = steps_done(trainer)  # the job's steps that Lightning has passed
         self.is_training = False  # whether Lightning's current batch is work for the job
         self._gradient_factor, self._has_batch = 1.0, False
-        self._compares_rates = (
-            True  # until it leaves an epoch at another step than the job, which shifts its schedule
-        )
+        self._compares_rates = True  # Leaving an epoch at another step than the job shifts this worker's schedule.
         self._scheduler_steps: set[tuple[int, ...]] = set()  # how a manual module has stepped each one in a batch
         stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
         if callback.reseed:
