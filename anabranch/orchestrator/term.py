@@ -81,7 +81,7 @@ class Term:
         self._broadcast = loaded.last_broadcast  # number of the last entry; before the first write it must not be 0
         self._events: asyncio.Queue[Event] = asyncio.Queue()
         self._timers = Timers()
-        self._drained = asyncio.Event()  # nothing is being merged any more
+        self._drained = asyncio.Event()  # No merge is under way, and none will begin.
         self._deciding = asyncio.Lock()  # held from a decision until it is in the event log
         self._pinned = context.pinned | loaded.state.spec.pinned(stored=True)
         self._bottleneck = Bottleneck()
@@ -277,6 +277,8 @@ class Term:
                 self._timers.set(instruction, now)
             case do.Drop(sender=sender, entry=entry):
                 self.global_model.drop(sender, entry)
+            case do.Merge() if self._drained.is_set():
+                pass  # The last checkpoint would lack it. The next leader merges the same contributions.
             case do.Fetch() | do.Merge() | do.FetchInit():
                 self._background.begin(instruction)
 
