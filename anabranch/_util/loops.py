@@ -6,7 +6,7 @@ import asyncio
 import os
 import sys
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from typing import Any, ParamSpec, TypeVar
 
@@ -86,3 +86,18 @@ async def end_tasks(*tasks: asyncio.Task[Any]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)  # mark their exceptions as retrieved
     if cancelled is not None:
         raise cancelled
+
+
+async def run_all(works: Iterable[Coroutine[Any, Any, None]], name: str) -> None:
+    """Run the works together. The first error ends the others and is raised, unless the caller is cancelled.
+
+    A task group or `gather` would raise that error instead of the cancellation, and a retry loop would then go on.
+    """
+    tasks = [asyncio.create_task(work, name=name) for work in works]
+    try:
+        if tasks:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+            for task in filter(done.__contains__, tasks):
+                task.result()
+    finally:
+        await end_tasks(*tasks)

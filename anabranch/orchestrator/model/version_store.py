@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
-from anabranch._util.loops import end_tasks, off_loop
+from anabranch._util.loops import off_loop, run_all
 from anabranch.merge._blocks import MapBlocks
 from anabranch.merge.codecs import decode, encoded_bytes
 from anabranch.merge.fragments import Fragment
@@ -43,11 +43,7 @@ class VersionStore:
 
         began = time.monotonic()
         async with self.blobs.keeping(stored, ttl_s):  # Hashing and sending overlap.
-            tasks = [asyncio.create_task(put(what, *part), name=f"upload {what}") for what, part in parts.items()]
-            try:
-                await asyncio.gather(*tasks)
-            finally:
-                await end_tasks(*tasks)
+            await run_all((put(what, *part) for what, part in parts.items()), "upload a version")
         version.upload_s = time.monotonic() - began
         return version
 

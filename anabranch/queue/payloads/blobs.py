@@ -18,7 +18,7 @@ import numpy as np
 from blake3 import blake3
 from redis.exceptions import RedisError
 
-from anabranch._util.loops import INLINE_BYTES, leaf, off_loop
+from anabranch._util.loops import INLINE_BYTES, off_loop, run_all
 from anabranch.errors import BlobCorrupt, BlobMissing, CommandRefused, ServerError
 from anabranch.queue.client.connection import (
     LEAST_BULK_BYTES,
@@ -225,12 +225,7 @@ class RedisBlobs:
             async with slots, asyncio.timeout(_CHUNK_S):
                 await plainly(number)
 
-        try:
-            async with asyncio.TaskGroup() as group:
-                for number in left:
-                    group.create_task(one(number), name="blob chunk")
-        except BaseExceptionGroup as errors:  # callers tell an outage by its type
-            raise leaf(errors) from errors
+        await run_all(map(one, left), "blob chunk")
 
     async def _read_chunk(self, key: str, size: int) -> bytes:
         """Read a chunk, but at most one byte more than expected: a key may hold anything its owner put there."""

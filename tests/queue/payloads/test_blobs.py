@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections import Counter
 from functools import partial
@@ -305,3 +306,25 @@ async def test_a_repair_verifies_what_it_reads(redis: Redis, keys: Keys, blobs: 
         await blobs.repair(claim, memoryview(bytearray(data[:CHUNK]) + bytes(CHUNK)))
     with pytest.raises(BlobCorrupt, match="513 expected"):
         await blobs.repair(claim, memoryview(bytearray(2 * CHUNK + 1)))
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_failed_chunk_ends_the_others_and_never_hides_a_cancellation(redis, blobs, monkeypatch, is_cancelled):
+    """A caller that saw the chunk's error instead of its cancellation would retry, and never shut down."""
+    begun, ended = [], []
+
+    async def store(key, *_, **__):
+        begun.append(key)
+        try:
+            await asyncio.sleep(0 if len(begun) == 2 else LONGEST_S)
+            if is_cancelled:
+                uploading.cancel()
+            raise ConnectionError("the upload failed")
+        finally:
+            ended.append(key)
+
+    monkeypatch.setattr(redis, "set", store)
+    uploading = asyncio.create_task(blobs.put("w", payload(2 * CHUNK), "fp32", 60))
+    with pytest.raises(asyncio.CancelledError if is_cancelled else ConnectionError):
+        await uploading
+    assert ended == begun[::-1]
