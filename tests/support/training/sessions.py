@@ -72,3 +72,10 @@ async def train_until(session: Session, model: torch.nn.Module, run: Bench, vers
         return bool(run.versions()) and min(run.versions()) >= version
 
     await wait_until(reached, f"version {version}")
+
+
+def give_every_worker(monkeypatch, *, part):
+    """Make the synchronizer assign each worker this many examples of a job's batch, whatever the fleet."""
+    monkeypatch.setattr(
+        "anabranch.orchestrator.core.job.division.divide", lambda _, fleet, __: dict.fromkeys(fleet, part)
+    )

@@ -16,7 +16,7 @@ from anabranch.workers.integrations.lightning import AnabranchCallback, _by_name
 from anabranch.workers.job.share import Share
 from anabranch.workers.notice import Notice
 from tests.support.harness import bench, make_spec
-from tests.support.training.sessions import run_model
+from tests.support.training.sessions import give_every_worker, run_model
 from tests.support.wait import wait_until
 
 ROWS = 4
@@ -248,3 +248,23 @@ async def test_a_worker_that_left_an_epoch_later_than_the_job_is_not_stopped_for
         with AnabranchCallback(run.url, share_job=True) as callback:
             await asyncio.to_thread(trainer_of(tmp_path, callback, max_epochs=2).fit, Skipping(), data)
     assert steps == compared
+
+
+async def test_the_clipping_limit_is_doubled_for_half_of_the_batch(run_url, run_name, tmp_path, monkeypatch):
+    class Clipped(Module):
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters(), lr=1e-5)
+
+        def configure_gradient_clipping(self, *arguments, **named):
+            super().configure_gradient_clipping(*arguments, **named)
+            norms.append(
+                round(torch.nn.utils.get_total_norm([weight.grad for weight in self.parameters()]).item(), 5)
+            )
+
+    norms, data = [], torch.utils.data.DataLoader([torch.full((2,), 100.0)] * 32)
+    give_every_worker(monkeypatch, part=1)
+    async with bench(run_url, spec_of(run_name)) as run:
+        with AnabranchCallback(run.url, share_job=True) as callback:
+            trainer = trainer_of(tmp_path, callback, 1, accumulate_grad_batches=2, gradient_clip_val=0.001)
+            await asyncio.to_thread(trainer.fit, Clipped(), data)
+    assert max(norms) == 0.002

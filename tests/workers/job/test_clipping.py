@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 import anabranch
 from anabranch.workers.job.clipping import limit_factor, scale_limits
 from tests.support.harness import bench
-from tests.support.training.sessions import spec_of
+from tests.support.training.sessions import give_every_worker, spec_of
 
 
 def weight_with_gradient(value=100.0):
@@ -75,9 +75,7 @@ async def test_a_real_worker_clips_at_the_limit_of_its_part(run_url, run_name, m
                 session.step(1)
         return norms
 
-    monkeypatch.setattr(
-        "anabranch.orchestrator.core.job.division.divide", lambda _, fleet, __: dict.fromkeys(fleet, part)
-    )
+    give_every_worker(monkeypatch, part=part)
     async with bench(run_url, spec_of(run_name, job={"exact_epochs": True, "scale_clipping": is_on})) as run:
         norms = await asyncio.to_thread(train, run.url)
     assert {norm for size, norm in norms if size == part} == {limit}

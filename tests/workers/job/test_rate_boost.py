@@ -17,7 +17,7 @@ from anabranch.workers.job.splitting import too_short
 from anabranch.workers.member.ledger import Ledger
 from tests.support.core.job_fleet import Fleet
 from tests.support.harness import bench
-from tests.support.training.sessions import spec_of
+from tests.support.training.sessions import give_every_worker, spec_of
 
 
 def boosted(workers, batch=8, least=1, **settings):
@@ -105,9 +105,7 @@ async def test_real_workers_step_with_the_boost_and_the_script_never_sees_it(run
         return lengths
 
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(
-            "anabranch.orchestrator.core.job.division.divide", lambda _, fleet, __: dict.fromkeys(fleet, 1)
-        )
+        give_every_worker(patched, part=1)
         async with bench(run_url, spec_of(run_name, job={"exact_epochs": True})) as run:
             lengths = await asyncio.gather(*(asyncio.to_thread(train, run.url) for _ in range(2)))
     assert max(map(max, lengths)) == pytest.approx(0.01 * boost, rel=1e-3)
