@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # Add the programs that tests/support/tools.py installs, including the server that the tests use.
 test test-slow test-oldest flaky: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup demo test test-slow test-all test-oldest audit flaky soak promises lint docs format bench bench-clock bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
+.PHONY: help setup demo test test-slow test-all test-oldest audit flaky soak promises lint docs format bench bench-steps bench-clock bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -88,6 +88,9 @@ lint: $(STAMP)  ## ruff and strict type checking
 
 bench: $(STAMP)  ## speed benchmarks; writes benchmarks/speed/README.md
 	$(BIN)/python -m benchmarks
+
+bench-steps: $(STAMP)  ## the time and the waits that `launch` adds to a step (7 minutes); writes docs/gpu/README.md
+	$(BIN)/python -m tests.support.training.standin $(BIN)/python -m benchmarks.speed.step_cost
 
 bench-clock: $(STAMP)  ## whole jobs compared with one machine and DDP on slow links (DATA=folder; an hour, as root); writes docs/speed.md
 	$(BIN)/python -m benchmarks.clock --data '$(or $(DATA),data)'

@@ -51,7 +51,10 @@ MUTABLE = frozenset(
         "data.epochs",
         "job.exact_epochs",
         "job.global_batch",
+        "job.measured_rates",
         "job.micro_batch",
+        "job.min_inner_steps",
+        "job.spares",
         "job.rate_boost",
         "job.scale_clipping",
         "evaluation.by",
@@ -92,6 +95,9 @@ _SINCE: dict[str, int] = {
     "job.micro_batch": 5,
     "job.rate_boost": 7,
     "job.scale_clipping": 7,
+    "job.measured_rates": 8,
+    "job.min_inner_steps": 8,
+    "job.spares": 8,
 }
 _NEWEST = max(_SINCE.values())
 
@@ -103,6 +109,9 @@ FORMER_DEFAULTS: dict[str, Any] = {
     "merge.weighting": "tokens",
     "job.rate_boost": False,
     "job.scale_clipping": False,
+    "job.measured_rates": False,
+    "job.min_inner_steps": 8,
+    "job.spares": False,
 }
 
 #: Stands for `merge.weighting = "auto"` beside a definition in an older schema, whose readers reject that value.
@@ -296,8 +305,11 @@ class JobSpec(Section):
     exact_epochs: bool = False  # count every example in full, even if the fleet's batch exceeds the recipe's
     global_batch: bool = False  # divide the batch of a task, as that of a shared script always is
     micro_batch: Literal["auto", "divide", "keep"] = "auto"  # "auto": divide it where that keeps the loss
-    rate_boost: bool = True  # larger Adam steps on a part of the batch, and smaller updates (`job_share.py`)
+    measured_rates: bool = True  # see `RunSpec.measures_rates`
+    rate_boost: bool = True  # larger Adam steps on a part of the batch
     scale_clipping: bool = True  # a higher limit on the gradient norm of such a part (`workers/job/clipping.py`)
+    min_inner_steps: Annotated[int, Field(ge=1, le=8)] = 1  # the lowest automatic H (`rounds/short_interval.py`)
+    spares: bool = True  # use fewer workers where the links are too slow for all (`core/job/spares.py`)
 
 
 class EvaluationSpec(Section):
@@ -489,6 +501,11 @@ class RunSpec(Section):
         """The oldest message schema whose readers know this definition's merge rules."""
         return 3 if {self.merge.matrix, self.merge.embedding} & {AUTO, "lift"} else 1
 
+    @property
+    def measures_rates(self) -> bool:
+        """Whether a new job scales its steps by measured gradient noise, and averages its updates."""
+        return self.job.measured_rates and self.job.rate_boost and self.merge.matrix == AUTO
+
     def newer_than(self, schema: int) -> dict[str, Any]:
         """The mutable settings that `to_wire` leaves out, by key."""
         newer = {key: value for key, value in self.mutable().items() if _SINCE.get(key, 1) > schema}
@@ -581,7 +598,7 @@ Place = Callable[[Sequence[str | int]], str]  # maps a key to its source (file a
 def parse_stored(data: Mapping[str, Any]) -> RunSpec:
     """Validate the definition of an existing run, which keeps its behavior where a setting is newer than it."""
     filled = dict(data)
-    for key in ("merge.weighting", "job.rate_boost", "job.scale_clipping"):
+    for key in FORMER_DEFAULTS.keys() & _SINCE.keys():
         name, field = key.split(".")
         if isinstance(section := filled.get(name, {}), Mapping):
             filled[name] = {field: FORMER_DEFAULTS[key], **section}

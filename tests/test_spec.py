@@ -302,8 +302,11 @@ CHANGES: dict[str, object] = {
     "job.exact_epochs": True,
     "job.global_batch": True,
     "job.micro_batch": "keep",
+    "job.measured_rates": False,
     "job.rate_boost": False,
     "job.scale_clipping": False,
+    "job.min_inner_steps": 4,
+    "job.spares": False,
     "serving.policy": "random",
     "serving.every_s": 5.0,
     "serving.max_bytes_per_s": 1e6,
@@ -393,6 +396,8 @@ def test_members_of_an_older_schema_are_told_what_they_know():
     """They refuse any other key, and hear of no differences."""
     spec = parse_spec({"rounds": {"quorum": 3}})
     told = spec.model_dump(mode="json")
+    del told["job"]["spares"]
+    del told["job"]["measured_rates"], told["job"]["min_inner_steps"]
     assert spec.to_wire(7) == told
     del told["job"]["rate_boost"], told["job"]["scale_clipping"]
     assert spec.to_wire(5) == told

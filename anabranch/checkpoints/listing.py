@@ -5,14 +5,16 @@ A result is known only after its checkpoint is complete, so it is stored in a fi
 
 from __future__ import annotations
 
+import hashlib
 import json
 import math
+import shutil
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from anabranch.checkpoints import reading
-from anabranch.checkpoints.location import Place, log, open_place
+from anabranch.checkpoints.location import MANIFEST, Place, log, open_place
 from anabranch.checkpoints.lookup import location_of
 from anabranch.errors import CheckpointError
 
@@ -86,6 +88,23 @@ def write_loss(place: Place, name: str, loss: float | None, score: float | None 
     """A `score` ranks the checkpoint instead of its loss. Lower is better."""
     evaluation = {"heldout_loss": loss} | ({} if score is None else {"score": score})
     place.attach(name, EVALUATION, json.dumps(evaluation).encode())
+
+
+def copy(source: Place, checkpoint: Listed, target: Place, state: bytes | None = None) -> None:
+    """Add a checkpoint to `target` as its newest, with its evaluation. `state` replaces that of the run."""
+    manifest = reading.load_manifest(source, checkpoint.name)
+    with target.saving(manifest["timeline"]) as (name, create):
+        for file in (reading.THETA, reading.MOMENTUM, reading.STATE):
+            with source.open(checkpoint.name, file) as original, create(file) as new:
+                if file == reading.STATE and state is not None:
+                    new.write(state)
+                    manifest["files"][file] = {"sha256": hashlib.sha256(state).hexdigest(), "bytes": len(state)}
+                else:
+                    shutil.copyfileobj(original, new)
+        with create(MANIFEST) as new:
+            new.write(json.dumps(manifest, indent=1).encode("ascii"))
+    if checkpoint.rank is not None:
+        write_loss(target, name, checkpoint.loss, checkpoint.score)
 
 
 def _evaluation(place: Place, name: str) -> tuple[float | None, float | None]:

@@ -7,10 +7,10 @@ import os
 import sys
 
 from anabranch._util.loops import fill_standard_descriptors, leaf
-from anabranch.cli import access, launch, logs, models, operators, runs, studies, workers
+from anabranch.cli import access, gpu_check, launch, logs, models, operators, runs, studies, workers
 from anabranch.cli.common import app, is_debugging
 
-__all__ = ["access", "app", "launch", "main", "models", "operators", "runs", "studies", "workers"]
+__all__ = ["access", "app", "gpu_check", "launch", "main", "models", "operators", "runs", "studies", "workers"]
 
 
 def main() -> None:

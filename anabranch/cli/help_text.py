@@ -10,7 +10,7 @@ from typer.core import TyperCommand, TyperOption
 COMMANDS = {
     "Start a run": "demo up url synchronizer merger",
     "Join a run": "launch worker evaluator",
-    "Inspect": "status workers events runs doctor report",
+    "Inspect": "status workers events runs doctor gpu-check report",
     "Control": "pause resume checkpoint stop set drain drop admit restore remove",
     "Access and data": "invite invitations revoke acl share preview",
     "Use the model": "jobs checkpoints sample export",

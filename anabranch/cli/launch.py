@@ -22,7 +22,23 @@ Words = Annotated[
 OwnData = Annotated[
     bool, typer.Option("--own-data", help="Train on this machine's dataset although it is not the first worker's.")
 ]
-Again = Annotated[bool, typer.Option("--again", help="Train anew, even if a finished job has trained the same.")]
+Again = Annotated[
+    bool, typer.Option("--again", help="Train anew, even if a finished or interrupted job has trained the same.")
+]
+Job = Annotated[
+    int | None,
+    typer.Option(
+        "--job", help="Give the program's first training this job, even if the script differs from it.", min=1
+    ),
+]
+Ignore = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--ignore",
+        help="An argument, variable, setting or module that may differ from the job's. Repeat it for several.",
+        metavar="NAME",
+    ),
+]
 WaitS = Annotated[
     float,
     typer.Option(
@@ -55,6 +71,8 @@ def launch(
     duty: Duty = 1.0,
     own_data: OwnData = False,
     again: Again = False,
+    job: Job = None,
+    ignore: Ignore = None,
     warm_start: WarmStart = False,
     wait_s: WaitS = 300.0,
     offload_base: OffloadBase = False,
@@ -73,6 +91,8 @@ def launch(
         raise UsageError("no program was given: write it after --, as in `anabranch launch -- python train.py`")
     if not 0 < duty <= 1:
         raise UsageError(f"--duty {duty}: expected a fraction above 0 and at most 1")
+    if again and job:
+        raise UsageError(f"--again starts a new job, and --job {job} chooses an existing one: pass only one of them")
     url = running_url(where).limited(max_upload, max_download)
     is_named = bool(name or url.invitation)
     shown_as = name_for(url, name) if is_named else default_name(digits=4)
@@ -81,7 +101,13 @@ def launch(
         watch(spot, program.leave)
     first_job, launch_id = run_async(program.await_run(url, wait_s)), secrets.token_hex(8)
     options = {"own_data": own_data, "warm_start": warm_start, "offload_base": offload_base, "wait_s": wait_s}
-    for_host = {"again": again, "id": launch_id, "first_job": first_job, "prefix": "" if is_named else shown_as}
+    for_host: dict[str, Any] = {
+        "again": again,
+        "id": launch_id,
+        "first_job": first_job,
+        "prefix": "" if is_named else shown_as,
+    }
+    for_host |= {"job": job or 0, "ignore": ignore or []}
     with present(url, shown_as, label, launch_id):
         status = program.launch(str(url), command, name=name, label=label, duty=duty, **options, **for_host)
     program.exit_like(status)

@@ -14,6 +14,8 @@ FIELDS = ("event", "epoch", "round", "fragment", "version", "member")
 
 TALKATIVE = ("httpx", "httpx2", "gguf")  # these log every request or file
 
+_TIME = "%Y-%m-%d %H:%M:%S"
+
 log = logging.getLogger("anabranch")
 
 _about: dict[str, str] = {}  # added to every JSON line
@@ -23,12 +25,21 @@ def begin(form: Format, *, debug: bool) -> None:
     """Configure logging. `debug` enables debug messages and tracebacks."""
     handler = logging.StreamHandler(sys.stderr)
     text = "%(asctime)s %(levelname)-7s %(name)s %(message)s" if debug else "%(asctime)s %(message)s"
-    handler.setFormatter(_JsonLines() if form == "json" else logging.Formatter(text, "%Y-%m-%d %H:%M:%S"))
+    handler.setFormatter(_JsonLines() if form == "json" else logging.Formatter(text, _TIME))
+    handler.name = "text" if form == "text" and not debug else None
     logging.basicConfig(level=logging.DEBUG if debug else logging.INFO, handlers=[handler])
     for library in () if debug else TALKATIVE:
         logging.getLogger(library).setLevel(logging.WARNING)
     if form == "json":
         sys.excepthook = lambda kind, error, trace: log.critical("%s", error, exc_info=(kind, error, trace))
+
+
+def speak_plainly() -> None:
+    """Show a record's `plain` text instead of its message, or nothing if it is empty. JSON and --debug keep all."""
+    for handler in logging.getLogger().handlers:
+        if handler.name == "text":
+            handler.addFilter(lambda record: getattr(record, "plain", None) != "")
+            handler.setFormatter(_PlainLines("%(asctime)s", _TIME))
 
 
 def log_fatal(text: str) -> None:
@@ -43,6 +54,11 @@ def log_fatal(text: str) -> None:
 def about(**fields: str) -> None:
     """Add fields such as `run` and `member` to all later JSON lines."""
     _about.update(fields)
+
+
+class _PlainLines(logging.Formatter):
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
+        return f"{record.asctime} {getattr(record, 'plain', record.message)}"
 
 
 class _JsonLines(logging.Formatter):

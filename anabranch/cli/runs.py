@@ -160,6 +160,7 @@ def up(
     stay: Stay = False,
     linger_s: LingerS = 1800.0,
     write_budget_gb: WriteBudget = None,
+    verbose: Annotated[bool, typer.Option("--verbose", help="Also log internal events, tokens and rounds.")] = False,
     print_config: PrintConfig = False,
     model: job_flags.Model = None,
     data: job_flags.Data = None,
@@ -171,8 +172,8 @@ def up(
 ) -> None:
     """Start or resume a run: embedded server, synchronizer and status page.
 
-    The run directory remembers the options, except --init, --stay and --linger-s. `none` resets --alert-url, --sink
-    and --page-name.
+    The run directory remembers the options, except --init, --stay, --linger-s and --verbose. `none` resets
+    --alert-url, --sink and --page-name.
     """
     from anabranch.commands.definition import named, run_in, warn_ignored
     from anabranch.commands.job import JobOptions, changes
@@ -190,6 +191,8 @@ def up(
         typer.echo(settings.to_toml(), nl=False)
         return
     logs.about(run=settings.name)
+    if not verbose:
+        logs.speak_plainly()
     goes_on = has_begun(directory) and spec is None and not overrides and job == JobOptions()
     if goes_on:
         warn_ignored(settings.name)

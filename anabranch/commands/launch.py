@@ -102,7 +102,7 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
         if (status := supervise(start, started)) == 0 and not started.exists():
             raise UsageError(
                 f"`{shlex.quote(command[0])}` ended without training in the run: it started no Hugging Face or "
-                "Lightning Trainer. A custom loop needs `anabranch.join` and `anabranch.Job` (docs/launch.md), and "
+                "Lightning Trainer. A custom loop needs `anabranch.share` (docs/training-loop.md), and "
                 "Python must not ignore PYTHONPATH (-E, -I, -S)"
             )
     return status

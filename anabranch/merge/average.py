@@ -96,6 +96,7 @@ class MergeRules:
     embeddings: frozenset[str] = frozenset()  # names of embeddings that match no pattern of the settings
     truncated: bool = False  # spectral rules decompose only the strongest directions of large matrices
     stacked: bool = True  # `lift` handles thin matrices together; archives from before 0.7.0 have other rounding
+    averaged: bool = False  # the plain average replaces the radial one, also as the input of spectral rules
 
     def __post_init__(self) -> None:
         for key, rule in (("matrix", self.matrix), ("embedding", self.embedding)):
@@ -262,6 +263,7 @@ class _Merge:
         self.out = out
         self.fragment = fragment
         self.rules = [rules.rule(tensor) for tensor in fragment.tensors]
+        self.is_radial = [rule != "average" and not rules.averaged for rule in self.rules]
         self.norms_are_means = rules.means
         self.counters = [at for at, tensor in enumerate(fragment.tensors) if tensor.kind == "counter"]
         self.means = [at for at, tensor in enumerate(fragment.tensors) if tensor.kind != "counter"]
@@ -317,8 +319,8 @@ class _Merge:
         needed = list(range(len(self.rules)))
         norms = self._measured(needed) if self.norms is None else dict(enumerate(zip(*self.norms, strict=True)))
         return [
-            self._average_plan(norms[position]) if rule == "average" else self._radial_plan(norms[position])
-            for position, rule in enumerate(self.rules)
+            self._radial_plan(norms[position]) if is_radial else self._average_plan(norms[position])
+            for position, is_radial in enumerate(self.is_radial)
         ]
 
     def _measured(self, tensors: list[int]) -> dict[int, tuple[float, ...]]:
@@ -436,7 +438,7 @@ class _Merge:
             [position],
         )[position]
         coefficients = self._average_plan(norms).coefficients
-        if self.rules[position] != "average":
+        if self.is_radial[position]:
             plan = self._radial_plan(norms)
             direction = self._totals(
                 lambda b: (sum_squares_exact(self._combine_wide(b, plan.coefficients)),), [position]

@@ -13,7 +13,7 @@ from anabranch.merge._blocks import Float32, MapBlocks, spans, sum_squares
 from anabranch.merge.average import MergeRules, merge_fragment
 from anabranch.merge.fragments import Fragment
 from anabranch.merge.outer import OuterOptimizer
-from anabranch.merge.packed import Update
+from anabranch.merge.packed import Update, briefly
 
 
 def norm(flat: Update, start: int = 0, stop: int | None = None) -> float:
@@ -23,7 +23,7 @@ def norm(flat: Update, start: int = 0, stop: int | None = None) -> float:
     if a value is.
     """
     blocks = spans(start, flat.size if stop is None else stop)
-    return math.sqrt(sum(sum_squares(flat[low:high]) for low, high in blocks))
+    return math.sqrt(sum(sum_squares(briefly(flat, low, high)) for low, high in blocks))
 
 
 def inspect(fragment: Fragment, flat: Update, *, max_norm: float | None) -> tuple[float, ...]:

@@ -6,6 +6,7 @@ The synchronizer, the replay of an archive and the simulator all call `next_vers
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -38,13 +39,16 @@ def next_version(
     norms: Sequence[Sequence[float]] | None = None,
     bounded: Sequence[bool] = (),
     last: bool = False,
+    averaged: bool = False,
     map_blocks: MapBlocks = map,
 ) -> VersionData | str:
     """Return the version after `old`, or the reason why there is none. No argument is changed.
 
     `broadcast` is the setting `workers.broadcast`. A `last` version is rounded, so that workers can compute its
-    second half. `merge_fragment` describes the other arguments.
+    second half. `MergeRules` describes `averaged`, and `merge_fragment` the other arguments.
     """
+    if averaged:
+        merger = replace(merger, rules=replace(merger.rules, averaged=True))
     advance = partial(
         merger.advance, fragment, old.theta, old.momentum, deltas, weights,
         norms=norms, bounded=bounded, map_blocks=map_blocks,

@@ -20,16 +20,25 @@ class PackedUpdate:
 
     def __init__(self, payload: bytes | memoryview, size: int, exact: int) -> None:
         self.size, self.shape, self._weights = size, (size,), size - exact
+        self._kernels = kernels_for(size)
         cut = linear_bytes(self._weights, 4)
         self._scales, self._codes = linear_parts(np.frombuffer(payload, np.uint8, cut), self._weights, 4)
-        self._buffers = np.frombuffer(payload, "<f4", exact, cut).copy()  # The copy is aligned.
+        self.buffers = np.frombuffer(payload, "<f4", exact, cut).copy()  # The copy is aligned.
 
     def __getitem__(self, span: slice) -> Float32:
         """Decode a range that lies within the weights or within the buffers."""
         start, stop, _ = span.indices(self.size)
         if start >= self._weights:
-            return self._buffers[start - self._weights : stop - self._weights]
+            return self.buffers[start - self._weights : stop - self._weights]
         return self.groups(slice(start // SHARING, -(-stop // SHARING)))[start % SHARING :][: stop - start]
+
+    def briefly(self, start: int, stop: int) -> Float32:
+        first, end = start // SHARING, -(-stop // SHARING)
+        if start >= self._weights or (count := (end - first) * SHARING) > BLOCK:
+            return self[start:stop]
+        values = scratch(np.float32, count, "decoded")
+        self._kernels.decode(self._scales[first:end], self._codes[first:end], values.reshape(-1, SHARING))
+        return values[start - first * SHARING : stop - first * SHARING]
 
     def add_to(self, total: Float32, start: int, coefficient: np.float32) -> None:
         """Do `add_multiple` in one pass over the groups that lie wholly within the range."""
@@ -38,17 +47,22 @@ class PackedUpdate:
         low, high = groups.start * SHARING, groups.stop * SHARING
         if low < high:
             whole = total[low - start : high - start].reshape(-1, SHARING)
-            kernels_for(self.size).accumulate(self._scales[groups], self._codes[groups], coefficient, whole)
+            self._kernels.accumulate(self._scales[groups], self._codes[groups], coefficient, whole)
         for first, last in ((start, low), (high, stop)) if low < high else ((start, stop),):
             if first < last:
                 total[first - start : last - start] += self[first:last] * coefficient
 
     def groups(self, which: slice | NDArray[np.intp]) -> Float32:
         """Decode some groups of 64 elements into one flat vector."""
-        return decode_groups(kernels_for(self.size), self._scales[which], self._codes[which])
+        return decode_groups(self._kernels, self._scales[which], self._codes[which])
 
 
 Update = Float32 | PackedUpdate
+
+
+def briefly(update: Update, start: int, stop: int) -> Float32:
+    """Return a range that is valid until this thread's next call. Its memory is reused, and so stays in the cache."""
+    return update.briefly(start, stop) if isinstance(update, PackedUpdate) else update[start:stop]
 
 
 def add_multiple(update: Update, total: Float32, start: int, coefficient: np.float32) -> None:

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from anabranch.merge._blocks import BLOCK, Float32, Float64
 from anabranch.merge.fragments import TensorSpec
 from anabranch.merge.matrices import DECAYED, QUIET
-from anabranch.merge.packed import Update
+from anabranch.merge.packed import Update, briefly
 from anabranch.merge.spectrum import CHECKED, CONTESTED, MOST_GAIN, one_thread
 
 THIN = 64  # the longest short side
@@ -94,9 +94,9 @@ def _consensus(
     is_tall = shape[0] > shape[1]
     long = (stack @ strongest.copy()).mT.copy() if is_tall else thin @ stack  # [matrices, CHECKED, long side]
     projected = np.empty((len(deltas), *thin.shape), np.float32)
-    for worker, delta in enumerate(deltas):
-        for number, span in enumerate(spans):
-            own = delta[span].reshape(shape)
+    for number, span in enumerate(spans):
+        for worker, delta in enumerate(deltas):
+            own = briefly(delta, span.start, span.stop).reshape(shape)
             np.matmul(long[number], own if is_tall else own.T, out=projected[worker, number])
     coefficients = np.array([matrix.coefficients for matrix in matrices]).T[:, :, None]
     components = coefficients * (projected * thin).sum(axis=3)  # [workers, matrices, CHECKED]

@@ -399,7 +399,7 @@ class Synchronizer:
             await self._wait_until_fit(redis)
         self.standby_for = None
         self.known.set()
-        log.info("leading run %s, epoch %d", self.keys.run, writer.epoch)
+        log.info("leading run %s, epoch %d", self.keys.run, writer.epoch, extra={"plain": ""})
 
     async def _is_initialized(self, redis: Redis) -> bool:
         try:

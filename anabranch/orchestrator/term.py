@@ -42,7 +42,7 @@ from anabranch.orchestrator.inbox import BLOCK_S, Inbox
 from anabranch.orchestrator.model.version import Version
 from anabranch.orchestrator.replay.journal import JournaledCore
 from anabranch.orchestrator.reporting.bottleneck import Bottleneck
-from anabranch.orchestrator.reporting.tape import ROUTINE
+from anabranch.orchestrator.reporting.event_lines import log_event
 from anabranch.orchestrator.reporting.tape import Event as TapeEvent
 from anabranch.orchestrator.storage.batch_writer import BatchWriter
 from anabranch.orchestrator.storage.checkpoint_schedule import CheckpointSchedule, interval_s
@@ -59,9 +59,6 @@ STORE_EVERY_S, STORE_RAREST_S = 1.0, 3.0  # heartbeat data, for `anabranch statu
 STORED_PER_S = 500  # members per second; larger runs are stored less often
 PART_S = 2.0  # timeout for a term's last writes, without which a new timeline may start
 BATCH = 256  # events handled in one transaction
-
-_GLYPHS = {"merged": "✓", "abandoned": "!", "rejected": "✕", "refused": "✕", "gone": "✕", "ledger mismatch": "✕"}
-_LOUD = frozenset({"timeline", "server full", "orphaned"})
 
 
 def store_every(members: int) -> float:
@@ -287,7 +284,7 @@ class Term:
         for event in events:
             tape.append(event)
             self._context.metrics.event(event, self._clock.now)
-            _log_event(event, self._context.writer.epoch)
+            log_event(event, self._context.writer.epoch)
         tape.flush()
         if events:
             self._context.changed.set()
@@ -345,20 +342,3 @@ def _core(context: Context, state: State) -> Core:
     if context.journal is None:
         return Core(state)
     return JournaledCore(state, context.journal, f"epoch {context.writer.epoch}")
-
-
-def _log_event(event: TapeEvent, epoch: int) -> None:
-    """Log one aligned line per event. Routine events appear only with `--debug`."""
-    where = "".join(
-        f" {letter}{event[key]}"
-        for letter, key in (("r", "round"), ("f", "fragment"), ("v", "version"))
-        if key in event
-    )
-    kind = event["kind"]
-    quiet = kind in ROUTINE or messages.Rejection.of(event["reason"]).is_routine
-    level = logging.DEBUG if quiet else logging.WARNING if kind in _LOUD else logging.INFO
-    named = {"event": "kind", "member": "name"} | {key: key for key in ("round", "fragment", "version")}
-    about = {field: event[key] for field, key in named.items() if key in event}
-    about["epoch"] = epoch
-    glyph = "·" if kind == "gone" and event["reason"].endswith(" left: done") else _GLYPHS.get(kind, "·")
-    log.log(level, "%s %-10s%-14s %s", glyph, kind, where, event["reason"], extra=about)

@@ -61,7 +61,7 @@ class Worker:
     learner: Learner
     next_step: Callable[[], float]  # duration of the next step; `step_s` is the typical one
     up_s: float = 0.0  # upload time of a contribution; uploads are sequential
-    down_s: float = 0.0  # download time of a version
+    down_s: float = 0.0  # download time of a version; so are downloads
     incarnation: int = 0
     loss: float = 0.0
     up_free: float = 0.0
@@ -288,6 +288,7 @@ class World:
             broadcast=self.spec.workers.broadcast,
             bounded=[offer.message.parcel > 0 for offer, _ in order.parts],
             last=order.last,
+            averaged=order.averaged,
         )
         self._merging_until.sort()
         took_s = max(0.0, self._merging_until[0] - self.now) + self._merge_s(order.fragment, len(order.parts))

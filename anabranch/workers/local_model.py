@@ -21,10 +21,12 @@ from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.member.warm_start import StateStore, WarmStart
 from anabranch.workers.model.comparison import compare
 from anabranch.workers.model.description import full_description
+from anabranch.workers.model.fingerprint import fingerprint, is_readable
 from anabranch.workers.model.optimizer_copies import Adopter
+from anabranch.workers.model.samples import unequal
 from anabranch.workers.model.selection import follow
 from anabranch.workers.model.store_choice import store_class
-from anabranch.workers.model.tensors import Buffer, Selection, buffers_of, layout_of, names_in, unwrapped
+from anabranch.workers.model.tensors import Buffer, Selection, buffers_of, layout_of, names_in, plain_name, unwrapped
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.participation import Companion
 
@@ -66,6 +68,11 @@ class LocalModel:
         self.description |= full_description(selection, self.processor, self.buffers)
         if self.step is not None:
             self.description["step"] = self.step
+        else:
+            named = ((plain_name(name), p) for name, p in unwrapped(selection).named_parameters())
+            self.description["initial"] = fingerprint(
+                {n: p for n, p in named if p.requires_grad and is_readable(p)}, 4
+            )
         self.compare(record)
         if self.buffers:
             size_mb = sum(4 * buffer.shape.numel() for buffer in self.buffers.values()) / 1e6
@@ -81,6 +88,8 @@ class LocalModel:
         compare(self.selection, self.description, record.description, allow=self.allow_differences)
         step = record.description.get("step")  # Another member wrote it.
         self.initial_step = step if isinstance(step, int) and step >= 0 else None
+        if any(unequal(self.description.get("initial", {}), record.description.get("initial", {}))):
+            self.initial_step = 0  # The run does not have this worker's checkpoint, and nobody has named its step.
 
     def load(
         self,

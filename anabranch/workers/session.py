@@ -61,6 +61,7 @@ from anabranch.workers.rests import Rests
 log = logging.getLogger("anabranch.worker")
 
 LOSS_EVERY_S = 0.5  # reading a loss from a GPU waits for it
+CHECK_EVERY_S = 0.5  # So does checking that its weights are finite. The run refuses an update that is not.
 JOIN_POLL_S = 0.05
 BEGUN_STEPS = 5  # Workers that start together join within these steps, and need no warm-up of their own.
 SILENT_S = 5.0  # for which a launched script without a logging setup waits without a message
@@ -96,7 +97,7 @@ class Session(Participation):
     _noted: Incarnation | None = None  # the last one in the diary
     _data_seed: int | None = None
     _feed: DataFeed | None = None
-    _began = _last = _loss_at = 0.0
+    _began = _last = _loss_at = _checked_at = 0.0
     _trained_s = 0.0  # the last step
     _is_uncompared = False  # It trains ahead of the run's model.
     _is_final = False  # The model holds a job's result, which nothing may replace or contribute.
@@ -388,6 +389,8 @@ class Session(Participation):
             self._watch.look()
         if self._loaded is not None and self._loaded.stepped():
             self._discard_loaded()
+        if self._local.store is not None:
+            self._local.store.placement.stepped()
         self._note_loss(loss, now)
         rates = [group.get("lr") for group in getattr(self.optimizer, "param_groups", ())]
         # Reading a tensor would wait for its device.
@@ -399,7 +402,8 @@ class Session(Participation):
         vitals.stepped(done - self._last)
         vitals.life_s = done - self._began
         self._last = done
-        self._background.call_soon(self._client.progressed)
+        if not self._client.will_report:  # Waking the I/O thread costs this one the interpreter's lock.
+            self._background.call_soon(self._client.progressed)
         self._evaluate()
 
     def _discard_loaded(self) -> None:
@@ -430,12 +434,19 @@ class Session(Participation):
 
         The wait is training time, so it must come before the clock is read.
         """
-        if self._local.store is None or not self._local.store.accelerators:
+        if (store := self._local.store) is None:
             return loss
         unread = loss if isinstance(loss, torch.Tensor) and self.wants_loss else None
         learner = self._incarnation().learner
-        needed = self._idles or unread is not None or learner.has_versions
-        read = self._local.store.wait(learner.awaited(), unread) if needed else None
+        is_checked = time.monotonic() - self._checked_at < CHECK_EVERY_S and self._diary is None
+        assumes_finite = is_checked and store.can_adopt_unchecked
+        if not (self._idles or unread is not None or (learner.has_versions and not assumes_finite)):
+            store.assumes_finite = assumes_finite
+            return None if isinstance(loss, torch.Tensor) else loss
+        if not store.accelerators:
+            return loss
+        read = store.wait(awaited := learner.awaited(), unread)
+        self._checked_at = time.monotonic() if store.known_finite.issuperset(awaited) else 0.0
         return read if isinstance(loss, torch.Tensor) else loss
 
     def skip(self) -> None:
@@ -575,6 +586,7 @@ class Session(Participation):
         adopted = incarnation.learner.boundary(self._client.vitals.loss, send, step_s)
         if self._local.store is not None:
             self._local.store.known_finite.clear()
+            self._local.store.assumes_finite = False
         self._companion.adopted(adopted)
         if adopted:
             self._background.call_soon(self._client.progressed)

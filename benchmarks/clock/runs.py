@@ -13,7 +13,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -29,14 +29,16 @@ UNLIMITED = "40gbit"
 FIRST_STEPS = 2  # DDP builds its buckets in them, and PowerSGD may not compress them.
 TIMED_S = 4.0  # DDP's steps are timed for at least this long on each link.
 PATIENCE_S = 1800.0
+SHORTER = (0.7, 0.85)  # shares of the job's steps
 
 
 @dataclass(frozen=True)
 class Setup:
-    data: Path
+    data: Path | None
     steps: int = 100
     example_s: float = 0.06  # on a worker of speed 1
     keep: Path | None = None  # a folder for the logs
+    script: str = "benchmarks.clock.script"
 
 
 @dataclass
@@ -51,9 +53,11 @@ class Scripts:
         self, job: str, batch: int, speed: float = 1.0, *flags: str, prefix: Sequence[str] = (), url: str = ""
     ) -> None:
         setup, own = self.setup, self.folder / str(len(self.processes))
-        launch = ["anabranch", "launch", url, "--name", f"w{own.name}", "--", sys.executable, "-m"] if url else []
+        options = ["--name", f"w{own.name}", "--ignore", "example-s", "--ignore", "score"]
+        launch = ["anabranch", "launch", url, *options, "--", sys.executable, "-m"] if url else []
         sizes = [f"--steps={setup.steps}", f"--batch={batch}", f"--example-s={setup.example_s / speed}"]
-        script = ["benchmarks.clock.script", f"--data={setup.data}", f"--job={job}", f"--files={own}", *sizes, *flags]
+        data = [f"--data={setup.data}"] if setup.data else []
+        script = [setup.script, *data, f"--job={job}", f"--files={own}", *sizes, *flags]
         self.processes.append(live.start([*launch, *script], own.with_suffix(".log"), prefix=prefix))
 
     def go(self) -> float:
@@ -64,7 +68,7 @@ class Scripts:
 
     def step_ends(self, number: int = 0) -> list[float]:
         path = self.folder / f"{number}.steps"
-        return [float(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+        return [float(line.split()[0]) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
 
     def await_steps(self, count: int, workers: int = 1) -> list[float]:
         """Wait for so many steps of each of the first `workers`, and return the ends of the very first one's."""
@@ -125,6 +129,13 @@ def alone(setup: Setup, jobs: Sequence[str], method: str) -> Iterator[Row]:
             yield {"job": job, "method": method, **_summary([result])}
 
 
+def shorter(setup: Setup, jobs: Sequence[str]) -> Iterator[Row]:
+    """Find the loss of one machine with fewer steps and a schedule to match. These runs are not padded or timed."""
+    for share in SHORTER:
+        for row in alone(replace(setup, steps=round(share * setup.steps), example_s=0.0), jobs, "shorter"):
+            yield {"job": row["job"], "method": "shorter", "share": share, "loss": row["loss"]}
+
+
 def launch(setup: Setup, job: str, fleet: str, link: str) -> Iterator[Row]:
     speeds, beside = FLEETS.get(fleet, (1.0, 1.0)), fleet == SAME_MACHINE
     with (
@@ -137,8 +148,10 @@ def launch(setup: Setup, job: str, fleet: str, link: str) -> Iterator[Row]:
         run.go()
         try:
             run.await_steps(setup.steps // 3, len(speeds))  # By then, every worker has measured its link.
-            estimate = _status(host, hosts[0])["job"]["speedup"]
+            status = _status(host, hosts[0])
+            estimate = status["job"]["speedup"]
             row = _summary(run.results()) | {"estimated_speedup": estimate and round(estimate, 2)}
+            row["inner_steps"] = status["settings"]["inner_steps"]
         finally:
             shutil.copy(host.directory / "log", run.folder / "host.log")
             shutil.copy(host.directory / "run" / "tape.jsonl", run.folder)

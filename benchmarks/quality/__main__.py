@@ -18,6 +18,7 @@ from pathlib import Path
 from anabranch.errors import SpecError
 from benchmarks.common.tables import rewrite
 from benchmarks.quality import results
+from benchmarks.quality.recipes import RECIPES
 from benchmarks.quality.studies import PUBLISHED, STUDIES
 from benchmarks.quality.trials import METHODS, Trial, measure
 from benchmarks.quality.workloads import WORKLOADS, Folders
@@ -32,7 +33,7 @@ def parse_trial(text: str) -> Trial:
         _ = trial.spec
     except (ValueError, TypeError, SpecError) as error:
         raise argparse.ArgumentTypeError(f"expected a JSON object with fields of Trial: {error}") from None
-    for value, allowed in ((trial.workload, WORKLOADS), (trial.method, METHODS)):
+    for value, allowed in ((trial.workload, WORKLOADS | RECIPES), (trial.method, METHODS)):
         if value not in allowed:
             raise argparse.ArgumentTypeError(f"{value!r} is not one of {', '.join(allowed)}")
     return trial

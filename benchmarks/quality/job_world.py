@@ -46,12 +46,13 @@ class JobWorld(World):
     def join(
         self, name: str, trainer: Any, recipe: Recipe, sizes: StepSizes, seconds: Callable[[int], float]
     ) -> Worker:
-        """Add a worker. `trainer` has a `store`, a `train` method and `can_boost`."""
+        """Add a worker. `trainer` has a `store`, a `train` method and `can_boost`, and gets its `share`."""
         worker = self.add(name, seconds(recipe.batch), trainer)
         request, ask = JobRequest(recipe, sizes.capacity), partial(self._ask, worker)
         feed = DataFeed(1, FINGERPRINT, 0, worker.ledger, ask, request, lambda: self.now)
         share = JobShare(feed, sizes, lambda: self.status, lambda: worker.incarnation)
         share.boosts = self.spec.job.rate_boost and trainer.can_boost
+        trainer.share = share
         self.sharing[name] = Sharing(share, trainer.train, seconds)
         self._beat(worker)
         self._begin_step(worker)

@@ -1,13 +1,14 @@
 """Whole jobs: an ordinary recipe on one machine, and the same recipe shared by a fleet.
 
-One step of the recipe on the fastest machine counts as one second, and a part of its batch takes its share of that.
+Time passes as for QLoRA of an 8B model: a step with the whole batch takes `STEP_S` on the fastest machine, a part
+takes its share of that, and transfers and merges take as long as for `PARAMETERS`.
 """
 
 from __future__ import annotations
 
 import math
-import statistics
 import time
+from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -16,16 +17,20 @@ import torch
 from torch.utils.data import DataLoader
 
 from anabranch._util.shuffle import Indices
+from anabranch.merge.codecs import encoded_bytes
 from anabranch.model import merger_for
 from anabranch.queue.protocol.messages import Recipe
-from anabranch.simulate.merge_time import merge_seconds
-from anabranch.workers.job.clipping import limit_factor
+from anabranch.simulate.merge_time import merge_seconds, typical_fragment
+from anabranch.workers.job.fixed_scaling import can_boost
+from anabranch.workers.job.optimizer_response import response_of
+from anabranch.workers.job.optimizer_step import OptimizerStep, Part
 from anabranch.workers.job.order import BatchOrder
-from anabranch.workers.job.rates import can_boost, rate_factor
+from anabranch.workers.job.scaling import Scaling
 from anabranch.workers.job.sources import DatasetSource
 from anabranch.workers.job.splitting import choose
+from anabranch.workers.member.job_share import JobShare
 from anabranch.workers.model.description import described
-from anabranch.workers.model.tensors import layout_of
+from anabranch.workers.model.tensors import buffers_of, layout_of
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.participation import REWARM_STEPS
 from benchmarks.quality.job_world import JobWorld
@@ -34,7 +39,8 @@ from benchmarks.quality.workloads import Workload
 if TYPE_CHECKING:
     from benchmarks.quality.trials import Trained, Trial
 
-LATENCY = 0.02  # of a message, in steps
+STEP_S, PARAMETERS = 14.0, 20_000_000
+LATENCY_S = 0.02  # of a message
 WARMUP = 0.05  # of the job; the rate then falls linearly to zero, as in the Trainer
 
 
@@ -42,16 +48,21 @@ class Script:
     """One copy of the training script."""
 
     store: TorchStore
+    share: JobShare | None = None
 
-    def __init__(self, workload: Workload, trial: Trial, steps: int, examples: Any) -> None:
+    def __init__(self, workload: Workload, trial: Trial, steps: int, examples: Any, stack: ExitStack) -> None:
         torch.manual_seed(trial.seed)
         self.model = workload.model().train()
         self._workload, self._examples, self._optimizer = workload, examples, workload.optimizer(self.model)
         self._rate, self._steps, self.cold = trial.rate or workload.learning_rate, 0, False
-        self._scales_clipping = trial.spec.job.scale_clipping
+        self._scaling = Scaling(response_of(self._optimizer), workload.batch)
+        self._step, spec = OptimizerStep([self._optimizer]), trial.spec
+        self._step.install(stack, scales_clipping=spec.job.scale_clipping, noises=[self._scaling.noise])
         loader = DataLoader(range(len(examples)), workload.batch, shuffle=True)
         self.source = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None)
-        self.recipe = Recipe(steps=steps, batch=workload.batch, epoch_steps=len(loader), seed=trial.seed)
+        self.recipe = Recipe(
+            steps=steps, batch=workload.batch, epoch_steps=len(loader), seed=trial.seed, averaged=spec.measures_rates
+        )
 
     @property
     def can_boost(self) -> bool:
@@ -62,63 +73,75 @@ class Script:
         if not (chosen := [self._examples[item] for item in items]):
             return 0, 0.0
         self._steps += 1
-        factor = max(0.0, min(done / WARMUP, (1 - done) / (1 - WARMUP)))
-        factor *= boost * rate_factor(self._optimizer, positions.size, self.recipe.batch)
+        if self.share is not None:
+            size, warmup = positions.size, min(1.0, self._steps / REWARM_STEPS) if self.cold else 1.0
+            factors = [self._scaling.next(size, *self.share.stride(size))] if self.recipe.averaged else []
+            self._step.begin(Part(size, self.recipe.batch, boost * warmup, factors))
         for group in self._optimizer.param_groups:
-            group["lr"] = self._rate * factor * (min(1.0, self._steps / REWARM_STEPS) if self.cold else 1.0)
-        logits, targets = self._workload.predict(self.model, chosen)
-        loss = torch.nn.functional.cross_entropy(logits, targets)
+            group["lr"] = self._rate * max(0.0, min(done / WARMUP, (1 - done) / (1 - WARMUP)))
+        loss, tokens = self._workload.loss(self.model, chosen)
         loss.backward()
-        if self._workload.clips:
-            limit = limit_factor(self._optimizer, positions.size, self.recipe.batch) if self._scales_clipping else 1.0
-            torch.nn.utils.clip_grad_norm_(self.model.parameters(), limit)
+        if self._workload.max_norm:
+            torch.nn.utils.clip_grad_norm_(self.model.parameters(), self._workload.max_norm)
         self._optimizer.step()
         self._optimizer.zero_grad()
-        return len(targets), float(loss.detach())
+        return tokens, float(loss.detach())
 
 
 def alone(workload: Workload, trial: Trial, steps: int) -> Trained:
-    script, batch = Script(workload, trial, steps, workload.dataset(steps)), workload.batch
-    began = time.process_time()
-    for step in range(steps):
-        script.train(np.arange(step * batch, (step + 1) * batch), step / steps)
+    with ExitStack() as stack:
+        script, batch = Script(workload, trial, steps, workload.dataset(steps), stack), workload.batch
+        began = time.process_time()
+        for step in range(steps):
+            script.train(np.arange(step * batch, (step + 1) * batch), step / steps)
     return script.model, {"step_s": round((time.process_time() - began) / steps, 4)}
 
 
 def job(workload: Workload, trial: Trial, steps: int) -> Trained:
-    examples, spec = workload.dataset(steps), trial.spec
-    scripts = [Script(workload, trial, steps, examples) for _ in trial.speeds]
-    model = scripts[0].model
-    layout, description = layout_of(spec, model, {}), described(model)
+    examples = workload.dataset(steps)
+    with ExitStack() as stack:
+        return _share([Script(workload, trial, steps, examples, stack) for _ in trial.speeds], trial)
+
+
+def _share(scripts: list[Script], trial: Trial) -> Trained:
+    spec, model, recipe = trial.spec, scripts[0].model, scripts[0].recipe
+    layout, description = layout_of(spec, model, buffers_of(model, spec.merge)), described(model)
     for script in scripts:
-        script.store = TorchStore(script.model, layout)
-    rules = merger_for(spec, description).rules
-    merge_steps = [merge_seconds(fragment, rules, len(scripts)) / workload.step_s for fragment in layout.fragments]
+        script.store = TorchStore(script.model, layout, buffers_of(script.model, spec.merge))
     theta = [scripts[0].store.initial(fragment.index) for fragment in layout.fragments]
+    alone_s, size = recipe.steps * STEP_S, PARAMETERS // len(theta)
+    transfer_s = 8 * encoded_bytes(spec.workers.codec, size) / (trial.link_mbit * 1e6)
+    merge_s = merge_seconds(typical_fragment(PARAMETERS, len(theta), rank=8), merger_for(spec).rules, len(scripts))
     world = JobWorld(
-        spec, layout, theta, 100.0 * steps, latency_s=LATENCY, merge_s=merge_steps, description=description
+        spec,
+        layout,
+        theta,
+        100 * alone_s,
+        latency_s=LATENCY_S,
+        merge_s=[merge_s] * len(theta),
+        description=description,
     )
 
     def join(index: int, speed: float, leaves: float) -> None:
-        script, batch = scripts[index], workload.batch
+        script, batch = scripts[index], recipe.batch
         script.cold = world.state.tokens > 0
         sizes = choose(script.source, batch, model, spec.job.micro_batch, True, whole_steps=False).sizes()
-        worker = world.join(f"w{index}", script, script.recipe, sizes, lambda items: items / batch / speed)
+        worker = world.join(f"w{index}", script, script.recipe, sizes, lambda items: STEP_S * items / batch / speed)
+        worker.up_s = worker.down_s = worker.learner.upload_s = transfer_s
         if leaves < math.inf:
-            world.engine.at(leaves * steps, partial(setattr, worker, "over", True))
+            world.engine.at(leaves * alone_s, partial(setattr, worker, "over", True))
 
     for index, (speed, joins, leaves) in enumerate(presence(trial)):
-        world.engine.at(joins * steps, partial(join, index, speed, leaves))
+        world.engine.at(joins * alone_s, partial(join, index, speed, leaves))
     world.train()
     if world.notes:
         raise AssertionError(f"{trial.key}: the token accounting is wrong: {world.notes[:3]}")
     for index, values in enumerate(world.theta):
         scripts[0].store.load(index, values)
     return model, {
-        "sooner": round(steps / world.now, 3),
-        "passes": round(sum(len(own.trained) for own in world.sharing.values()) / (steps * workload.batch), 3),
-        "H": world.state.spec.rounds.inner_steps,
-        "merge_steps": round(statistics.fmean(merge_steps), 2),
+        "sooner": round(alone_s / world.now, 3),
+        "passes": round(sum(len(own.trained) for own in world.sharing.values()) / (recipe.steps * recipe.batch), 3),
+        "H": world.state.inner_steps,
     }
 
 

@@ -9,9 +9,10 @@ from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.spec import RunSpec
+from benchmarks.quality.recipes import RECIPES
 from benchmarks.quality.tables import Comparison, Jobs, Rates, Row, Staleness
 from benchmarks.quality.trials import Trial
-from benchmarks.quality.workloads import WORKLOADS, Folders
+from benchmarks.quality.workloads import Folders
 
 TUNING = (10,)  # the seed of the tables that choose defaults
 UNEQUAL, EIGHT = (1, 0.5, 0.25, 0.25), (1,) * 8
@@ -36,8 +37,14 @@ def jobs() -> Jobs:
     return Jobs(JOBS, fleets, (200, 201, 202))  # The usual seeds had shown the gap that the rate boost narrows.
 
 
+def short_jobs() -> Jobs:
+    recipes = {"BatchNorm CNN": "job-batchnorm", "short fine-tuning": "job-short", "diffusion": "job-diffusion"}
+    fleets = {f"{count} equal": Trial(method="job", speeds=(1,) * count) for count in (2, 4, 8)}
+    return Jobs(recipes, fleets, (300, 301, 302))
+
+
 def rates() -> Rates:
-    return Rates({label: (name, WORKLOADS[name](Folders()).learning_rate) for label, name in JOBS.items()}, *TUNING)
+    return Rates({label: (name, RECIPES[name](Folders()).learning_rate) for label, name in JOBS.items()}, *TUNING)
 
 
 def varied(base: Trial, *alternatives: dict[str, Any], label: str = "defaults") -> dict[str, Row]:
@@ -201,7 +208,7 @@ STUDIES: dict[str, Comparison | Jobs | Rates | Staleness] = {
     study.__name__: study()
     for study in (
         jobs, rates, skew, scratch, poisoning, slow_merges, rules, truncation, momentum, settings, fleets, networks,
-        staleness,
+        staleness, short_jobs,
     )
 }  # fmt: skip
 PUBLISHED = ("jobs", "rates", "skew", "networks", "staleness")  # The other tables are only printed.

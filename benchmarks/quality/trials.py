@@ -37,6 +37,7 @@ from anabranch.workers.model.torch_store import TorchStore
 from benchmarks.common import machine, provenance
 from benchmarks.quality.jobs import alone, job
 from benchmarks.quality.poisoning import PoisonedWorld
+from benchmarks.quality.recipes import RECIPES
 from benchmarks.quality.workloads import WORKLOADS, Folders, Workload
 
 FEDAVG_STEPS = 8
@@ -62,6 +63,7 @@ class Trial:
     rate: float = 0.0  # the peak learning rate of a whole job; 0: the workload's
     joins: Sequence[float] = ()  # when each worker of a whole job starts, as a share of the time alone
     kills: Sequence[float] = ()  # and when it is killed; 0: never
+    link_mbit: float = 100  # of each worker of a whole job, in each direction
 
     @property
     def key(self) -> str:
@@ -194,7 +196,7 @@ METHODS = {method.__name__: method for method in (untrained, sync, fedavg, run, 
 
 @cache
 def workload_of(name: str, folders: Folders) -> Workload:
-    return WORKLOADS[name](folders)
+    return (WORKLOADS | RECIPES)[name](folders)
 
 
 def measure(trial: Trial, folders: Folders) -> Record:

@@ -6,7 +6,7 @@ import csv
 import gzip
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import islice
@@ -45,7 +45,7 @@ class Workload(ABC):
     shared = False  # whether workers would take their data from the run, as the built-in tasks do
     scored_at_once = 128
     train_size = 2**31  # examples in one epoch
-    clips = True  # whether a whole job clips the gradient norm at 1, as the Trainer does
+    max_norm: float | None = 1.0  # at which a whole job clips its gradients; this is the Trainer's
 
     def __init__(self, folders: Folders) -> None:
         self.folders = folders
@@ -74,6 +74,11 @@ class Workload(ABC):
     @abstractmethod
     def predict(self, model: nn.Module, examples: Sequence[Any]) -> tuple[torch.Tensor, torch.Tensor]:
         """Return logits [predictions, classes] and targets [predictions]."""
+
+    def loss(self, model: nn.Module, examples: Sequence[Any]) -> tuple[torch.Tensor, int]:
+        """Return the mean loss, and the number of predictions."""
+        logits, targets = self.predict(model, examples)
+        return functional.cross_entropy(logits, targets), len(targets)
 
     def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
@@ -298,84 +303,6 @@ class Fashion(Workload):
         return model(images), torch.tensor([label for _, label in examples])
 
 
-class WholeCNN(Fashion):
-    steps, batch, learning_rate, step_s, train_size = 2500, 32, 0.025, 0.006, 20_000
-    clips = False
-
-
-class WholeGPT(ByteGPT):
-    """As a user's model, which sets nothing for Anabranch."""
-
-    steps, batch, step_s = 400, 8, 0.028
-
-    def model(self) -> nn.Module:
-        model = super().model()
-        model.trains_from_scratch = False
-        return model
-
-
-class WholeFineTuning(FullFineTuning):
-    """The embeddings keep only the tokens that occur, which makes a trial five times cheaper."""
-
-    steps, batch, learning_rate, step_s, scored = 120, 8, 1e-4, 0.28, 160
-
-    @cached_property
-    def _used(self) -> dict[int, int]:
-        parts = FullFineTuning(self.folders)._parts
-        return _renumbered(token for part in parts for question, answer in part for token in question + answer)
-
-    @cached_property
-    def _parts(self) -> list[list[tuple[list[int], list[int]]]]:
-        new, parts = self._used, FullFineTuning(self.folders)._parts
-        return [[([new[t] for t in q], [new[t] for t in a]) for q, a in part] for part in parts]
-
-    @property
-    def train_size(self) -> int:
-        return len(self._parts[0])
-
-    def model(self) -> nn.Module:
-        model: Any = super().model()
-        for layer in (model.get_input_embeddings(), model.get_output_embeddings()):
-            layer.weight = nn.Parameter(layer.weight.detach()[list(self._used)])
-        return model
-
-
-class WholeLoRA(WholeFineTuning):
-    learning_rate, step_s = 1e-3, 0.26
-
-    def model(self) -> nn.Module:
-        from peft import LoraConfig, inject_adapter_in_model
-
-        return inject_adapter_in_model(LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"), super().model())
-
-
-class WholeClassifier(Banking):
-    """The first two layers of MiniLM, and only the tokens that occur."""
-
-    steps, batch, learning_rate, step_s, train_size = 2500, 16, 5e-4, 0.15, 10_003
-
-    @cached_property
-    def _used(self) -> dict[int, int]:
-        return _renumbered(token for part in Banking(self.folders)._parts for tokens, _ in part for token in tokens)
-
-    @cached_property
-    def _parts(self) -> list[list[tuple[list[int], int]]]:
-        new, parts = self._used, Banking(self.folders)._parts
-        return [[([new[token] for token in tokens], label) for tokens, label in part] for part in parts]
-
-    def model(self) -> nn.Module:
-        model: Any = super().model()
-        del model.bert.encoder.layer[2:]
-        table = model.get_input_embeddings()
-        table.weight = nn.Parameter(table.weight.detach()[list(self._used)])
-        return model
-
-
-def _renumbered(tokens: Iterable[int]) -> dict[int, int]:
-    """Number the tokens that occur. 0 stays, because it pads."""
-    return {token: number for number, token in enumerate(sorted({0, *tokens}))}
-
-
 WORKLOADS: dict[str, Callable[[Folders], Workload]] = {
     "gpt": ByteGPT,
     "gpt-muon": partial(ByteGPT, optimizer="muon"),
@@ -385,11 +312,6 @@ WORKLOADS: dict[str, Callable[[Folders], Workload]] = {
     "experts": Experts,
     "full-70m": WideFineTuning,
     "banking": Banking,
-    "job-full": WholeFineTuning,
-    "job-lora": WholeLoRA,
-    "job-classifier": WholeClassifier,
-    "job-cnn": WholeCNN,
-    "job-gpt": partial(WholeGPT, learning_rate=2.5e-3),
     "cnn": Fashion,
     "cnn-two-classes": partial(Fashion, split=lambda labels: labels % 5),
     "cnn-unique-class": partial(Fashion, split=lambda y: torch.where(y == 9, 4, torch.arange(len(y)) % 4)),

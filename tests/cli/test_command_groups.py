@@ -10,7 +10,7 @@ from anabranch.cli import app
 
 
 def test_the_help_lists_every_command_except_the_aliases():
-    listed = re.findall(r"^  ([a-z]+)  +[A-Z]", CliRunner().invoke(app, ["--help"]).output, re.MULTILINE)
+    listed = re.findall(r"^  ([a-z][a-z-]*)  +[A-Z]", CliRunner().invoke(app, ["--help"]).output, re.MULTILINE)
     assert sorted([*listed, "orchestrator", "tape"]) == sorted(typer.main.get_command(app).commands)
 
 

@@ -231,8 +231,10 @@ def test_up(monkeypatch, stand_in, spec, caplog):
     stand_in("anabranch.commands.safekeeping.Safekeeping", SimpleNamespace(finish=later(), move=None))
     words = ["--dir=here", "--name=mine", *SETTINGS, "--host=127.0.0.3", "--port=7000", "--tls", *LEADS]
     job = ["--model", "--data", "--lora", "--epochs", "--learning-rate", "--patience", "--prompt"]  # test_job.py
+    plainly = stand_in("anabranch.cli.logs.speak_plainly", None)
     printed = everything(
         "up",
+        "--verbose",
         *words,
         "--write-budget-gb=50",
         "--public-url=none",
@@ -245,7 +247,9 @@ def test_up(monkeypatch, stand_in, spec, caplog):
     assert asked.pop() == (Path("here"), mine, "mine", replace(LED, write_budget_gb=50), "127.0.0.3", 7000, True)
     assert len(left) == 1, "a run that was stopped waits for its members"
     monkeypatch.setenv("ANABRANCH_ROUNDS__QUORUM", "5")
+    assert not plainly
     typed("up", "--dir=here")
+    assert len(plainly) == 1
     again = asked.pop()[3]
     sinks = (f"tensorboard:{Path('logs').absolute()}", "wandb:mine")
     assert again == replace(LED, page=replace(LED.page, port=0), init=None, sinks=sinks), "all else is remembered"

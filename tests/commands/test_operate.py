@@ -354,9 +354,9 @@ async def test_nobody_leads_while_a_large_model_is_put_back(
         await renew(writer, lease_s)
         renewed.append(lease_s)
 
-    async def slowly(*given: Any) -> Any:
+    async def slowly(*given: Any, **named: Any) -> Any:
         await wait_until(lambda: len(renewed) > 1, "the lease is renewed")
-        return await put(*given)
+        return await put(*given, **named)
 
     monkeypatch.setattr(FencedWriter, "renew", noted)
     monkeypatch.setattr(restoring, "put_back", slowly)

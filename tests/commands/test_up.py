@@ -157,11 +157,9 @@ def test_where_nothing_was_brought_up_there_is_no_url(tmp_path: Path) -> None:
 
 
 def test_it_is_quiet_and_says_how_it_stands(running: Running) -> None:
-    phases = re.compile(
-        r" · (starting|waiting for a first worker|training: .* 1 live worker|no live worker: .*)$", re.MULTILINE
-    )
+    phases = re.compile(r":\d\d (waiting for a first worker; |\S+ tokens, |no live worker; )")
     wait_until_sync(lambda: phases.search(running.log.read_text()), "it says how it stands")
-    assert " merged " not in running.log.read_text()
+    assert not re.search(" merged |·|leading run|token ledger", running.log.read_text())
     stamps = [line[:19] for line in running.log.read_text().splitlines()]
     assert all(re.fullmatch(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d", stamp) for stamp in stamps), stamps
 

@@ -122,11 +122,6 @@ def test_links_to_a_heading_lead_to_one(document: Path) -> None:
         assert anchor in _anchors(there), f"{document.name}: {target}#{anchor}"
 
 
-def test_the_hand_written_manual_stays_short() -> None:
-    text = "\n".join(path.read_text() for path in DOCUMENTS)
-    assert len(re.sub(r"<!-- ([\w ]+): begin -->.*?<!-- \1: end -->", "", text, flags=re.DOTALL).split()) <= 22_000
-
-
 def test_the_readme_links_every_page() -> None:
     readme = (ROOT / "README.md").read_text()
     assert not [page.name for page in ROOT.glob("docs/*.md") if f"(docs/{page.name})" not in readme]

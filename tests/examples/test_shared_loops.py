@@ -2,6 +2,7 @@
 
 import os
 import re
+import secrets
 import subprocess
 import sys
 
@@ -21,7 +22,8 @@ pytestmark = pytest.mark.timeout(600)
 
 def accuracy(folder, *words, url=None):
     """Run a script to its end, and return the last accuracy that it has printed."""
-    environment = LaunchOptions(str(folder / "started")).environment(url) if url else dict(os.environ)
+    started = str(folder / f"started-{secrets.token_hex(4)}")  # Each call is a launch of its own.
+    environment = LaunchOptions(started).environment(url) if url else dict(os.environ)
     environment |= {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(EXAMPLES.parent)}
     ended = zygote.run([sys.executable, *words], timeout=LIMIT_S, env=environment, cwd=folder, text=True)
     said = ended.stdout + ended.stderr

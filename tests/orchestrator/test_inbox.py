@@ -16,7 +16,7 @@ from anabranch.errors import CommandRefused, ReplyTooLong, ServerUnfit
 from anabranch.orchestrator import inbox as module
 from anabranch.orchestrator.core.events import MemorySeen, Received, Troubled, Unreadable
 from anabranch.orchestrator.inbox import Inbox, InboxReader, read_entry
-from anabranch.orchestrator.term import _log_event
+from anabranch.orchestrator.reporting.event_lines import log_event
 from anabranch.queue.client.streams import Entry
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.messages import TYPES, encode
@@ -75,7 +75,7 @@ def test_the_log_has_a_line_for_each_event_and_routine_only_on_request(caplog: p
         {"kind": "opened", "reason": "due", "round": 8},
         {"kind": "rejected", "reason": "late: by a round"},
     ):
-        _log_event(event, 4)
+        log_event(event, 4)
     assert [(record.levelname, record.getMessage()) for record in caplog.records] == [
         ("DEBUG", "✓ merged     r7 f2 v3      all arrived"),
         ("INFO", "✕ gone                     w left"),

@@ -269,3 +269,14 @@ async def test_restore_puts_a_checkpoint_into_a_server(
     async with bench(str(url), make_spec("other")) as third:
         assert third.versions() == kept
         assert third.state.timeline.startswith("2-")
+
+
+async def test_a_restored_final_checkpoint_does_not_stop_its_run_again(run_url, run_name, tmp_path):
+    async with bench(run_url, make_spec(run_name), directory=tmp_path) as run:
+        run.add("w", QUICK)
+        await run.reach(1)
+        run.state.finishing = True
+        await run.synchronizer.term.checkpoint()
+    await restore(RunUrl.parse(run_url), str(tmp_path), force=True)
+    async with bench(run_url, make_spec(run_name)) as again:
+        assert (again.state.initialized, again.state.finishing) == (True, False)

@@ -30,6 +30,7 @@ WRITTEN: dict[int, dict[str, list[str]]] = {
 SPECIMENS = WRITTEN[1]
 QUICK = Pace(step_s=0.005)
 PREVIOUS, CURRENT = 1, 2
+KNOWN, UNKNOWN = f"1 to {messages.SCHEMA}", messages.SCHEMA + 1
 
 
 def schema_of(envelope: bytes) -> int:
@@ -126,11 +127,13 @@ async def test_whoever_does_not_know_the_runs_schema_is_told_what_to_install(
     (tmp_path / "run.toml").write_text(spec.to_toml())
     redis = connect(url, name="test")
     try:
-        await redis.set(Keys(url.run).spec, RunRecord(spec, None, schema=8, release="9.8.7").pack())
+        await redis.set(Keys(url.run).spec, RunRecord(spec, None, schema=UNKNOWN, release="9.8.7").pack())
         await redis.set(Keys(url.run).lease, "somebody", px=60_000)
     finally:
         await redis.aclose()
-    told = f"the run uses schema 8 (anabranch 9.8.7), but this is anabranch {VERSION}, which supports 1 to 7: "
+    told = (
+        f"the run uses schema {UNKNOWN} (anabranch 9.8.7), but this is anabranch {VERSION}, which supports {KNOWN}: "
+    )
     with (
         process("worker", run_url) as worker,
         process("orchestrator", run_url, "--spec", str(tmp_path / "run.toml"), "--no-page") as standby_,
@@ -146,10 +149,12 @@ async def test_a_message_of_an_unknown_schema_is_refused_with_what_to_install(ru
         run.add("w", QUICK)
         await run.reach(1)
         body = messages.Farewell(incarnation=lives(run)["w"]).model_dump()
-        envelope = {"s": 8, "t": "farewell", "r": run_name, "b": msgpack.packb(body), "g": b""}
+        envelope = {"s": UNKNOWN, "t": "farewell", "r": run_name, "b": msgpack.packb(body), "g": b""}
         await run.send("w", msgpack.packb(envelope))
         [refusal] = await run.taped("refused")
         assert refusal["name"] == "w"
-        assert f"schema 8; this release ({VERSION}) reads 1 to 7: install the same release" in refusal["reason"]
+        assert (
+            f"schema {UNKNOWN}; this release ({VERSION}) reads {KNOWN}: install the same release" in refusal["reason"]
+        )
         await run.reach(max(run.versions()) + 1)
         assert "w" in lives(run), "what could not be read did nothing"

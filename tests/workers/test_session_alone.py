@@ -51,6 +51,7 @@ class Alone:
         session._client = self.client = SimpleNamespace(
             identity=session._client.identity, vitals=self.vitals, current=self.life, joined=Event(), stopped=None,
             over=None, job=None, tokens=0, waiting=self.waiting, progressed=partial(call, "progressed"),
+            will_report=False,
         )  # fmt: skip
         session._background = self.background = SimpleNamespace(
             is_there=True, goes_on=True, error=None, start=lambda: None, check=lambda: None,

@@ -1,17 +1,26 @@
-"""Decides which job a script belongs to. There is no I/O here."""
+"""Decides which job a script belongs to. There is no I/O here.
+
+A script gets a job only on evidence that it would train that job. Otherwise it is a new experiment.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, NamedTuple
 
-from anabranch.commands.host.matching import LENGTH_TOLERANCE, Difference, differences
 from anabranch.commands.host.records import JobRecord
-from anabranch.queue.protocol.host import Outline, Request
-
-NAMED = 3  # differences in a message
+from anabranch.queue.protocol.host import Request
+from anabranch.workers.experiment.comparison import (
+    LENGTH_TOLERANCE,
+    Difference,
+    decisive,
+    differences,
+    named,
+    other_inputs,
+    remedy,
+)
 
 #: - `unused`: nothing has been trained, and no script's job is declared.
 #: - `toy`: `anabranch worker` has brought its default task, although the host waits for a script.
@@ -34,41 +43,144 @@ class Situation:
 
 @dataclass(frozen=True)
 class Decision:
-    """`next` starts the next job for the script, and `stop` ends the current one first."""
+    """`next` starts the next job, which continues the interrupted `job` if there is one. `stop` ends the current."""
 
     action: Literal["join", "next", "stop", "wait", "refuse"]
     job: int = 0
     says: str = ""
     warns: bool = False
     belongs: Literal["yes", "no", "if it trains"] = "no"  # whether its outline describes the job from now on
+    forced: bool = False
+
+
+class _Match(NamedTuple):
+    job: JobRecord
+    found: list[Difference]
 
 
 def decide(request: Request, jobs: Sequence[JobRecord], now: Situation) -> Decision:
     """`jobs` ends with the current one."""
-    current, outline = jobs[-1], request.outline
+    current = jobs[-1]
     if (name := request.member) in now.dropped:
         return Decision("refuse", says=f"an operator dropped {name}; `anabranch admit {name}` readmits it")
-    if (known := _known_job(request, jobs, now)) is not None:
-        return known
-    found = _differences(outline, current)
-    why = _named(found) or "it is trained again, as --again asks"
+    if request.job:
+        return _chosen(request, jobs, now)
+    matches = [_Match(job, _differences(request, job)) for job in jobs if job.outlines]
+    alike, related = [match for match in matches if not decisive(match.found)], _related(request, jobs, now)
+    obstacles = {match.job.number: _obstacle(request, match, jobs, now, related) for match in alike}
+
+    def rank(match: _Match) -> tuple[int, ...]:
+        """A launch that repeats one training takes the fleet's jobs in order. Any other gets the newest."""
+        number, doubts = match.job.number, sum(one.kind == "doubt" for one in match.found)
+        return (doubts, 0, number) if number in related else (doubts, 1, -number)
+
+    if usable := [match for match in alike if not obstacles[match.job.number]]:
+        return _give(min(usable, key=rank), current, now)
     if now.phase == "toy":
         return Decision("stop", says="`anabranch worker` had started its example task")
-    if now.phase == "unused" and not current.outlines:
-        return Decision("join", current.number, belongs="yes")
     if not current.outlines:
-        why = (
-            f"it is the script's next stage after job {outline.after}"
-            if outline.after
-            else f"it is not job {current.number}"
-        )
-        if not outline.after and _may_be(request, now):
-            return Decision("join", current.number, belongs="if it trains")
-    if now.phase in ("finished", "stopped") or not (now.has_trained or now.busy):
+        return _beside_an_unknown_job(request, current.number, now)
+    found = matches[-1].found
+    why = obstacles[alike[-1].job.number] if alike else named(found)
+    if now.phase not in ("finished", "stopped"):
+        if request.allows_differences and not (request.finished or request.left) and (now.busy or not request.again):
+            return _give(matches[-1], current, now)
         if now.busy:
-            return Decision("wait", says=f"the workers of job {current.number} are finishing")
-        return Decision("next", says=why)
-    return _beside_a_running_job(request, current.number, found, why, now)
+            return _beside_a_running_job(request, current, found, why, now)
+    return _next(current.number, why, now)
+
+
+def _state(job: JobRecord, jobs: Sequence[JobRecord], now: Situation) -> str:
+    if job is not jobs[-1]:
+        is_continued = any(later.continues == job.number for later in jobs)
+        return "continued" if is_continued else "interrupted" if job.interrupted else job.state
+    return now.phase if now.phase in ("finished", "stopped") else "running" if now.busy else "interrupted"
+
+
+def _obstacle(request: Request, match: _Match, jobs: Sequence[JobRecord], now: Situation, related: set[int]) -> str:
+    """Say why a script does not get a job from which it has no decisive difference, or return ""."""
+    job, found = match
+    state = _state(job, jobs, now)
+    if job.number in request.finished:
+        return f"this launch has had the result of job {job.number} already"
+    if not {job.number, job.continues}.isdisjoint(request.left):
+        return f"this script has left job {job.number} for another training"
+    if state == "continued" or (state == "stopped" and job is not jobs[-1]):
+        return f"job {job.number} has ended without a result"
+    if job.number not in related and request.again:
+        return "it is trained again, as --again asks"
+    if state == "finished" and job.number not in related:
+        return named(found)
+    if job is jobs[-1] and state == "interrupted" and not now.has_trained:  # Nothing is lost by starting anew.
+        return named([one for one in found if one.kind == "doubt" or one.aspect == "model"])
+    return ""
+
+
+def _related(request: Request, jobs: Sequence[JobRecord], now: Situation) -> set[int]:
+    """Return the jobs that were not over when the program was launched, and those that their launches had before."""
+    first = jobs[-1].number + (now.phase == "finished") if request.first_job is None else request.first_job
+    related = set(request.joined)
+    for job in reversed(jobs):
+        state = _state(job, jobs, now)
+        is_given_up = request.again and job.number == first and state == "interrupted"
+        if job.number >= first and state != "stopped" and not is_given_up:
+            related.add(job.number)
+        if job.number in related and job.outlines:
+            related |= {job.outlines[0].after, job.outlines[0].follows}
+    return related
+
+
+def _chosen(request: Request, jobs: Sequence[JobRecord], now: Situation) -> Decision:
+    chosen = None
+    for job in jobs:
+        if job.number == request.job or (chosen is not None and job.continues == chosen.number):
+            chosen = job
+    if chosen is None or (chosen is not jobs[-1] and _state(chosen, jobs, now) == "stopped"):
+        problem = "the host has no such job" if chosen is None else "that job has ended without a result"
+        return Decision("refuse", says=f"--job {request.job}: {problem}. `anabranch jobs` on the host lists them")
+    return _give(_Match(chosen, _differences(request, chosen)), jobs[-1], now)
+
+
+def _give(match: _Match, current: JobRecord, now: Situation) -> Decision:
+    job, seen = match.job, [one for one in match.found if one.kind != "unchecked"]
+    number, forced = job.number, bool(decisive(seen))
+    although = f", although {named(seen)}" if seen else ""
+    why = although or ", which has the same code, data and settings"
+    anew = "`anabranch launch --again` trains it anew"
+    if job is current and now.phase == "stopped":
+        return Decision(
+            "join", number, f"an operator has stopped job {number}: restarting `up` resumes it, and {anew}", True
+        )
+    if job is current and now.phase != "finished":
+        says = f"this script joins job {number}{why}" + f". It had no workers, and {anew}" * (not now.busy)
+        is_site = any(one.aspect == "data" for one in seen)
+        return Decision("join", number, says, bool(seen), "if it trains" if forced or is_site else "no", forced)
+    if not job.interrupted:
+        says = f"job {number} has trained this already, so nothing is trained and the script gets its result"
+        return Decision("join", number, f"{says}{although}. {anew}", warns=True)
+    if now.busy or (not current.outlines and now.phase == "running"):
+        return Decision("wait", says=f"this script continues job {number} once job {current.number} has no workers")
+    return Decision("next", number, f"it continues the interrupted job {number}{why}")
+
+
+def _next(current: int, why: str, now: Situation) -> Decision:
+    return (
+        Decision("wait", says=f"the workers of job {current} are finishing")
+        if now.busy
+        else Decision("next", says=why)
+    )
+
+
+def _beside_an_unknown_job(request: Request, job: int, now: Situation) -> Decision:
+    if now.phase == "unused":
+        return Decision("join", job, f"this script starts job {job}", belongs="yes")
+    if not request.finished and _may_be(request, now):
+        return Decision(
+            "join", job, f"this script joins job {job}, and compares itself with it", belongs="if it trains"
+        )
+    if now.phase == "running":  # No script could continue it.
+        return Decision("wait", says=f"job {job} is still running: `anabranch stop` on the host ends it")
+    return _next(job, f"it is not known to be job {job}", now)
 
 
 def _may_be(request: Request, now: Situation) -> bool:
@@ -81,81 +193,42 @@ def _may_be(request: Request, now: Situation) -> bool:
     return not request.again and (is_as_long or outline.steps == now.steps)
 
 
-def _beside_a_running_job(request: Request, job: int, found: list[Difference], why: str, now: Situation) -> Decision:
-    if request.allows_differences and not request.outline.after:
+def _beside_a_running_job(
+    request: Request, job: JobRecord, found: list[Difference], why: str, now: Situation
+) -> Decision:
+    if _draws_its_own_trials(request, job, found):
         return Decision(
-            "join", job, f"this script joins job {job} although {why}", warns=True, belongs="if it trains"
+            "refuse",
+            says=f"the same command has chosen other settings on another machine: {named(found)}. The machines would "
+            "only take turns, so seed the search, as in TPESampler(seed=0), or give each its own `anabranch up`",
         )
-    ending = f"`anabranch stop` on the host ends job {job}"
-    if now.stays or request.outline.after:
-        idle = "" if now.busy else f". No worker trains it now: {ending}"
-        return Decision("wait", says=f"job {job} is another experiment, and this script comes after it: {why}{idle}")
-    if any(one.kind == "refused" for one in found):
-        return Decision("join", job)
+    if now.stays or request.joined:
+        says = (
+            f"job {job.number} is another experiment, and this script comes after it: {named(decisive(found)) or why}"
+        )
+        return Decision(
+            "wait", says=says + f". `launch --job {job.number}` would join it anyway" * (not request.joined)
+        )
     return Decision(
         "refuse",
-        says=f"this script differs from the running job: {why}. Launch it after that job, or let it wait for its "
-        "turn with `anabranch up --stay`. If the difference is intended, set ANABRANCH_ALLOW_DIFFERENCES=1",
+        says=f"this script differs from the running job: {named(found)}. Launch it after that job, or let it wait "
+        f"for its turn with `anabranch up --stay`. {remedy(found)}",
     )
 
 
-def _known_job(request: Request, jobs: Sequence[JobRecord], now: Situation) -> Decision | None:
-    """Find the job with the fewest differences among those that the script may be a worker of."""
-    current, candidates = jobs[-1], []
-    related = _related(request, jobs, now)
-    for job in (job for job in jobs if job.outlines):
-        found = _differences(request.outline, job)
-        kinds = {one.kind for one in found}
-        if job is current and now.phase in ("unused", "running"):
-            fits = kinds <= {"length", "batch", "detail"} and (not kinds or now.has_trained or now.busy)
-        elif job is current and now.phase == "stopped":
-            fits = not kinds and not request.again
-        elif not (now.phase == "finished" if job is current else job.state == "finished"):
-            fits = False
-        else:
-            fits = kinds <= {"batch", "detail"} if job.number in related else not kinds and not request.again
-        if fits:
-            candidates.append((len(found), -job.number, job, found))
-    if not candidates:
-        return None
-    _, _, job, found = min(candidates, key=lambda candidate: candidate[:2])
-    details = _named([one for one in found if one.kind == "detail"])
-    if job is current and now.phase == "stopped":
-        says = (
-            f"an operator has stopped job {job.number}: restarting `up` resumes it, and `launch --again` begins anew"
-        )
-        return Decision("join", job.number, says, warns=True)
-    if job is current and now.phase != "finished":
-        says = details and f"this script joins job {job.number} although {details}"
-        return Decision("join", job.number, says, warns=True, belongs="yes")
-    says = f"job {job.number} has trained this already, so nothing is trained and the script gets its result"
-    if job.number not in related and request.outline.arguments not in {one.arguments for one in job.outlines}:
-        details = "the script's arguments differ"
-    says += f" although {details}" if details else ""
-    says += ". `anabranch launch --again` trains it anew"
-    return Decision("join", job.number, says, warns=True, belongs="yes" if found else "no")
+def _draws_its_own_trials(request: Request, job: JobRecord, found: list[Difference]) -> bool:
+    """Whether nothing that the two programs were given explains their different settings."""
+    ours, theirs, aspects = request.outline, job.outlines[0], {one.aspect for one in decisive(found)}
+    if not ours.code or ours.code != theirs.code or {job.number, job.continues} & {*request.joined} - {0}:
+        return False
+    roles = {one.role for pair in other_inputs(ours, theirs).values() for one in pair if one is not None}
+    # A script may choose its one training by the machine's name.
+    is_same_command = roles <= {"machine", "path"} if request.joined else not roles
+    return is_same_command and bool(aspects & {"setting", "value"}) and "data" not in aspects
 
 
-def _related(request: Request, jobs: Sequence[JobRecord], now: Situation) -> set[int]:
-    """Return the jobs that were not over when the program was launched, and their earlier stages."""
-    first = jobs[-1].number + (now.phase == "finished") if request.first_job is None else request.first_job
-    related = {job.number for job in jobs if job.number >= first and job.state != "stopped"}
-    for job in reversed(jobs):
-        if job.number in related and job.outlines:
-            related.add(job.outlines[0].after)
-    return related
-
-
-def _differences(outline: Outline, job: JobRecord) -> list[Difference]:
+def _differences(request: Request, job: JobRecord) -> list[Difference]:
     """Compare with the most similar of the job's scripts."""
-    each = (differences(outline, one, job.number) for one in job.outlines)
-    return min(each, key=lambda found: (_severe(found), len(found)), default=[])
-
-
-def _severe(found: list[Difference]) -> int:
-    return sum(one.kind in ("refused", "experiment") for one in found)
-
-
-def _named(found: list[Difference]) -> str:
-    more = f"; and {len(found) - NAMED} more" if len(found) > NAMED else ""
-    return "; ".join(one.text for one in found[:NAMED]) + more
+    outlines = (one for one in job.outlines if request.allows_differences or not one.forced)
+    each = (differences(request.outline, one, f"job {job.number}") for one in outlines)
+    return min(each, key=lambda found: (len(decisive(found)), len(found)), default=[])

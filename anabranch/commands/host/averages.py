@@ -21,6 +21,7 @@ from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, pack, read_cla
 FOLDER = "averages"  # with one file per blob, and one that lists the blobs of each average
 TTL_S = 3600.0
 MOST = 8  # averages of one job
+MOST_BYTES = 32  # of one average, per trained parameter
 _LISTING = ".claims"
 
 
@@ -41,7 +42,8 @@ async def save(blobs: RedisBlobs, state: State, folder: Path) -> None:
         if not (folder / FOLDER / (listing.id + _LISTING)).exists():
             with suppress(BlobMissing, PayloadError, MalformedMessage):  # A script that needs it is told.
                 claims, files = await _parts(blobs, listing), RunDirectory(folder / FOLDER)
-                if len(claims) != len(state.fragments) + 1 or any(one.owner == SYNCHRONIZER for one in claims):
+                is_too_large = sum(one.bytes for one in claims) > MOST_BYTES * sum(state.sizes) + STATE_LIMIT
+                if is_too_large or any(one.owner == SYNCHRONIZER for one in claims):
                     continue  # `restore` must never give a TTL to the run's own model.
                 for claim in claims:
                     data = await blobs.get(claim, max(4 * max(state.sizes), STATE_LIMIT))

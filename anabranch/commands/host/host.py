@@ -19,7 +19,6 @@ from anabranch.commands.allocator import release_freed_memory
 from anabranch.commands.host import averages, records, succession, summary
 from anabranch.commands.host.assignment import Decision, Phase, Situation, decide
 from anabranch.commands.host.earlier import EarlierJob
-from anabranch.commands.host.matching import differences
 from anabranch.commands.host.records import JobRecord
 from anabranch.commands.host.visitors import JOIN_S, Visitor, Visitors
 from anabranch.commands.remembered import Remembered
@@ -36,6 +35,7 @@ from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.host import Answer, Notice, Outline
 from anabranch.queue.protocol.keys import Keys
 from anabranch.spec import TaskSpec
+from anabranch.workers.experiment.comparison import differences
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -92,7 +92,7 @@ class Host:
     @property
     def _has_trained(self) -> bool:
         """Whether `--init` has had its job."""
-        return any(job.curve or job.state == "finished" for job in self._jobs if job.closed)
+        return any(job.continues or (job.closed and (job.curve or job.state == "finished")) for job in self._jobs)
 
     async def prepare(self, url: RunUrl, options: LeadOptions) -> LeadOptions:
         """`url` must have the rights of the server's owner."""
@@ -306,7 +306,7 @@ class Host:
         if decision.action == "join":
             answer = await self._admit(visitor, decision)
         elif decision.action == "next":
-            answer = await self._start_next(visitor, decision.says)
+            answer = await self._start_next(visitor, decision.says, decision.job)
         elif decision.action == "stop" and answer != visitor.answer:
             log.warning("%s has launched a script, so the example task of `anabranch worker` stops", request.member)
             await send_command(self._redis, self._keys, "stop", by="a launched script")
@@ -339,22 +339,30 @@ class Host:
                     await access.renew_rules(self._redis, invitation, [one.run for one in self._earlier.values()])
         if decision.belongs == "yes":
             self._add_outline(job, request.outline)
-        unproven = request.outline if decision.belongs == "if it trains" else None
+        unproven = None
+        if decision.belongs == "if it trains":
+            unproven = request.outline.model_copy(update={"forced": decision.forced})
         launch = visitor.visit.launch if visitor.visit.launch in self._visitors.launchers else ""
         self._tickets.append(_Ticket(job.number, request.member, launch, time.monotonic() + JOIN_S, unproven))
         self._over_at = math.inf
-        return Answer(verdict="join", job=job.number, run=run, says=decision.says, warns=decision.warns)
+        answer = Answer(verdict="join", job=job.number, run=run, says=decision.says, warns=decision.warns)
+        return answer.model_copy(update={"has_compared": bool(job.outlines)})
 
     def _add_outline(self, job: JobRecord, outline: Outline) -> None:
-        is_new = all(one.arguments != outline.arguments or differences(outline, one, 0) for one in job.outlines)
+        is_new = all(
+            any(found.kind != "unchecked" for found in differences(outline, one, "")) for one in job.outlines
+        )
         if is_new and len(job.outlines) < records.MOST_OUTLINES:
             job.outlines = [*job.outlines, outline]
             self._revision += 1
             self._write(job)
 
-    async def _start_next(self, visitor: Visitor, why: str) -> Answer:
+    async def _start_next(self, visitor: Visitor, why: str, continues: int) -> Answer:
         """Return the answer for the script that the next job is for."""
         assert visitor.visit.request is not None
+        if continues and not await asyncio.to_thread(succession.has_checkpoint, self._directory, continues):
+            says = f"the host cannot read the checkpoints of job {continues}, which this script would continue"
+            return Answer(verdict="refuse", says=f"{says}. `anabranch launch --again` trains it anew")
         self._follow(write=True)
         job, synchronizer = self._jobs[-1], self._synchronizer
         try:
@@ -364,9 +372,12 @@ class Host:
             return Answer(verdict="refuse", says=f"the host cannot store job {job.number}: see its log")
         self._on_job_end()
         following = JobRecord(number=job.number + 1, change=why, outlines=[visitor.visit.request.outline])
+        if continues:
+            following.outlines = next(one.outlines for one in self._jobs if one.number == continues)
+            following.continues, following.awaits_checkpoints = continues, True
         self._jobs[-1] = closed
         advance = partial(succession.advance, self._redis, self._keys, self._directory, closed, following)
-        if self._has_trained:
+        if self._has_trained or continues:
             synchronizer.init = None
         await synchronizer.begin_next_run(partial(persist, advance, "start the next job", log, timeout_s=None))
         self._jobs.append(following)  # Its summary must not be written before the files have moved.
@@ -376,6 +387,8 @@ class Host:
         self._revision, self._said = self._revision + 1, ""
         self._tickets = [ticket for ticket in self._tickets if ticket.job != job.number]
         says = f"starting job {following.number}: {why}"
+        if closed.interrupted:
+            says += f". Job {job.number} had no workers; its script or `launch --job {job.number}` continues it"
         return await self._admit(visitor, Decision("join", following.number, says))
 
 

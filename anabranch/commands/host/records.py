@@ -56,10 +56,13 @@ class JobRecord(BaseModel):
     spec: dict[str, Any] | None = None  # the run's settings at the job's start; once it is closed, the next job's
     dropped: list[str] = []  # the names that stay banned in the next job
     closed: bool = False
+    interrupted: bool = False  # It gave way while it had no workers, and its script can continue it.
+    continues: int = 0  # the interrupted job with whose checkpoints it began
+    awaits_checkpoints: bool = False  # They are not copied yet.
 
     def shown(self, address: str, *, current: bool) -> dict[str, Any]:
         """Describe the job for the page and `anabranch jobs`. `address` is the run directory as a shell word."""
-        hidden = {"exported", "outlines", "task", "sampled_s", "spec", "dropped", "closed"}
+        hidden = {"exported", "outlines", "task", "sampled_s", "spec", "dropped", "closed", "awaits_checkpoints"}
         where = address if current else shlex.quote(os.path.join(shlex.split(address)[0], JOBS, str(self.number)))
         export = f"anabranch export {where} weights{' --best' * (self.exported == 'best')}" if self.exported else None
         more = {"current": current, "settings": self._settings(), "export": export}

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from anabranch.checkpoints import listing
+from anabranch.checkpoints.location import open_place
+from anabranch.checkpoints.lookup import location_of
 from anabranch.commands.host import averages, records
 from anabranch.commands.host.earlier import run_name
 from anabranch.commands.host.records import JobRecord
@@ -38,7 +42,8 @@ async def close(redis: Redis, directory: Path, job: JobRecord, synchronizer: Syn
     exported = job.exported or ("newest" if state.initialized else "")
     ended = "finished" if job.state == "finished" else "stopped"
     spec = _inherited(state.spec, parse_stored(job.spec) if job.spec else state.spec).model_dump(mode="json")
-    for_next = {"spec": spec, "dropped": list(state.dropped), "closed": True}
+    for_next: dict[str, Any] = {"spec": spec, "dropped": list(state.dropped), "closed": True}
+    for_next["interrupted"] = job.state == "training" and state.initialized and bool(job.outlines)
     closed = job.model_copy(update={"state": ended, "exported": exported, **for_next})
     await asyncio.to_thread(records.close, directory, closed, stored)
     return closed
@@ -57,6 +62,31 @@ async def advance(redis: Redis, keys: Keys, directory: Path, closed: JobRecord, 
     following.spec, following.dropped = closed.spec, closed.dropped
     await _begin_run(redis, keys, following)
     await asyncio.to_thread(records.write, directory, following)
+    await asyncio.to_thread(_bring_checkpoints, directory, following)
+
+
+def _bring_checkpoints(directory: Path, job: JobRecord) -> None:
+    """Copy the best and the last checkpoint of the interrupted job. The synchronizer restores the last."""
+    if not job.awaits_checkpoints:
+        return
+    folder, target = records.folder_of(directory, job.continues), open_place(location_of(directory))
+    try:
+        kept = listing.listed(source := open_place(location_of(folder)))
+        for one in (one for one in kept if one.best or one is kept[-1]):
+            listing.copy(source, one, target, (folder / records.STATE).read_bytes() if one is kept[-1] else None)
+    except OSError as error:
+        raise CheckpointError(
+            f"the checkpoints of job {job.continues} could not be copied to {target.where}: {error}. Nothing is "
+            "lost: fix that and start `up` again"
+        ) from None
+    job.awaits_checkpoints = False
+    records.write(directory, job)
+
+
+def has_checkpoint(directory: Path, number: int) -> bool:
+    with suppress(OSError):
+        return bool(listing.listed(open_place(location_of(records.folder_of(directory, number)))))
+    return False
 
 
 async def _begin_run(redis: Redis, keys: Keys, job: JobRecord) -> None:
@@ -85,4 +115,5 @@ async def recover(redis: Redis, keys: Keys, directory: Path) -> list[JobRecord]:
             await advance(redis, keys, directory, jobs[-2], jobs[-1])
     elif stored < jobs[-1].number > 1:  # The server has lost its last writes. Checkpoints restore the rest.
         await _begin_run(redis, keys, jobs[-1])
+    await asyncio.to_thread(_bring_checkpoints, directory, jobs[-1])
     return jobs

@@ -48,7 +48,8 @@ def job_lines(jobs: list[dict[str, Any]]) -> list[str]:
     for job in jobs:
         metric, settings = job["metric"], job["settings"]
         figures = [
-            job["state"] + (f" after {duration_text(job['seconds'])}" if job["seconds"] is not None else ""),
+            ("interrupted" if job["interrupted"] else job["state"])
+            + (f" after {duration_text(job['seconds'])}" if job["seconds"] is not None else ""),
             metric and f"{metric['name']} {metric['value']:.4g}",
             job["speedup"] and f"estimated speed-up {job['speedup']:.1f}×",
         ]

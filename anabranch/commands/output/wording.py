@@ -10,7 +10,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from anabranch._util.values import brief
+from anabranch._util.values import brief, duration_text
+from anabranch.orchestrator.core.status.findings import FINISHED
 
 log = logging.getLogger("anabranch.run")
 
@@ -18,6 +19,7 @@ SUMMARY_EVERY_S = 15.0
 
 LOOK_S = 1.0
 NEWS_AFTER_S = 60.0  # a finding is logged again after being absent this long
+_PASSING = ("starting", "joining", "short pause")  # kinds of findings that end by themselves
 
 
 def quantity(value: float | None) -> str:
@@ -58,19 +60,65 @@ def summary_line(shown: dict[str, Any]) -> str:
     return f"{shown['phase']}: " + ", ".join(part for part in parts if part)
 
 
+def progress_line(shown: dict[str, Any]) -> str:
+    """Say how far training is, in the job's own terms."""
+    job, done, left_s = shown.get("job") or {}, shown.get("progress"), shown.get("pace", {}).get("left_s")
+    spares = job.get("spares", ())
+    training = [one for one in shown["members"] if not one["gone"] and one["name"] not in spares]
+    losses = [one["loss"] for one in training if one["loss"] is not None]
+    reached = (
+        f"step {job['step']:,} of {job['steps']:,}" if job.get("steps") else f"{quantity(shown['tokens'])} tokens"
+    )
+    parts = [
+        reached if done is None else f"{reached} ({done:.0%})",
+        f"loss {sum(losses) / len(losses):.4g}" if losses else "",
+        f"held-out loss {shown['heldout'][-1][1]:.4g}" if shown["heldout"] else "",
+        f"{shown['live']} worker{'s' * (shown['live'] != 1)}" + (f" ({len(spares)} spare)" if spares else ""),
+        f"sync interval {shown['settings']['inner_steps']:,}",
+        f"about {duration_text(max(1, round(left_s)))} left" if left_s else "",
+    ]
+    return ", ".join(part for part in parts if part)
+
+
+class _Narrator:
+    """Chooses the plain text of each summary: the progress at intervals, and once whatever holds it up."""
+
+    def __init__(self) -> None:
+        self._progress_at, self._obstacle = -math.inf, ""
+
+    def line(self, shown: dict[str, Any], now: float) -> str:
+        finding = next((one for one in shown.get("findings", ()) if one["says"] == shown["phase"]), None)
+        if finding is not None and finding["kind"] not in _PASSING:
+            before, self._obstacle = self._obstacle, _without_numbers(finding["says"])
+            has_event = finding["says"] == FINISHED and self._progress_at > -math.inf
+            return "" if has_event or before == self._obstacle else sentence(finding)
+        self._obstacle = ""
+        if not (shown.get("tokens") or shown.get("progress")) or now - self._progress_at < SUMMARY_EVERY_S:
+            return ""
+        self._progress_at = now
+        return progress_line(shown)
+
+
+def _without_numbers(text: str) -> str:
+    return re.sub(r"\b[\d.,]+%?", "", text)
+
+
 async def report(current_status: Callable[[], dict[str, Any]]) -> None:
     """Log phase changes, periodic summaries and new findings."""
-    phase, logged_at, logged = "", 0.0, ""
+    phase, logged_at, logged, narrator = "", 0.0, "", _Narrator()
     seen: dict[str, float] = {}  # when each finding was last seen, keyed by its text without numbers
     while True:
         shown, now = current_status(), time.monotonic()
         line = summary_line(shown)
-        if shown["phase"] != phase or (line != logged and now - logged_at >= SUMMARY_EVERY_S):
-            phase, logged_at, logged = shown["phase"], now, line
-            log.info("· %s", line)
+        news = f"{line} {shown.get('progress')}"
+        if shown["phase"] != phase or (news != logged and now - logged_at >= SUMMARY_EVERY_S):
+            phase, logged_at, logged = shown["phase"], now, news
+            log.info("· %s", line, extra={"plain": narrator.line(shown, now)})
         for finding in shown.get("findings", ()):
-            about = re.sub(r"\b[\d.,]+%?", "", finding["says"])
+            about = _without_numbers(finding["says"])
             if now - seen.get(about, -math.inf) > NEWS_AFTER_S:
-                log.log(logging.INFO if finding["tone"] == "quiet" else logging.WARNING, "%s", sentence(finding))
+                is_told = finding["says"] == phase or finding.get("kind") == "vanished workers"
+                level = logging.INFO if finding["tone"] == "quiet" else logging.WARNING
+                log.log(level, "%s", sentence(finding), extra={"plain": ""} if is_told else {})
             seen[about] = now
         await asyncio.sleep(LOOK_S)

@@ -82,6 +82,12 @@ class Merge(Instruction):
     base: int
     parts: tuple[tuple[Offer, float], ...]  # with token weights, in a fixed order by worker
     last: bool = False  # The result may be final, and should need no further download (`merge/version_parts.py`).
+    averaged: bool = False  # as in `Recipe`
+
+    @property
+    def flags(self) -> list[bool]:
+        """`last` and `averaged` for journals and archives. Released ones have no trailing false values."""
+        return [self.last, True] if self.averaged else [True] * self.last
 
 
 # --- in the write -----------------------------------------------------------------------------------------

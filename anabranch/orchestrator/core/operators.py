@@ -49,7 +49,7 @@ def commanded(state: State, event: Received, message: Command, now: float) -> It
 def _set(state: State, message: Command, by: str, now: float) -> Iterator[Instruction]:
     try:
         if state.revision < REVISION:  # The journal's release knew fewer settings.
-            check_mutable(message.key, message.value, schema=state.revision + 1)
+            check_mutable(message.key, message.value, schema=min(state.revision + 1, 7))
         state.spec = state.spec.changed(message.key, message.value)
     except SpecError as error:
         yield Note(f"setting refused{by}: {error}", "refused", {"key": message.key, "command": message.id})

@@ -55,7 +55,7 @@ from anabranch.orchestrator.core.members import (
     leaving,
     warm_start,
 )
-from anabranch.orchestrator.core.rounds import closing, inner_steps, judgement, opening, standstill
+from anabranch.orchestrator.core.rounds import closing, inner_steps, judgement, opening, short_interval, standstill
 from anabranch.orchestrator.core.state import State
 from anabranch.queue.protocol import messages
 
@@ -240,6 +240,7 @@ class Core:
                 yield head_start.forget(state)
                 yield from leaving.ask_for_init(state)
             yield from lifecycle.review(state, now)
+            yield from short_interval.adapt(state, now)
             yield from ranges.serve_waiting(state)
             yield from evaluations.review(state, now)
             yield from ending.review(state)

@@ -15,6 +15,7 @@ from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.rounds.grace import Averages
 from anabranch.orchestrator.core.rounds.stages import TRANSITIONS, Stage
+from anabranch.orchestrator.core.rounds.sync_cost import SyncCost
 from anabranch.queue.protocol.messages import (
     OUTCOMES_KEPT,
     Capacity,
@@ -38,9 +39,9 @@ COMMANDS_KEPT = 64
 DROPPED_KEPT = 1000
 
 #: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
-#: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, 4 is 0.5.0, 5 is 0.5.1 and 6 is
-#: 0.6.0.
-REVISION = 7
+#: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, 4 is 0.5.0, 5 is 0.5.1, 6 is
+#: 0.6.0 and 7 is 0.7.0.
+REVISION = 8
 
 Closed = Literal["all arrived", "grace expired"]
 Huge = Annotated[int, PlainSerializer(str)]  # may pass msgpack's 64 bits
@@ -109,6 +110,9 @@ class JobState:
     closed: bool = False  # The run has stopped for this job once. Started again, it serves the model.
     evaluated_step: int = -1  # the newest step at which the scripts evaluate
     facts: list[dict[str, bytes]] = field(default_factory=list)  # in pages (`job/facts.py`)
+    inner_steps: int = 0  # an H below the run's (`rounds/short_interval.py`); 0: none
+    raised_at: int = 0  # the merge count when that H last proved too small
+    spares: dict[int, int] = field(default_factory=dict)  # their last items per step (`job/spares.py`)
 
 
 @dataclass
@@ -224,6 +228,7 @@ class Member:
     counted: dict[int, int] = field(default_factory=dict)  # by fragment: steps whose tokens were merged
     twins: dict[int, str] = field(default_factory=dict)  # the newest `Fetched.twin` of each compared fragment
     overclaims: str = ""  # message if its last token count was capped
+    sync_cost: SyncCost = field(default_factory=SyncCost)
 
     @cached_property
     def name(self) -> str:
@@ -377,6 +382,7 @@ class FragmentState:
     length: float = 0.0  # median update norm at the last merge; 0 if unknown
     stride: float = 0.0  # median norm per step
     lengths: dict[int, tuple[float, float]] = field(default_factory=dict)  # both values for each worker's newest Δ
+    opened_at: float | None = None  # when its last round opened
 
 
 @dataclass(frozen=True)
@@ -526,6 +532,7 @@ class State:
     commands: list[str] = field(default_factory=list)  # ids of executed commands
     data: DataQueue | None = None  # None before the first range request
     job: JobState | None = None
+    spares_fit_at: float | None = None  # when the job's spares last were the best choice
     job_end: JobEnd = field(default_factory=JobEnd)
     changed: set[int] = field(default_factory=set)  # members whose record has to be stored
     removed: set[int] = field(default_factory=set)  # members whose record is to be deleted
@@ -545,6 +552,22 @@ class State:
         """`spec.rounds` with the actual P, which is lower for a model with few tensors."""
         rounds, count = self.spec.rounds, len(self.fragments)
         return rounds if not 0 < count < rounds.fragments else _lowered(rounds, count)
+
+    @property
+    def inner_steps(self) -> int:
+        """The H in force, which a job may have lowered below that of `pacing`."""
+        rounds = self.spec.rounds
+        lowered = self.job.inner_steps if self.job is not None and rounds.adaptive else 0
+        return min(lowered, rounds.inner_steps) or rounds.inner_steps
+
+    @property
+    def has_short_interval(self) -> bool:
+        return self.inner_steps < self.spec.rounds.inner_steps
+
+    @property
+    def interval_steps(self) -> float:
+        """H/P: the steps between two openings."""
+        return self.inner_steps / self.pacing.fragments
 
     @property
     def verifying(self) -> set[tuple[int, int]]:
@@ -584,6 +607,9 @@ class State:
             if oldest.role == "worker":
                 known = oldest.name in self.earlier or len(self.earlier) < EARLIER_KEPT
                 self.earlier.setdefault(oldest.name if known else OTHERS, Earlier()).add(oldest)
+
+    def is_spare(self, member: Member) -> bool:
+        return self.job is not None and member.incarnation in self.job.spares
 
     def round_of(self, fragment: int) -> Round | None:
         return next((r for r in self.rounds.values() if r.fragment == fragment), None)

@@ -38,6 +38,7 @@ STATE_NOT_STORED = {
     "memory": "polled again",
     "full": "polled again",
     "unmerged_since": "the timeout restarts with the new leader",
+    "spares_fit_at": "the wait restarts with the new leader",
     "failure": "set by the next failed round",
     "unsaved": "set by the next failed checkpoint",
     "evaluating": "the next checkpoint is evaluated",
@@ -51,7 +52,7 @@ JOB_END_NOT_STORED = {
     **dict.fromkeys(("trained_at", "unmerged", "evaluating_since"), "the timeout restarts with the new leader"),
     **dict.fromkeys(("best", "best_claim", "no_best"), "workers ask for the best model again"),
 }
-FRAGMENT_NOT_STORED = {"in_hand": "its inbox entries are read again"}
+FRAGMENT_NOT_STORED = {"in_hand": "its inbox entries are read again", "opened_at": "set by its next round"}
 ROUND_NOT_STORED = {
     "stage": "it collects again",
     "quorum_at": "contributions are read again",
@@ -70,6 +71,7 @@ MEMBER_NOT_STORED = {
     "outcome_read": "reset to the last broadcast entry",
     "imbalances": "noted again",
     "evaluation_failed": "it gets another try",
+    "sync_cost": "measured again",
     "twins": "measured again",
     "lately": "measured again",
     "state_from": "the joiner asks again",

@@ -17,9 +17,10 @@ from anabranch.errors import BlobMissing, PayloadError, UnusablePayload
 from anabranch.merge.agreement import Course
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.fragments import Fragment
-from anabranch.merge.merger import inspect, total_norm
+from anabranch.merge.merger import inspect, norm, total_norm
 from anabranch.merge.next_version import VersionData, next_version
 from anabranch.merge.packed import Update, open_update
+from anabranch.merge.pushed_buffers import BufferHistory
 from anabranch.merge.version_parts import Part
 from anabranch.model import Float32, merger_for
 from anabranch.orchestrator.core.events import Fetched, Offer, Unread
@@ -34,6 +35,7 @@ from anabranch.queue.protocol.messages import Claim
 from anabranch.spec import RunSpec
 
 ABSURD_NORM = 1e30  # Training never produces this norm, and a few such updates would overflow float32.
+THREADED_FROM = 1 << 17  # elements of an average tensor
 
 
 class PartsUnread(Exception):
@@ -81,6 +83,7 @@ class LocalBackend(MergeBackend):
         self.buffered: dict[tuple[str, bytes], Verified] = {}  # by sender and entry
         self._courses: dict[int, Course] = {}
         self._duplicates: defaultdict[int, Duplicates] = defaultdict(Duplicates)  # by fragment
+        self._histories: defaultdict[int, BufferHistory] = defaultdict(BufferHistory)  # by fragment
         self._seed = secrets.randbits(64)  # Workers must not know which elements are sampled.
         self._threads = ThreadPoolExecutor(2, thread_name_prefix="merge")
         self._checks = ThreadPoolExecutor(os.cpu_count(), thread_name_prefix="verify")
@@ -136,6 +139,8 @@ class LocalBackend(MergeBackend):
         fragment, before = model.layout.fragments[order.fragment], list(model.versions)
         old = before[order.fragment] = await self.store.with_tensors(fragment, before[order.fragment])
         parts = await self._gather(fragment, [offer for offer, _ in order.parts])
+        if fragment.exact:
+            await off_loop(4 * fragment.exact * len(parts), self._restate, fragment, old.theta, order, parts)
         weights = [weight for _, weight in order.parts]
         bounded = [offer.message.parcel > 0 for offer, _ in order.parts]
 
@@ -151,7 +156,9 @@ class LocalBackend(MergeBackend):
             norms=[part.norms for part in parts],
             bounded=bounded,
             last=order.last,
-            map_blocks=self._parts.map,
+            # With small tensors, such as adapters, threads would only wait for the interpreter's lock.
+            map_blocks=self._parts.map if fragment.size > THREADED_FROM * len(fragment.tensors) else map,
+            averaged=order.averaged,
         )
         result = await asyncio.get_running_loop().run_in_executor(self._threads, advance)
         if isinstance(result, str):
@@ -168,6 +175,17 @@ class LocalBackend(MergeBackend):
         )
         self._duplicates[fragment.index].merged((part.offer.sender, part.sample) for part in parts)
         return new
+
+    def _restate(self, fragment: Fragment, theta: Float32, order: Merge, parts: list[Verified]) -> None:
+        """Replace the buffers of the pushed `parts`, also for the archive, whose replay then needs no history."""
+        bases = [offer.message.base if offer.message.parcel else None for offer, _ in order.parts]
+        deltas, weights = [part.delta for part in parts], [weight for _, weight in order.parts]
+        restated = self._histories[fragment.index].restate(fragment, order.base, theta, deltas, weights, bases)
+        for at, delta in restated.items():
+            part, tail = parts[at], delta[fragment.weights :].astype("<f4").tobytes()
+            norms = tuple(norm(delta, start, stop) for _, start, stop in fragment.buffers)
+            data = part.data and bytes(part.data[: -len(tail)]) + tail
+            parts[at] = part._replace(delta=delta, norms=part.norms[: -len(norms)] + norms, data=data)
 
     async def _gather(self, fragment: Fragment, offers: Iterable[Offer]) -> list[Verified]:
         parts, unread, reason = list[Verified](), list[Unread](), ""

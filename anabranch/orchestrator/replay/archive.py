@@ -95,7 +95,7 @@ class Archive(Segments):
                 for message in [offer.message]
             ]
             frame = [MERGED, order.fragment, order.round, order.base, spec.workers.codec, parts, _claims(new)]
-            self.add(msgpack.packb(frame + [True] * order.last))
+            self.add(msgpack.packb(frame + order.flags))
             self.flush()
             self._reached[order.fragment] = _claims(new)
             if not self.open:
@@ -191,12 +191,20 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
             new = VersionData(theta, momentum, memoryview(later[0]) if later and later[0] is not None else None)
             where = f"the base version of fragment {fragment.index}"
         else:
-            _, _, round_, base, codec, parts, claims, *last = frame
+            _, _, round_, base, codec, parts, claims, *flags = frame
             deltas = [decode(cast("Codec", codec), part[5], fragment.size, fragment.exact) for part in parts]
             weights, bounded = [part[4] for part in parts], [_push_number(part) > 0 for part in parts]
-            old = reached[fragment.index]
+            old, last, averaged = reached[fragment.index], any(flags[:1]), any(flags[1:])
             made = next_version(
-                merger, fragment, old, deltas, weights, broadcast=broadcast, bounded=bounded, last=any(last)
+                merger,
+                fragment,
+                old,
+                deltas,
+                weights,
+                broadcast=broadcast,
+                bounded=bounded,
+                last=last,
+                averaged=averaged,
             )
             where = f"round {round_}, fragment {fragment.index}, version {base + 1}"
             if isinstance(made, str):

@@ -95,7 +95,7 @@ def decision_record(instruction: Instruction, reword: Callable[[str], str] = lam
             content = [offer.sender, offer.entry]
         case Merge(parts=parts):
             content = [instruction.round, [[offer.sender, offer.entry, weight] for offer, weight in parts]]
-            content += [True] * instruction.last  # Released journals have no such item.
+            content += instruction.flags
         case FetchInit():
             content = [instruction.incarnation, instruction.entry]
         case _:

@@ -220,10 +220,16 @@ async def put_back(
     copy: Restored,
     nonce: str,
     now: float,
+    *,
+    reopen: bool = False,
 ) -> Loaded:
-    """Load a copy into an empty `GlobalModel`, upload it under new names, and return its state."""
+    """Load a copy into an empty `GlobalModel`, upload it under new names, and return its state.
+
+    With `reopen`, a final checkpoint does not stop the run again before `up` has applied a higher number of epochs.
+    """
     broadcast = unpack(copy.state)["broadcast"]
     state, history = state_of(copy, global_model.spec, nonce, now)
+    state.finishing = state.finishing and not reopen
     worker_weights = copy.worker_weights or [None] * len(copy.thetas)
     claims = copy.claims or [{} for _ in copy.thetas]
     momenta = [momentum if global_model.spec.merge.outer_momentum else None for momentum in copy.momenta]
@@ -232,6 +238,8 @@ async def put_back(
     global_model.versions = await global_model.upload_all(versions, upload)
     global_model.description = copy.description
     timelines.raise_counters(state, stored.state)
+    if not stored.state.initialized:  # A job that continues an interrupted one inherits the bans since then.
+        state.dropped += [name for name in stored.state.dropped if name not in state.dropped]
     kept = {claim.id for version in global_model.versions for claim in version.claims.values()}
     for fragment, version in zip(state.fragments, global_model.versions, strict=True):
         fragment.digest = version.theta_claim.digest

@@ -67,7 +67,7 @@ async def restore(url: RunUrl, where: str, *, force: bool = False) -> str:
             await make_room(redis, writer, keys, damaged=True)
         global_model = GlobalModel(spec, RedisBlobs(redis, keys), copy.layout)
         stack.callback(global_model.close)
-        loaded = await put_back(global_model, global_model.upload, stored, copy, nonce, 0.0)
+        loaded = await put_back(global_model, global_model.upload, stored, copy, nonce, 0.0, reopen=True)
         tape = Tape(None)
         tape.catch_up(await read_tape(redis, keys, 0))
         core = Core(loaded.state)

@@ -14,7 +14,8 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 REPEAT_S = 2.0  # between two signs of a visit
 SILENT_S = 20.0  # after which a visit is over
 IDLE = " idle"  # follows the published suffix while the program seems to hang
-VISIT_BYTES = 256 * 1024
+VISIT_BYTES = 1024 * 1024
+OUTLINE_REVISION = 1  # Raise it when a digest is computed differently. Release 0.7 wrote none.
 
 
 def _printable(text: str) -> str:
@@ -38,13 +39,36 @@ class Notice(_Model):
     first_job: Count  # the first job that is not finished
 
 
-class Outline(_Model):
-    """What a call of `train` would train (`workers/job/outline.py`)."""
+#: A `word` is a positional argument that may only name the machine. Anything unexplained is a `value`.
+Role = Literal["value", "word", "path", "machine"]
 
-    after: Count = 0  # the job that the same process has trained before
+
+class Input(_Model):
+    """An argument, an environment variable or an entry of a settings file."""
+
+    name: Text
+    digest: Text
+    shown: Text = ""  # the value, if it cannot be a secret
+    role: Role = "value"
+    sets: list[Text] = []  # the machine's settings that have this value
+    file: Text = ""  # that has this entry
+    content: Text = ""  # a digest of parts of the file that the value names
+
+
+class Outline(_Model):
+    """What a call of `train` would train (`workers/experiment/outline.py`)."""
+
+    revision: Count = 0
+    after: Count = 0  # the job that the same process has finished before
+    follows: Count = 0  # the job that the same launch has joined before
+    forced: bool = False  # The user has overruled the comparison for this script.
     steps: Positive
     batch: Positive  # examples per step on all devices
+    micro_batch: Count = 0
+    adapts_batch: bool = False  # The trainer lowers it until it fits into memory.
     devices: Positive = 1
+    platform: Text = ""  # a digest of the hardware, libraries and precision
+    quantized: bool = False
     resumes: bool = False  # The weights come from a checkpoint.
     layout: Text = ""  # a digest of the trained tensors' names and shapes
     parameters: Count = 0  # that are trained
@@ -54,8 +78,18 @@ class Outline(_Model):
     own_data: bool = False
     data: dict[Text, Text] = {}  # digests
     values: list[tuple[float, float]] = []  # mean and mean magnitude of the floats in some examples
-    settings: dict[Text, Text] = {}  # in which the workers of one job must agree
-    details: dict[Text, Text] = {}  # that may differ between the machines of one job, such as paths
+    sketches: dict[Text, list[float]] = {}  # of the data's floats
+    losses: dict[Text, float] = {}  # by the examples that were probed
+    settings: dict[Text, Text] = {}  # that the list of jobs shows
+    configuration: dict[Text, Text] = {}  # all other settings
+    details: dict[Text, Text] = {}  # the names of the script and its model
+    code: dict[Text, Text] = {}  # digests, by module
+    inputs: dict[Text, Input] = {}
+    # Digests of what the training can read. "!" begins that of a number or choice which the project's code names,
+    # "~" that of tensors, and "?" any other, which may also differ between two starts of one script.
+    held: dict[Text, Text] = {}
+    unchecked: list[Text] = []  # what could not be described
+    ignored: list[Text] = []  # `launch --ignore`
     arguments: Text = ""  # a digest of the command line, which may be secret
 
 
@@ -63,7 +97,11 @@ class Request(_Model):
     outline: Outline
     member: Text  # the name under which the script joins
     first_job: Count | None = None  # from the notice that the launcher has read when it started
-    again: bool = False  # Jobs that had finished by then are trained anew.
+    again: bool = False  # Jobs that had ended by then are trained anew.
+    job: Count = 0  # that the user has chosen
+    joined: list[Count] = []  # the jobs that this launch has had
+    finished: list[Count] = []  # those of them whose result it has received
+    left: list[Count] = []  # those that this process has given up for another training, as a pruned trial
     allows_differences: bool = False
 
 
@@ -80,3 +118,4 @@ class Answer(_Model):
     run: Text = ""  # the name under which that job is served
     says: str = ""
     warns: bool = False
+    has_compared: bool = False  # Otherwise the script compares itself with the job once it has joined.

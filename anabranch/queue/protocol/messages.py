@@ -24,7 +24,7 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 7
+SCHEMA = 8
 OLDEST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -137,6 +137,7 @@ class Recipe(_Body):
     epoch_steps: Count = 0  # 0 for a stream
     start: Count = 0  # the step at which the first worker resumed from its own checkpoint
     seed: Count = 0  # of the data order
+    averaged: Later[bool] = False  # from schema 8: the workers scale their steps for a plain mean of the updates
 
     @model_validator(mode="after")
     def _fits_a_lease(self) -> Self:
@@ -553,7 +554,7 @@ class JobStatus(Message):
     stage: JobStage = "training"
     incarnations: list[int] = []
     batches: list[int] = []  # items per step
-    gains: list[float] = []  # by how much `done` grows while the worker trains one item
+    gains: list[float] = []  # by how much `done` grows while the worker trains one item; 0 for a spare
     best: Claim | None = None  # after a request: a msgpack list with the best model's claim for each fragment
     no_best: Text = ""  # or why there is none
 

@@ -214,6 +214,10 @@ class ShardedStore(PackedParameters):
             self._numbers[update] = self._quantized
         return update
 
+    def pushing(self, fragment: int) -> None:
+        assert self._own is not None
+        self._own.pushing(fragment)  # Only rank 0 has the buffers.
+
     def expect(self, fragment: int, theta: Float32, applied: Float32 | None) -> None:
         self._prefetch(fragment, [theta] if applied is None else [theta, applied], packed=False)
 

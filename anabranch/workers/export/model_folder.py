@@ -97,6 +97,10 @@ def _write_model(restored: Restored, tensors: Tensors, out: Path, options: Expor
             f"--format {options.format} is for adapters, and {restored.location} holds a whole model: use {otherwise}"
         )
     config_path = options.config
+    if config_path is None and _has_no_config(restored):
+        log.info("the run has no transformers config, so only the tensors are written, for `load_state_dict`")
+        _write_shards(out, tensors, options.max_shard_mb * 1_000_000)
+        return
     config, folder = _read_config(config_path) if config_path is not None else _config_of_run(restored)
     replaces = config_path is not None and not _is_base(config_path, restored)
     if config_path is not None and not replaces:
@@ -117,6 +121,14 @@ def _write_model(restored: Restored, tensors: Tensors, out: Path, options: Expor
     if missing and (names := base_names(restored)):
         log.warning("no tokenizer is exported: %s is not on this machine; name it with --config", names[0])
     add_stop_token(out)
+
+
+def _has_no_config(restored: Restored) -> bool:
+    """Whether the model is a script's or a task's own, which neither records a config nor names a base model."""
+    named = restored.manifest["spec"].get("task", {}).get("options", {}).get("model")
+    return (
+        not isinstance(restored.description.get("architecture"), dict) and named is None and not local_base(restored)
+    )
 
 
 def _is_base(config: Path, restored: Restored) -> bool:
@@ -225,20 +237,9 @@ def _config_of_run(restored: Restored) -> tuple[dict[str, Any], Path | None]:
         return {key: value for key, value in architecture.items() if key != "use_cache"}, folder
     if folder is not None:
         return _read_config(folder)
-    otherwise = "or use --format safetensors, which needs none"
-    if named is not None:
-        raise UsageError(
-            f"task.options.model = {named!r} is not a local folder with a {CONFIG}; name one with --config, "
-            f"{otherwise}"
-        )
-    if task.get("name") == "gpt":
-        raise UsageError(
-            f"{restored.location} holds the built-in byte-level GPT, which is not a transformers architecture: "
-            "use --format safetensors"
-        )
     raise UsageError(
-        f"{restored.location} does not record its architecture (task.options.model); name its {CONFIG} "
-        f"with --config, {otherwise}"
+        f"task.options.model = {named!r} is not a local folder with a {CONFIG}; name one with --config, or use "
+        "--format safetensors, which needs none"
     )
 
 

@@ -20,7 +20,7 @@ from anabranch.workers.integrations.group_rates import rate_factors
 from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.patching import wrap
 from anabranch.workers.integrations.predictions import IGNORED as IGNORED  # was released under this module's name
-from anabranch.workers.integrations.predictions import Count, predictions
+from anabranch.workers.integrations.predictions import Count, is_countable_on_host, predictions
 from anabranch.workers.integrations.problem_type import predicted_problem_type
 from anabranch.workers.job.notes import show
 from anabranch.workers.participation import Participation
@@ -101,7 +101,8 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
             script = self.loop.script() if self.loop is not None else None
             session = self._join(model, kwargs.get("optimizer"), processors, script)
         self._factors = []
-        self._counter = _Counter(model, self.tokens or predictions(model))
+        count = self.tokens or predictions(model, may_fail=not self.share_job)
+        self._counter = _Counter(model, count, keeps_graphs=self.share_job)
         if trainer is not None:
             wrap(self._heeding, trainer, "training_step", self._counter.training_step)
             if not self.share_job:
@@ -137,7 +138,14 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
             if self.session.stopped:
                 control.should_training_stop = True
 
-    def count_step(self, optimizer: Any) -> None:
+    def begin_step(self, batches: list[Any]) -> None:
+        """Take note of a job's micro-batches before they move to the device."""
+        assert self._counter is not None
+        if self.tokens is None and all(map(is_countable_on_host, batches)):
+            self._counter.count_ahead(batches)
+
+    def count_step(self, optimizer: Any, examples: int = 1) -> None:
+        """The `examples` count if the batches show no tokens."""
         assert self.session is not None
         assert self._counter is not None
         tokens, loss = self._counter.take()
@@ -145,7 +153,7 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
             # Gradients overflowed under fp16, so no rank stepped. This may persist until new weights are adopted.
             self.session.skip()
         else:
-            self.session.step(max(1, tokens), self._logged_loss if loss is None else loss)
+            self.session.step(tokens or examples, self._logged_loss if loss is None else loss)
 
     def on_log(
         self,
@@ -212,18 +220,25 @@ def _check(args: TrainingArguments) -> None:
 class _Counter:
     """Counts tokens and sums the loss over the micro-batches of a step, in a hook on the model's forward pass."""
 
-    def __init__(self, model: torch.nn.Module, count: Callable[[Mapping[str, Any]], Count]) -> None:
-        self._count = count
+    def __init__(
+        self, model: torch.nn.Module, count: Callable[[Mapping[str, Any]], Count], *, keeps_graphs: bool = False
+    ) -> None:
+        """With `keeps_graphs`, the hook does nothing in compiled code. Otherwise it interrupts that code."""
+        self._count, self._keeps_graphs = count, keeps_graphs
         self._tokens: Count = 0
         self._loss: torch.Tensor | None = None
-        self._called = self._warned = False
-        # Exclude the hook from torch.compile, which would optimize its Python counters away.
-        hook = torch.compiler.disable(self._after_forward)  # type: ignore[no-untyped-call]
+        self._step_loss: torch.Tensor | None = None  # the Trainer's own, in case the hook sees none
+        self._called = self._warned = self._is_counted = False
+        hook = self._after_forward if keeps_graphs else torch.compiler.disable(self._after_forward)  # type: ignore[no-untyped-call]
         self._handle = model.register_forward_hook(hook, with_kwargs=True)
 
+    def count_ahead(self, batches: list[Any]) -> None:
+        self._tokens, self._is_counted, self._step_loss = sum(int(self._count(one)) for one in batches), True, None
+
     def _after_forward(self, module: torch.nn.Module, args: Any, kwargs: Mapping[str, Any], output: Any) -> None:
-        if not (module.training and torch.is_grad_enabled()):
-            return  # evaluation
+        # In compiled code, counters would break the graph or compile it again. `training_step` counts instead.
+        if torch.compiler.is_compiling() or self._is_counted or not (module.training and torch.is_grad_enabled()):
+            return
         kwargs = _by_name(module, args, kwargs)
         tokens, self._called = self._add(kwargs), True
         loss = output.get("loss") if isinstance(output, Mapping) else None
@@ -238,7 +253,9 @@ class _Counter:
         batch = dict(inputs) if isinstance(inputs, Mapping) else {}  # A loss may remove the labels from it.
         self._called = False
         loss = step(model, inputs, *more, **named)
-        if not self._called:
+        if self._keeps_graphs and isinstance(loss, torch.Tensor) and loss.numel() == 1:
+            self._step_loss = loss.detach() if self._step_loss is None else self._step_loss + loss.detach()
+        if not self._called and not self._is_counted:
             try:
                 self._add(batch)
             except UsageError as error:
@@ -257,8 +274,9 @@ class _Counter:
     def take(self) -> tuple[int, torch.Tensor | None]:
         """Tokens since the last call, and their mean loss (nats per token; None if the model returned none)."""
         tokens, total = whole("tokens", self._tokens, 0), self._loss
-        self._tokens, self._loss = 0, None
-        return tokens, None if total is None else total / max(1, tokens)
+        loss = self._step_loss if total is None or not tokens else total / tokens
+        self._tokens, self._loss, self._step_loss, self._is_counted = 0, None, None, False
+        return tokens, loss
 
     def remove(self) -> None:
         self._handle.remove()

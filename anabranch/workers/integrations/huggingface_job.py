@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 import torch
@@ -24,22 +25,21 @@ from anabranch.errors import UsageError
 from anabranch.workers import data_order
 from anabranch.workers.integrations.huggingface_checkpoints import Checkpoints, resuming, save_in_turn
 from anabranch.workers.integrations.huggingface_evaluation import Evaluations
+from anabranch.workers.integrations.huggingface_script import script_of
 from anabranch.workers.integrations.huggingface_totals import Totals
-from anabranch.workers.integrations.independence import has_independent_examples
 from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.patching import replace, wrap, wrap_class
 from anabranch.workers.integrations.supported import check_version
-from anabranch.workers.job.admission import Script
-from anabranch.workers.job.outline import portable
+from anabranch.workers.job.script import Script
 from anabranch.workers.job.share import Share
-from anabranch.workers.launch.options import with_launch_options
+from anabranch.workers.library_types import is_a
 
 log = logging.getLogger("anabranch.worker")
 
 Emit = Callable[[], Any]  # gives an event to the callbacks, and returns the `TrainerControl`
 
+_FOLLOW_METRICS = ("torch.optim.lr_scheduler.ReduceLROnPlateau", "transformers.optimization.GreedyLR")
 _OF_STEPS = ("on_step_begin", "on_step_end", "on_epoch_end")
-_COMPARED = ("lr_scheduler_type", "max_grad_norm", "label_smoothing_factor", "neftune_noise_alpha")
 
 
 def install() -> None:
@@ -132,29 +132,7 @@ class _SharedLoop:
     # --- the start ----------------------------------------------------------------------------------------
 
     def script(self) -> Script:
-        from transformers import TrainingArguments
-
-        trainer, args = self._trainer, self._trainer.args
-        loader = trainer.callback_handler.train_dataloader
-        # The options of a derived trainer, such as DPO's beta, define its loss.
-        usual = {field.name for field in fields(TrainingArguments)}
-        options = {field.name: getattr(args, field.name, None) for field in fields(args) if field.name not in usual}
-        warmup = {"warmup": f"{max(args.warmup_steps or 0, getattr(args, 'warmup_ratio', None) or 0):g}"}
-        return Script(
-            loader,
-            trainer.state.max_steps,
-            args.gradient_accumulation_steps,
-            divisible=lambda: has_independent_examples(trainer, loader),
-            whole_steps=_shares_generations(args),
-            own_data=with_launch_options(own_data=self._callback.own_data)["own_data"],
-            seed=(args.seed if args.data_seed is None else args.data_seed) % 2**31,
-            start=trainer.state.global_step,
-            settings={name: str(getattr(value := getattr(args, name, None), "value", value)) for name in _COMPARED}
-            | {"weight decay": f"{args.weight_decay:g}"},
-            strict=True,
-            devices=max(1, args.n_gpu),
-            options=portable(options) | warmup,
-        )
+        return script_of(self._trainer, self._callback.own_data)
 
     def _on_train_begin(self, emit: Emit) -> Any:
         trainer, callback, stack = self._trainer, self._callback, self._training
@@ -176,6 +154,7 @@ class _SharedLoop:
         self._loss = self._last_loss = torch.zeros((), device=args.device)
         self._unknown_losses = 0  # steps before this worker's first
         self._padding = 0  # entries of the current step
+        self._done = 0  # own micro-batches of the current step
         self._norm: Any = None
         self._has_only_skipped = self._has_own_step = False  # in this epoch
         self._failed: set[str] = set()
@@ -205,21 +184,29 @@ class _SharedLoop:
         self._totals.begin_step()
         if share.has_turn(self._step, count):
             batches = share.take()
-            self._batches, items = original(iter(batches), len(batches), *more)
+            self._batches, items = original(self._on_device(batches), len(batches), *more)
             self._empty = _emptied(self._batches[0])
         elif share.must_leave:
             self._leave()
         else:
             if not share.has_trained and not self._early and _has_own_step_hooks(self._trainer):
                 self._compute_early()
-            replace(self._skipping, self._trainer.optimizer, "step", lambda *_, **__: None)
-            self._trainer.optimizer._opt_called = True  # Otherwise the scheduler warns that it comes first.
+            self._skipping.enter_context(share.optimizer_step.held([self._trainer.optimizer]))
         self._has_own_step |= bool(self._batches)
         self._has_only_skipped = not self._has_own_step
         if self._empty is None:
             self._empty = _emptied(share.sample())
         self._padding = count - len(self._batches)
         return [*[self._empty] * self._padding, *self._batches], items
+
+    def _on_device(self, batches: list[Any]) -> Iterator[Any]:
+        """Begin a step, and move its micro-batches as Accelerate's loader does when the script runs alone."""
+        self._callback.begin_step(batches)
+        self._done, loader = 0, self._share.script.loader
+        if not hasattr(loader, "base_dataloader") or (device := getattr(loader, "device", None)) is None:
+            return iter(batches)
+        send = import_module("accelerate.utils").send_to_device
+        return (send(batch, device, non_blocking=getattr(loader, "_non_blocking", False)) for batch in batches)
 
     def _compute_early(self) -> None:
         """Compute a late joiner's first gradient now, and apply it once the joiner has caught up.
@@ -240,9 +227,26 @@ class _SharedLoop:
             return torch.zeros_like(self._loss) if self._batches else self._last_loss / self._padding
         self._trainer.current_gradient_accumulation_steps = len(self._batches)
         early = self._early
-        loss = early.resume() if early and early.losses else original(model, inputs, *more, **named)
+        loss = (
+            early.resume() if early and early.losses else self._train(partial(original, model, **named), inputs, more)
+        )
         self._loss = self._loss + loss
         return loss * (1 + self._unknown_losses) if self._unknown_losses else loss
+
+    def _train(self, step: Callable[..., Any], inputs: Any, more: tuple[Any, ...]) -> Any:
+        """Train a micro-batch. If the job's shape or memory makes it fail, compute the step's gradient again."""
+        self._done += 1
+        try:
+            return step(inputs, *more)
+        except Exception as error:
+            if not (batches := self._share.recover(error, self._batches)):
+                raise
+        done = self._done
+        self._trainer.model_wrapped.zero_grad()
+        if batches is not self._batches:  # A divided micro-batch is the only one of its step.
+            self._batches, items = self._fetch(self._on_device(batches), len(batches), self._trainer.args.device)
+            more = (items, *more[1:]) if more else more
+        return [step(batch, *more) for batch in self._batches[:done]][-1]
 
     def _clip_grad_norm(self, original: Callable[..., Any], *args: Any, **named: Any) -> Any:
         if self._batches:
@@ -273,7 +277,7 @@ class _SharedLoop:
         return control
 
     def _note_own_step(self) -> None:
-        self._callback.count_step(self._trainer.optimizer)
+        self._callback.count_step(self._trainer.optimizer, self._share.rank_items)
         self._has_loss = self._evaluations.has_trained = self._checkpoints.has_trained = True
 
     def _train_until(self, step: int) -> None:
@@ -294,7 +298,7 @@ class _SharedLoop:
         """Compute a step's gradient outside the Trainer's loop, and return the losses of its micro-batches."""
         trainer, accelerator, model = self._trainer, self._trainer.accelerator, self._trainer.model_wrapped
         model.zero_grad()
-        self._batches, items = self._fetch(iter(batches), len(batches), trainer.args.device)
+        self._batches, items = self._fetch(self._on_device(batches), len(batches), trainer.args.device)
         losses = []
         for number, inputs in enumerate(self._batches, 1):
             accelerator.sync_gradients = number == len(self._batches)
@@ -304,8 +308,7 @@ class _SharedLoop:
 
     def _on_step_end(self, emit: Emit) -> Any:
         scheduler = self._trainer.lr_scheduler
-        kinds = {kind.__name__ for kind in type(scheduler).__mro__}
-        if self._trainer.accelerator.optimizer_step_was_skipped and not kinds & {"ReduceLROnPlateau", "GreedyLR"}:
+        if self._trainer.accelerator.optimizer_step_was_skipped and not is_a(scheduler, *_FOLLOW_METRICS):
             scheduler.step()  # An overflow on one worker must not delay its schedule.
         return self._decide(emit())
 
@@ -396,16 +399,3 @@ def _check(args: Any) -> None:
             raise UsageError(
                 f"parallelism_config.{name} = {size}: a shared job gives every rank other examples, so it must be 1"
             )
-
-
-def _shares_generations(args: Any) -> bool:
-    """Whether the micro-batches of a step train on one batch of generations, as in TRL's GRPO and RLOO."""
-    if not (shared := getattr(args, "steps_per_generation", None)):
-        return False
-    shared *= getattr(args, "num_iterations", 1)
-    if args.gradient_accumulation_steps % shared:
-        raise UsageError(
-            f"steps_per_generation × num_iterations = {shared}: it must divide gradient_accumulation_steps = "
-            f"{args.gradient_accumulation_steps}, because consecutive steps of a shared job run on different machines"
-        )
-    return True

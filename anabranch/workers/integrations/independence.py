@@ -44,7 +44,7 @@ def has_independent_examples(trainer: Any, loader: Any) -> bool:
     metrics = copy.deepcopy(getattr(trainer, "_metrics", None))  # TRL's trainers record them in `compute_loss`.
     try:
         trainer.model.eval()
-        with torch.no_grad(), seeded(0):
+        with torch.no_grad(), seeded(0), torch.compiler.set_stance("force_eager"):  # Each shape would compile.
             return _is_a_mean(trainer, plain_loader(loader))
     except Exception as error:  # A loss that fails on one example cannot be divided.
         log.info("micro-batches are not divided: the loss of a single example raised %r", error)

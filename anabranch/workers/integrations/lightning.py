@@ -13,10 +13,13 @@ from anabranch.errors import UsageError
 from anabranch.spec import is_running
 from anabranch.workers import data_order
 from anabranch.workers.arguments import whole
-from anabranch.workers.integrations.lightning_job import SharedLoop, script_of
+from anabranch.workers.integrations.lightning_checks import callbacks_of_kind
+from anabranch.workers.integrations.lightning_job import SharedLoop
+from anabranch.workers.integrations.lightning_script import script_of
 from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.patching import replace
-from anabranch.workers.integrations.predictions import Count, predictions
+from anabranch.workers.integrations.predictions import Count, is_countable_on_host, predictions
+from anabranch.workers.library_types import is_a
 from anabranch.workers.model.selection import AlsoSync, declared_names, trained_child
 from anabranch.workers.model.tensors import plain_name
 
@@ -65,6 +68,7 @@ class AnabranchCallback(Membership, Callback):
         super().__post_init__()
         self._count: Callable[[Any], Count] = len
         self._seen: Count = 0  # since the optimizer's last step
+        self._counted: Count | None = None  # of the current batch, before it moved to the device
         self._steps = 0
         self._loaders: Any = None  # the CombinedLoader that was prepared last
 
@@ -76,7 +80,9 @@ class AnabranchCallback(Membership, Callback):
             raise UsageError(f"strategy {strategy} shards the model, which a run cannot synchronize yet: use ddp")
         later = _unfrozen_later(trainer, pl_module, self.also_sync)
         model = _model_of(pl_module, later)
-        self._count = self.tokens or _by_name(getattr(pl_module, trained_child(pl_module) or "", model))
+        self._count = self.tokens or _by_name(
+            getattr(pl_module, trained_child(pl_module) or "", model), may_fail=not self.share_job
+        )
         self._seen, self._steps = 0, trainer.global_step
         owners = pl_module, trainer.datamodule
         processors = [getattr(owner, name, None) for name in ("processor", "tokenizer") for owner in owners]
@@ -102,25 +108,30 @@ class AnabranchCallback(Membership, Callback):
             if any(changed):
                 iter(loop._data_fetcher)  # Lightning has begun to prefetch in the old order, and has no public reset
 
+    def begin_batch(self, batch: Any) -> None:
+        """Take note of a job's batch before it moves to the device."""
+        self._counted = int(self._count(batch)) if self.tokens is None and is_countable_on_host(batch) else None
+
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         self._steps = trainer.global_step  # A shared job moves this counter between steps.
 
     def on_before_optimizer_step(self, trainer: Any, pl_module: Any, optimizer: Any) -> None:
         if self.loop is not None:
-            self.loop.scale_gradients(optimizer)
+            self.loop.scale_gradients()
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         """Count the batch, and synchronize if the optimizer stepped."""
         if self.session is None or (self.loop is not None and not self.loop.is_training):
             return
-        self._seen = self._seen + self._count(batch)
+        self._seen = self._seen + (self._count(batch) if self._counted is None else self._counted)
         if trainer.global_step == self._steps:
             return  # gradients are accumulated
         tokens, self._seen, self._steps = whole("tokens", self._seen, 0), 0, trainer.global_step
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, torch.Tensor):
             loss = loss * trainer.accumulate_grad_batches  # Lightning has divided it by that
-        self.session.step(max(1, tokens), loss if isinstance(loss, torch.Tensor) else None)
+        examples = 1 if self.loop is None else self.loop.share.rank_items  # if the batches show no tokens
+        self.session.step(tokens or examples, loss if isinstance(loss, torch.Tensor) else None)
         if self.session.stopped and self.loop is None:
             self._stop(trainer)
 
@@ -140,7 +151,7 @@ class AnabranchCallback(Membership, Callback):
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Lightning answers SIGTERM with an exception between two batches, and would then exit with status 0."""
-        if self.loop is not None and type(exception).__name__ == "SIGTERMException":
+        if self.loop is not None and is_a(exception, "lightning.utilities.exceptions.SIGTERMException"):
             try:
                 self.leave_job(self.loop.share)
             except SystemExit as leaving:
@@ -150,11 +161,10 @@ class AnabranchCallback(Membership, Callback):
 def _unfrozen_later(trainer: Any, module: Any, also_sync: AlsoSync | None) -> list[torch.nn.Parameter]:
     """List the frozen parameters that the script declares, or else those that a fine-tuning callback may unfreeze."""
     frozen = {plain_name(name): p for name, p in module.named_parameters() if not p.requires_grad}
-    kinds = {kind.__name__ for callback in trainer.callbacks for kind in type(callback).__mro__}
     names = declared_names(module, also_sync)
-    if "BackboneFinetuning" in kinds:
+    if callbacks_of_kind(trainer, "BackboneFinetuning"):
         names += declared_names(module, module.backbone)
-    elif "BaseFinetuning" in kinds and not names:
+    elif callbacks_of_kind(trainer, "BaseFinetuning") and not names:
         names = list(frozen)
     return [frozen[name] for name in names if name in frozen]
 
@@ -171,9 +181,9 @@ def _model_of(module: torch.nn.Module, later: Sequence[torch.nn.Parameter] = ())
     return child if all(id(tensor) in inside for tensor in needed) else module
 
 
-def _by_name(model: torch.nn.Module) -> Callable[[Any], Count]:
+def _by_name(model: torch.nn.Module, *, may_fail: bool = True) -> Callable[[Any], Count]:
     """Build a token counter for batches that are mappings, sequences or tensors."""
-    count = predictions(model)
+    count = predictions(model, may_fail=may_fail)
 
     def counted(batch: Any) -> Count:
         if isinstance(batch, Mapping):

@@ -7,6 +7,7 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.workers.integrations.supported import check_version
+from anabranch.workers.library_types import is_a
 
 _REFUSED_CALLBACKS = {
     "GradientAccumulationScheduler": "changes the batch, but a job has one batch size: set accumulate_grad_batches",
@@ -15,8 +16,7 @@ _REFUSED_CALLBACKS = {
 
 
 def callbacks_of_kind(trainer: Any, name: str) -> list[Any]:
-    """Match classes by name, because the packages `lightning` and `pytorch_lightning` each have their own."""
-    return [one for one in trainer.callbacks if any(kind.__name__ == name for kind in type(one).__mro__)]
+    return [one for one in trainer.callbacks if is_a(one, f"lightning.callbacks.{name}")]
 
 
 def check_trainer(trainer: Any) -> None:

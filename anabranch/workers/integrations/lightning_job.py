@@ -14,10 +14,10 @@ Two kinds of step lie outside that sequence:
 from __future__ import annotations
 
 import copy
-import math
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import is_dataclass
 from importlib import import_module
 from typing import Any
 
@@ -25,13 +25,12 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.workers import data_order
-from anabranch.workers.integrations.lightning_checks import callbacks_of_kind, check_trainer
+from anabranch.workers.integrations.lightning_checks import callbacks_of_kind
 from anabranch.workers.integrations.lightning_monitors import Monitors
+from anabranch.workers.integrations.lightning_script import optimizer_steps, steps_done
 from anabranch.workers.integrations.patching import replace, wrap
-from anabranch.workers.job.admission import Script
-from anabranch.workers.job.outline import portable
+from anabranch.workers.job.script import Script
 from anabranch.workers.job.share import Place, Share
-from anabranch.workers.launch.options import with_launch_options
 
 LATE_STEPS = 2  # by which the job may be further when a worker still trains an epoch's last step
 
@@ -48,46 +47,6 @@ class _Fetcher:
         return self._batch, 0, 0
 
 
-def steps_done(trainer: Any) -> int:
-    """Count the steps of a checkpoint. With manual optimization, every batch is a step of the job."""
-    automatic = trainer.lightning_module.automatic_optimization
-    return int(trainer.global_step if automatic else trainer.fit_loop.epoch_loop.batch_progress.total.ready)
-
-
-def _optimizer_steps(trainer: Any) -> int:
-    """Return by how much `global_step` is expected to rise in a step of the job."""
-    return 1 if trainer.lightning_module.automatic_optimization else len(trainer.optimizers)
-
-
-def script_of(trainer: Any, own_data: bool) -> Script:
-    batches, limits, loader = trainer.fit_loop.max_batches, [], trainer.fit_loop._combined_loader.flattened[0]
-    check_trainer(trainer)
-    if trainer.max_steps > 0:
-        limits.append(math.ceil(trainer.max_steps / _optimizer_steps(trainer)))
-    if trainer.max_epochs > 0 and not math.isinf(batches):
-        # Averaging adds an epoch for BatchNorm's statistics, which each worker makes after the job.
-        averaging = callbacks_of_kind(trainer, "StochasticWeightAveraging")
-        epochs = min([trainer.max_epochs, *(one.swa_end + 1 for one in averaging)])
-        limits.append(epochs * math.ceil(batches / trainer.accumulate_grad_batches))
-    if not limits:
-        raise UsageError("the job has no known length: set max_steps, or max_epochs for a loader with a length")
-    # The first worker's seed orders the job's data, so scripts with different seeds get different orders.
-    seed = (getattr(loader, "generator", None) or torch).initial_seed()
-    return Script(
-        loader,
-        int(min(limits)),
-        trainer.accumulate_grad_batches,
-        own_data=with_launch_options(own_data=own_data)["own_data"],
-        seed=seed % 2**31,
-        start=steps_done(trainer),
-        limit=None if math.isinf(batches) else int(batches),
-        settings={"gradient_clip_val": str(trainer.gradient_clip_val)},
-        strict=True,
-        is_seeded=seed < 2**32,  # Torch draws 64 bits for a process that sets none.
-        options=portable(trainer.lightning_module.hparams_initial),
-    )
-
-
 class SharedLoop:
     """Takes over the epoch loop until `stack` closes."""
 
@@ -95,7 +54,7 @@ class SharedLoop:
         self._trainer, self._callback, self._loop = trainer, callback, trainer.fit_loop.epoch_loop
         self._module, session = trainer.lightning_module, callback.session
         self._is_manual = not self._module.automatic_optimization
-        self._per_step = _optimizer_steps(trainer)
+        self._per_step, self._trackers = optimizer_steps(trainer), self._progress()
         self._step = steps_done(trainer)  # the job's steps that Lightning has passed
         self.is_training = False  # whether Lightning's current batch is work for the job
         self._gradient_factor, self._has_batch = 1.0, False
@@ -255,6 +214,7 @@ class SharedLoop:
         with ExitStack() as stack:
             for saver in savers:
                 replace(stack, saver, "on_train_batch_end", lambda *_: None)
+            self._callback.begin_batch(batch)
             self._loop.advance(_Fetcher(batch, is_last=is_last))
         self._has_batch = True
         if self._is_manual and not is_last:
@@ -269,33 +229,20 @@ class SharedLoop:
         finally:
             self.is_training, self._gradient_factor = False, 1.0
 
-    def scale_gradients(self, optimizer: Any) -> None:
+    def scale_gradients(self) -> None:
         """Lightning has divided the losses as if this worker had all batches of the step."""
-        if self._gradient_factor != 1:
-            for parameter in (one for group in optimizer.param_groups for one in group["params"]):
-                if parameter.grad is not None:
-                    parameter.grad.mul_(self._gradient_factor)
+        self.share.optimizer_step.scale_gradients(self._gradient_factor)
 
     @contextmanager
     def _rehearsal(self) -> Iterator[None]:
         """Let the optimizers only run their closures, and restore the buffers, such as BatchNorm's statistics."""
         buffers = [(buffer, buffer.clone()) for buffer in self._module.buffers()]
-        with ExitStack() as stack:
-            self._hold_optimizers(stack)
+        with self.share.optimizer_step.held(self._trainer.optimizers):
             yield
         with torch.no_grad():
             for buffer, value in buffers:
                 buffer.copy_(value)
         self._module.zero_grad()
-
-    def _hold_optimizers(self, stack: ExitStack) -> None:
-        def step(closure: Callable[[], Any] | None = None, **_: Any) -> Any:
-            return closure and closure()
-
-        vars(step)["_wrapped_by_lr_sched"] = True  # Otherwise a scheduler warns that it was replaced or comes first.
-        for optimizer in self._trainer.optimizers:
-            replace(stack, optimizer, "step", step)
-            optimizer._opt_called = True
 
     def _count_batch(self, *, ends_step: bool, is_last: bool) -> None:
         """Do what Lightning does around a batch that another worker has trained."""
@@ -303,8 +250,7 @@ class SharedLoop:
         loop.batch_progress.increment_by(1, is_last_batch=is_last)
         if not ends_step:
             return
-        with ExitStack() as stack:
-            self._hold_optimizers(stack)
+        with self.share.optimizer_step.held(self._trainer.optimizers):
             if self._is_manual:
                 loop.manual_optimization.optim_step_progress.increment_by(self._per_step)
                 counts = next(iter(self._scheduler_steps), ())
@@ -321,24 +267,28 @@ class SharedLoop:
             loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
 
     def _progress(self) -> list[Any]:
+        """List the objects that hold counters. Their `state_dict` is too slow for every step."""
         loop = self._loop
-        return [
+        found = [
             loop.batch_progress,
             loop.automatic_optimization.optim_progress,
             loop.manual_optimization.optim_step_progress,
         ]
+        for progress in found:
+            found += filter(is_dataclass, vars(progress).values())
+        return found
 
     def _counters(self) -> list[Any]:
         """Return the counters, and then the scheduled values of each parameter group."""
         scheduled = [{key: copy.copy(group[key]) for key in group.keys() & _SCHEDULED} for group in self._groups()]
-        return [*(copy.deepcopy(progress.state_dict()) for progress in self._progress()), scheduled]
+        return [*(vars(progress).copy() for progress in self._trackers), scheduled]
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self._trainer.optimizers for group in optimizer.param_groups]
 
     def _load_counters(self, counters: list[Any]) -> None:
-        for progress, state in zip(self._progress(), counters[:-1], strict=True):
-            progress.load_state_dict(state)
+        for progress, state in zip(self._trackers, counters[:-1], strict=True):
+            vars(progress).update(state)
         for group, scheduled in zip(self._groups(), counters[-1], strict=False):
             group.update(scheduled)
 

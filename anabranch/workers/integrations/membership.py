@@ -16,9 +16,9 @@ from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import DATASET_SIZE
 from anabranch.workers.arguments import real
-from anabranch.workers.job.admission import Script
 from anabranch.workers.job.choice import join_job
 from anabranch.workers.job.notes import is_rank_0, show
+from anabranch.workers.job.script import Script
 from anabranch.workers.job.share import Share
 from anabranch.workers.joining import join
 from anabranch.workers.member.final_model import FINAL_S

@@ -14,8 +14,11 @@ Count = int | torch.Tensor  # a scalar; reading it waits for the device, so that
 IGNORED = -100  # a label that the loss ignores
 
 
-def predictions(model: torch.nn.Module) -> Callable[[Mapping[str, Any]], Count]:
-    """Build a function that counts the predictions in this model's named inputs."""
+def predictions(model: torch.nn.Module, *, may_fail: bool = True) -> Callable[[Mapping[str, Any]], Count]:
+    """Build a function that counts the predictions in this model's named inputs.
+
+    Inputs without a tensor, such as a batch of graphs, raise `UsageError` if it `may_fail`, and otherwise count 0.
+    """
     shifted = _shifts_labels(model)
 
     def count(inputs: Mapping[str, Any]) -> Count:
@@ -28,14 +31,20 @@ def predictions(model: torch.nn.Module) -> Callable[[Mapping[str, Any]], Count]:
         if isinstance(ids := inputs.get("input_ids"), torch.Tensor):
             return ids.numel()
         rows = next((len(value) for value in inputs.values() if isinstance(value, torch.Tensor) and value.ndim), None)
-        if rows is None:
+        if rows is None and may_fail:
             raise UsageError(
                 f"cannot count tokens from the model's inputs ({', '.join(inputs) or 'no arguments'}): pass "
                 "tokens=, a function of the model's arguments by name, to AnabranchCallback"
             )
-        return rows
+        return rows or 0
 
     return count
+
+
+def is_countable_on_host(batch: Any) -> bool:
+    """Whether a loader's batch shows its predictions. Counting them before it moves saves a wait for the device."""
+    names = ("shift_labels", "labels", "attention_mask") if isinstance(batch, Mapping) else ()
+    return any(isinstance(values := batch.get(name), torch.Tensor) and values.is_cpu for name in names)
 
 
 def _shifts_labels(model: torch.nn.Module) -> bool:

@@ -4,62 +4,34 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from typing import Any
 
 from anabranch.errors import DatasetMismatch, UsageError
 from anabranch.queue.protocol.messages import JobStatus, Recipe
 from anabranch.spec import RunSpec
 from anabranch.workers.controls import Controls
-from anabranch.workers.job.comparison import compare_data, compare_settings, optimizer_settings
+from anabranch.workers.job.choice import choice_of
 from anabranch.workers.job.facts import JobFacts
+from anabranch.workers.job.fixed_scaling import can_boost
 from anabranch.workers.job.link import JobLink
 from anabranch.workers.job.notes import rank_and_size, show
+from anabranch.workers.job.optimizer_response import Response, response_of
 from anabranch.workers.job.order import BatchOrder, is_stream, plain_loader
-from anabranch.workers.job.rates import RateComparison, can_boost
+from anabranch.workers.job.rates import RateComparison
+from anabranch.workers.job.scaling import Scaling
+from anabranch.workers.job.script import Script
 from anabranch.workers.job.sources import DatasetSource, Source
-from anabranch.workers.job.splitting import Splitting, choose, too_short
+from anabranch.workers.job.splitting import Splitting, choose
 from anabranch.workers.job.streams import StreamSource
-from anabranch.workers.model.comparison import allowed
+from anabranch.workers.job.verification import check_joined
+from anabranch.workers.launch.options import launched
+from anabranch.workers.model.optimizer_copies import inner
 from anabranch.workers.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
 
+AVERAGING_SCHEMA = 8  # the first message schema with `Recipe.averaged`
 AHEAD_STEPS = 2  # by which any checkpoint may be ahead of the job
-
-
-@dataclass(frozen=True)
-class Script:
-    """What a script asks for. `anabranch.Job` documents most fields."""
-
-    loader: Any
-    steps: int
-    accumulation: int = 1
-    divisible: bool | Callable[[], bool] = False
-    whole_steps: bool = False
-    own_data: bool = False
-    seed: int = 0
-    start: int = 0
-    limit: int | None = None  # micro-batches of an epoch, if the script does not use all of the loader's
-    settings: Mapping[str, str] = field(default_factory=dict)  # compared with the first worker's
-    strict: bool = False  # A difference from the job is an error, and not only a warning.
-    # Only the host's choice of the job uses these (`outline.py`):
-    is_seeded: bool = True  # The seed is the same in every process.
-    devices: int = 1  # among which each rank divides its micro-batch
-    options: Mapping[str, str] = field(default_factory=dict)  # further settings, from `outline.portable`
-
-    @property
-    def epoch_batches(self) -> int:
-        """The micro-batches of an epoch, or 0 for a stream without a length."""
-        try:
-            return self.limit or max(1, len(self.loader))
-        except TypeError:
-            return 0
-
-    @property
-    def epoch_steps(self) -> int:
-        return -(-self.epoch_batches // self.accumulation)
 
 
 class Admission:
@@ -71,13 +43,14 @@ class Admission:
     scales_clipping = False
 
     def __init__(self, session: Participation, script: Script) -> None:
-        self._session, self._script, self._strict = session, script, script.strict and not allowed(False)
+        self._session, self._script, self._choice = session, script, choice_of(session)
+        self._strict = script.strict and not self._choice.is_forced
         lead, least = session._on_rank_0, 1
         existing, start = lead(self._look)
         self.source = source = self._source(existing)
         batch = source.micro * script.accumulation
         self._own = Recipe(
-            steps=script.steps, batch=batch, epoch_steps=script.epoch_steps, start=start, seed=script.seed
+            steps=script.steps, batch=batch, epoch_steps=script.epoch_steps, start=start, seed=script.order_seed
         )
         if session.stopped is None:
             setting = lead(lambda controls: _settings(controls).job.micro_batch)
@@ -99,11 +72,24 @@ class Admission:
         """Return the run's job, and the step of the run's initial weights, at which a new job would begin."""
         self.facts = JobFacts(controls)
         start = self._script.start if controls.initial_step is None else controls.initial_step
+        if (
+            controls.client.job is None
+            and start + AHEAD_STEPS < self._script.start
+            and launched()
+            and not self._choice.is_forced
+        ):
+            raise UsageError(
+                f"this script resumes from a checkpoint of step {self._script.start:,}, but another worker has given "
+                "the run other weights. To continue from the checkpoint, start a new run (`anabranch up --dir NEW`) "
+                "and this script first"
+            )
         return controls.client.job, min(start, self._script.steps)
 
     def _source(self, existing: JobStatus | None) -> Source:
         script, plain, (rank, ranks) = self._script, plain_loader(self._script.loader), rank_and_size()
         own_seed = self._session.data_seed if script.own_data else None
+        if self._choice.stream is not None:
+            return self._choice.stream
         if is_stream(plain):
             examples = (plain.batch_size or 1) * ranks
             return StreamSource(script.loader, examples, own_seed=own_seed, limit=script.epoch_batches or None)
@@ -115,8 +101,11 @@ class Admission:
 
     def _enter(self, controls: Controls, splitting: Splitting) -> None:
         source, sizes, own_data = self.source, splitting.sizes(), self._script.own_data
-        self.link = JobLink(controls, self._own, sizes, source.size, source.fingerprint(), own_data=own_data)
-        settings = _settings(controls)
+        settings, optimizers = _settings(controls), [inner(one) for one in self._session._optimizers]
+        responses = [response_of(optimizer) for optimizer in optimizers]
+        may_average = settings.measures_rates and not own_data and _schema(controls) >= AVERAGING_SCHEMA
+        recipe = self._own.model_copy(update={"averaged": may_average and bool(responses) and all(responses)})
+        self.link = JobLink(controls, recipe, sizes, source.size, source.fingerprint(), own_data=own_data)
         self.link.share.boosts = (
             settings.job.rate_boost
             and not own_data  # Larger steps on different data would drift further apart.
@@ -134,40 +123,28 @@ class Admission:
             ) from None
         if status is not None and status.stage == "training":
             show(splitting.describe(status.recipe, source.unit, others=len(status.incarnations) - 1))
-            if warning := too_short(status.recipe, len(status.incarnations), settings.rounds.inner_steps):
-                show(warning)
+            if may_average and not all(responses):
+                show(
+                    f"the steps of {type(optimizers[responses.index(None)]).__name__} cannot be corrected for a "
+                    "divided batch, so several workers may learn more slowly per step than one. Compare the loss"
+                )
+        if status is not None and status.recipe.averaged:
+            self.link.scalings = [
+                Scaling(response or Response(), status.recipe.batch, self._script.start) for response in responses
+            ]
 
     def _compare(self, data: dict[str, Any]) -> None:
         assert self.status is not None
         own, recipe, facts, finished = self._own, self.recipe, self.facts, self.status.stage == "trained"
-        if data:  # The ranks of a worker may each read a shard of a stream.
-            first = facts.agree(f"data on {rank_and_size()[1]} ranks" if "stream" in data else "data", data)
-            try:
-                compare_data(data, first)
-            except DatasetMismatch as error:
-                again = ". The job is finished, and `anabranch launch --again` starts the next" * finished
-                raise DatasetMismatch(f"{error}{again}") from None
-        ours = optimizer_settings(self._session._optimizers) | dict(self._script.settings)
-        theirs = facts.agree("settings", ours)
-        if not math.isclose(own.steps * own.batch, recipe.steps * recipe.batch, rel_tol=0.05):
-            lengths = [f"{one.steps:,} steps with a batch of {one.batch:,}" for one in (own, recipe)]
-            if finished:
-                ours["length"], theirs["length"] = lengths
-            else:
-                log.warning(
-                    "the run's job has %s, and this script asks for %s: the run's job applies, and this script's "
-                    "schedule is stretched to it", lengths[1], lengths[0],
-                )  # fmt: skip
-        # A script may scale its rate with its number of GPUs, and then has another batch too.
-        is_alike = (own.steps, own.batch) == (recipe.steps, recipe.batch)
-        compare_settings(
-            ours,
-            theirs,
-            strict=(self._strict or (finished and not allowed(False))) and (is_alike or "length" in ours),
-            finished=finished,
-        )
+        check_joined(self._session, self._script, self._choice, facts, own, self.status, data)
+        if not finished and not math.isclose(own.steps * own.batch, recipe.steps * recipe.batch, rel_tol=0.05):
+            log.warning(
+                "the run's job has %s, and this script asks for %s: the run's job applies, and this script's "
+                "schedule is stretched to it",
+                *(f"{one.steps:,} steps with a batch of {one.batch:,}" for one in (recipe, own)),
+            )
         step = int(self.status.done / recipe.batch * own.steps / recipe.steps)
-        if is_alike:
+        if (own.steps, own.batch) == (recipe.steps, recipe.batch):
             self.rates = RateComparison(facts, own.steps, step, strict=self._strict)
         if not finished and self.link is not None:
             self._check_checkpoint(step)
@@ -189,6 +166,10 @@ class Admission:
 
 def _batch_size(loader: Any) -> int | None:
     return getattr(loader.batch_sampler, "batch_size", None)
+
+
+def _schema(controls: Controls) -> int:
+    return 0 if (incarnation := controls.client.current) is None else incarnation.record.schema
 
 
 def _settings(controls: Controls) -> RunSpec:

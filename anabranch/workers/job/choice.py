@@ -9,10 +9,10 @@ import queue
 import socket
 import threading
 import time
-from collections.abc import Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, replace
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 
@@ -23,11 +23,15 @@ from anabranch.queue.client.retries import REPLY_S, STALL
 from anabranch.queue.client.server_errors import NO_ANSWER, out_of_reach, words
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.queue.client.visits import Visitor, read_notice
-from anabranch.queue.protocol.host import REPEAT_S, Answer, Request, Visit
+from anabranch.queue.protocol.host import REPEAT_S, Answer, Outline, Request, Visit
 from anabranch.queue.protocol.keys import Keys
-from anabranch.workers.job.admission import Script
+from anabranch.workers.distributed.ranks import Ranks
+from anabranch.workers.experiment.outline import outline_of
+from anabranch.workers.job.history import NO_HOST, History
 from anabranch.workers.job.notes import is_rank_0, rank_and_size, show
-from anabranch.workers.job.outline import outline_of
+from anabranch.workers.job.order import is_stream, plain_loader
+from anabranch.workers.job.script import Script
+from anabranch.workers.job.streams import StreamSource
 from anabranch.workers.joining import start_session
 from anabranch.workers.launch.options import LaunchOptions, launched, member_name
 from anabranch.workers.member.registration import name_for
@@ -40,107 +44,120 @@ log = logging.getLogger("anabranch.worker")
 QUIET_S = 5.0  # for which a script waits without a message
 FIRST_POLL_S, LAST_POLL_S = 0.01, 0.25
 ANSWER_S = 60.0  # that a host may need at least, as to store the previous job
-_RANKS_S = 5.0  # between two signs to the other ranks, whose collectives time out
 
 
 @dataclass
-class _Process:
-    """What this process has trained."""
+class Choice:
+    """How a script came to its job. Only rank 0 knows."""
 
-    finished: int = 0  # the number of its last finished job; -1 if the run has no host
-    joined: int = 0  # likewise for the job that it has joined last
-    name: str = ""  # unless the script chooses one
+    is_forced: bool  # The user has overruled the comparison.
+    outline: Outline | None = None
+    has_compared: bool = False  # The host has.
+    stream: StreamSource | None = None  # whose first batches were read for the outline
 
 
-_processes: dict[tuple[str, str], _Process] = {}  # by server and run
-_latest = [_Process()]
+_histories: dict[tuple[str, str], History] = {}  # by server and run
+_latest = [History()]
+_choices: WeakKeyDictionary[Participation, Choice] = WeakKeyDictionary()
 
 
 def join_job(
     url: str | RunUrl | None, model: torch.nn.Module, optimizer: Optimizers, script: Script, **options: Any
 ) -> Participation:
     """Like `join`, for the job that the host assigns to this script. Waits while another job is running."""
-    chosen: queue.Queue[tuple[RunUrl, str] | BaseException] = queue.Queue()
-    ending, asking = threading.Event(), None
-    if is_rank_0():
-        asking = _start_asking(lambda: _Asking(url, model, optimizer, script, options, ending), chosen.put)
+    choice = Choice(allowed(options.get("allow_differences", False)))
+    # The default group may be NCCL's, which times out and uses a GPU that the script may not have chosen.
+    ranks = Ranks(None) if rank_and_size()[1] > 1 else None
+    answer: tuple[RunUrl, str] | AnabranchError | None = None
     try:
-        while (choice := _from_rank_0(chosen)) is None:
-            pass
-    finally:
-        ending.set()
-        if asking is not None:
-            asking.join(REPEAT_S)
-    if isinstance(choice, BaseException):
-        raise choice
+        if is_rank_0():
+            asking = _Asking(url, options.get("name"), choice)
+            answer = asking.ask(outline_of(script, model, optimizers_of(optimizer), _first_batches(script, choice)))
+    except AnabranchError as error:  # The other ranks must hear of it.
+        answer = error
+    if isinstance(answer := answer if ranks is None else ranks.broadcast_object(answer), AnabranchError):
+        raise answer
+    assert answer is not None
     # The collectives of further ranks could time out while an evaluation waits for the upload.
-    options |= {"name": choice[1], "head_start": rank_and_size()[1] == 1}
-    return start_session(choice[0], model, optimizer, **options)
+    options |= {"name": answer[1], "head_start": ranks is None}
+    session = start_session(answer[0], model, optimizer, **options)
+    _choices[session] = choice
+    return session
+
+
+def choice_of(session: Participation) -> Choice:
+    """A loop over `anabranch.Job` has joined without asking the host."""
+    return _choices.pop(session, None) or Choice(allowed(False))
 
 
 def note_finish() -> None:
-    """Make this process's next job a later stage of the one that it has joined last."""
-    _latest[0].finished = _latest[0].joined
+    _latest[0].note_finish()
 
 
-def _start_asking(prepare: Callable[[], _Asking], put: Callable[[Any], None]) -> threading.Thread | None:
-    """The calling thread may have an event loop already, as in a notebook."""
-
-    def ask() -> None:
-        try:
-            put(run_async(asking.choose()))
-        except BaseException as error:
-            put(error)
-
-    try:
-        asking = prepare()
-    except AnabranchError as error:  # The other ranks must hear of it.
-        put(error)
-        return None
-    thread = threading.Thread(target=ask, name="anabranch ask the host", daemon=True)
-    thread.start()
-    return thread
-
-
-def _from_rank_0(chosen: queue.Queue[Any]) -> Any:
-    found = [None]
-    if is_rank_0():
-        with suppress(queue.Empty):
-            found = [chosen.get(timeout=_RANKS_S)]
-    if rank_and_size()[1] > 1:
-        torch.distributed.broadcast_object_list(found, src=0)
-    return found[0]
+def _first_batches(script: Script, choice: Choice) -> list[Any]:
+    """Ranks read a stream together and a site seeds its own, so theirs are opened only after joining."""
+    loader = plain_loader(script.loader)
+    if not is_stream(loader) or script.own_data or rank_and_size()[1] > 1:
+        return []
+    choice.stream = StreamSource(
+        script.loader, loader.batch_size or 1, own_seed=None, limit=script.epoch_batches or None
+    )
+    return choice.stream.open(script.order_seed, script.accumulation)
 
 
 class _Asking:
-    def __init__(
-        self,
-        url: str | RunUrl | None,
-        model: torch.nn.Module,
-        optimizer: Optimizers,
-        script: Script,
-        options: dict[str, Any],
-        ending: threading.Event,
-    ) -> None:
+    def __init__(self, url: str | RunUrl | None, name: str | None, choice: Choice) -> None:
         self._url = url = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
-        self._launch, self._ending = launched() or LaunchOptions(""), ending
-        self._process = _latest[0] = _processes.setdefault((url.server, url.run), _Process())
-        self._process.name = self._process.name or name_for(url, member_name(None))
-        self._name = name_for(url, member_name(options["name"])) if options.get("name") else self._process.name
-        request = Request(
-            outline=outline_of(script, model, optimizers_of(optimizer), max(0, self._process.finished)),
+        self._launch, self._choice, self._ending = launched() or LaunchOptions(""), choice, threading.Event()
+        self._history = history = _latest[0] = _histories.setdefault((url.server, url.run), History())
+        history.name = history.name or name_for(url, member_name(None))
+        self._name = name_for(url, member_name(name)) if name else history.name
+        self._said = ""
+        self._has_host = False
+
+    def ask(self, outline: Outline) -> tuple[RunUrl, str]:
+        """Ask from another thread, because this one may have an event loop already, as in a notebook."""
+        request = self._request(outline)
+        chosen: queue.Queue[tuple[RunUrl, str] | BaseException] = queue.Queue()
+
+        def choose() -> None:
+            try:
+                chosen.put(run_async(self._choose(request)))
+            except BaseException as error:
+                chosen.put(error)
+
+        thread = threading.Thread(target=choose, name="anabranch ask the host", daemon=True)
+        thread.start()
+        try:
+            if isinstance(answer := chosen.get(), BaseException):
+                raise answer
+            return answer
+        finally:
+            self._ending.set()
+            thread.join(REPEAT_S)
+
+    def _request(self, outline: Outline) -> Request:
+        choice, (joined, finished) = self._choice, self._history.of_launch()
+        job, allows = 0 if finished or self._history.joined else self._launch.job, choice.is_forced
+        choice.is_forced |= bool(job)
+        stage = {"after": self._history.finished, "follows": joined[-1] if joined else 0}
+        choice.outline = outline.model_copy(update=stage)
+        return Request(
+            outline=choice.outline,
             member=self._name,
             first_job=self._launch.first_job,
             again=self._launch.again,
-            allows_differences=allowed(options.get("allow_differences", False)),
+            job=job,
+            joined=joined,
+            finished=finished,
+            left=self._history.left_for(outline),
+            allows_differences=allows,
         )
-        self._visit = Visit(launch=self._launch.id, machine=socket.gethostname(), request=request)
-        self._began, self._said = time.monotonic(), ""
-        self._has_host = False
 
-    async def choose(self) -> tuple[RunUrl, str]:
+    async def _choose(self, request: Request) -> tuple[RunUrl, str]:
+        visit = Visit(launch=self._launch.id, machine=socket.gethostname(), request=request)
         async with aclosing(connect(self._url, name="anabranch-script", retries=0)) as redis:
-            visitor = Visitor(redis, Keys(self._url.run), self._name, self._visit)
+            visitor = Visitor(redis, Keys(self._url.run), self._name, visit)
             try:
                 with plainly(self._url):
                     answer = await self._await_answer(redis, visitor)
@@ -148,12 +165,12 @@ class _Asking:
                 if self._has_host:
                     await visitor.leave()
         if answer is None:
-            if self._process.finished and self._launch.started:
+            if self._history.of_launch()[1] and self._launch.started:
                 raise UsageError(
                     "the program trains a second time, but this run's synchronizer serves only one job: host the run "
                     "with `anabranch up`, or launch each stage in its own run"
                 )
-            self._process.joined = -1
+            self._history.note_join(NO_HOST, request.outline)
             return self._url, self._name
         if answer.verdict == "refuse":
             raise UsageError(answer.says)
@@ -161,12 +178,14 @@ class _Asking:
             log.warning("anabranch: %s", answer.says)
         elif answer.says:
             show(answer.says)
-        self._process.joined = answer.job
+        self._history.note_join(answer.job, request.outline)
+        self._choice.has_compared = answer.has_compared
         return replace(self._url, run=answer.run), self._name
 
     async def _await_answer(self, redis: Any, visitor: Visitor) -> Answer | None:
         """Return the final answer, or None if the run has no host."""
         repeat_at, poll_s, heard_at, wait_s = 0.0, FIRST_POLL_S, time.monotonic(), self._launch.wait_s
+        began = heard_at
         while not self._ending.is_set():
             problem = "the host does not answer"
             try:
@@ -189,7 +208,7 @@ class _Asking:
                 problem, repeat_at = f"{self._url.redacted}: {out_of_reach(error)}", 0.0
             if time.monotonic() - heard_at >= wait_s:
                 raise ServerUnreachable(f"{problem.rstrip('.')}. Gave up after {wait_s:g} s (--wait-s)")
-            if problem != self._said and time.monotonic() - self._began > QUIET_S:
+            if problem != self._said and time.monotonic() - began > QUIET_S:
                 show(f"waiting: {problem}")
                 self._said = problem
             await asyncio.sleep(poll_s := min(1.3 * poll_s, LAST_POLL_S))

@@ -1,38 +1,43 @@
 """Raises the script's limit on the gradient norm for steps that train only a part of its batch.
 
-Alone, a hard example shares its batch with easy ones, and clipping shortens all of their gradients alike. In a small
-part, the same limit shortens only the hard example's gradient. The model then learns too little from its mistakes,
-and becomes overconfident. A part is therefore clipped only if its contribution to the batch's mean exceeds the limit.
+A part's gradient has a larger norm than the batch's, so the same limit would shorten it more than alone.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import ExitStack
-from functools import cache, wraps
+from functools import cache
 from typing import Any
 
 import torch
 from torch.nn.utils import clip_grad
 
 from anabranch.errors import UsageError
-from anabranch.workers.job.rates import is_adam
-from anabranch.workers.model.optimizer_copies import inner
 
-_factors: dict[Any, Callable[[Any], float]] = {}  # by the optimizer of a running job
+_limits: list[Limit] = []  # of the optimizers of running jobs
 
 
-def limit_factor(optimizer: object, part: int, batch: int) -> float:
-    """Return the factor on the limit. Adam divides a gradient's scale out; other optimizers may step further."""
-    return max(1.0, batch / part) if part and is_adam(optimizer) else 1.0
+class Limit:
+    """The factor on the limit with which an optimizer's gradients are clipped, until `stack` closes."""
 
+    def __init__(self, optimizer: Any, stack: ExitStack) -> None:
+        _wrap_torch()
+        self.optimizer, self.factor = optimizer, 1.0
+        self.parameters: set[int] = set()
+        device = next((one.device for group in optimizer.param_groups for one in group["params"]), "cpu")
+        # Compiled code reads the factor as an input. Each new number would compile it again.
+        self.tensor = torch.ones((), dtype=torch.float32, device=device)
+        _limits.append(self)
+        stack.callback(_limits.remove, self)
 
-def scale_limits(optimizers: Sequence[Any], factor: Callable[[Any], float], stack: ExitStack) -> None:
-    """Until `stack` closes, multiply the limit by `factor(optimizer)` when an optimizer's gradients are clipped."""
-    _wrap_torch()
-    for optimizer in map(inner, optimizers):
-        _factors[optimizer] = factor
-        stack.callback(_factors.pop, optimizer, None)
+    def scale(self, factor: float) -> None:
+        groups = [group["params"] for group in self.optimizer.param_groups]
+        if sum(map(len, groups)) != len(self.parameters):
+            self.parameters = {id(parameter) for group in groups for parameter in group}
+        if factor != self.factor:
+            self.factor = factor
+            self.tensor.fill_(factor)
 
 
 @cache
@@ -43,22 +48,21 @@ def _wrap_torch() -> None:
             f"torch {torch.__version__} clips gradients in an unknown way: install torch 2.13, or start the host "
             "with --set job.scale_clipping=false"
         )
-    outside_graphs: Any = torch.compiler.disable
-    factor_for = outside_graphs(_factor_for)
 
-    @wraps(original)
-    def clip(parameters: torch.Tensor | Iterable[torch.Tensor], max_norm: float, *args: Any, **named: Any) -> Any:
+    def clip(
+        parameters: torch.Tensor | Iterable[torch.Tensor],
+        max_norm: float,
+        total_norm: torch.Tensor,
+        *args: Any,
+        **named: Any,
+    ) -> Any:
         listed = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
-        return original(listed, max_norm * factor_for(listed) if _factors else max_norm, *args, **named)
+        limits = [limit for limit in _limits if any(id(one) in limit.parameters for one in listed)]
+        if limits and torch.compiler.is_compiling():
+            factors = [limit.tensor.to(total_norm.device, total_norm.dtype) for limit in limits]
+            total_norm = total_norm / torch.stack(factors).min()
+        elif limits:
+            max_norm = max_norm * min(limit.factor for limit in limits)
+        return original(listed, max_norm, total_norm, *args, **named)
 
     vars(clip_grad)["_clip_grads_with_norm_"] = vars(torch.nn.utils)["clip_grads_with_norm_"] = clip
-
-
-def _factor_for(parameters: Sequence[torch.Tensor]) -> float:
-    """Return the smallest factor among the optimizers of these parameters, and 1 if no job trains them."""
-    clipped = set(map(id, parameters))
-
-    def trains_some(optimizer: Any) -> bool:
-        return any(id(parameter) in clipped for group in optimizer.param_groups for parameter in group["params"])
-
-    return min((factor(one) for one, factor in list(_factors.items()) if trains_some(one)), default=1.0)

@@ -4,7 +4,8 @@ The first value that reaches the run wins (`orchestrator/core/job/facts.py`). St
 
 | key | value |
 | --- | --- |
-| `settings`, `data`, `data on N ranks`, `order` | the first worker's settings and data (`admission.py`) |
+| `settings`, `data`, `data on N ranks`, `order` | the first worker's settings and data (`verification.py`) |
+| `outline`, `outline DIGEST at N` | its whole outline, unless a host has compared the scripts |
 | `first step` | the step from which the job's evaluations are stored |
 | `evaluation at STEP`, `… + N batches` | an evaluation's results |
 | `metrics of epoch N`, `plateau I, call N` | what Lightning's callbacks and plateau schedulers monitor |
@@ -13,8 +14,12 @@ The first value that reaches the run wins (`orchestrator/core/job/facts.py`). St
 | `end of epoch N` | the step at which the script skipped the rest of that epoch |
 | `last step` | the step at which the script stopped early |
 | `averaged model` | the blob of the weights that a script's own averaging gave |
-| `average N`, `average of epochs N` | the same for an average that a plain loop keeps beside its model |
-| `passed epoch N`, `passed step STEP` | the scheduler calls and the state that a loop left there (`loop/course.py`) |
+| `average N`, `average of epochs N` | a plain loop's average, as release 0.7 stored it |
+| `average or copy NAME` | the final value of tensors that a plain loop keeps beside its model |
+| `moving tensors N`, `request for tensors N`, `donor N`, `offer of tensors N` | see `loop/state/handover.py` |
+| `passed epoch N`, `passed step STEP`, `resumed state`, `final state` | a loop's state (`loop/state/records.py`) |
+| `file DIGEST` | the step at which a loop saved that file (`loop/state/files.py`) |
+| `lasting settings N`, `fewer micro-batches` | see `loop/guards/settings.py` and `loop/normalization.py` |
 | `schedulers that count steps`, `NAME at POINT, call N` | see `loop/schedules.py` and `loop/decisions.py` |
 
 A run with schema 5 has no facts, and a stopped one takes none. Each worker then keeps its own values.
@@ -29,10 +34,12 @@ from typing import Any
 
 from anabranch.queue.protocol import messages
 from anabranch.workers.controls import Controls
+from anabranch.workers.job.attachments import Attachments
 
 SCHEMA = 6  # the first message schema with facts
 POLL_S = 0.002
 ASK_AGAIN_S = 3.0  # An answer is lost in a gap of the broadcast.
+APPEND_S = 5.0
 COMPARABLE_S = 60.0  # to wait for the result of a worker that has the job's held-out data
 
 
@@ -40,10 +47,17 @@ class JobFacts:
     def __init__(self, controls: Controls) -> None:
         self._controls, self._client = controls, controls.client
         self._read_by = 0  # the incarnation that has read all pages
+        self.attachments = Attachments(controls.client.connection)
 
     @property
     def are_shared(self) -> bool:
         return (incarnation := self._client.current) is not None and incarnation.record.schema >= SCHEMA
+
+    @property
+    def has_company(self) -> bool:
+        """Whether another worker may still propose a fact."""
+        workers = () if (job := self._client.job) is None or not self.are_shared else job.incarnations
+        return any(one != self._client.incarnation for one in workers)
 
     def known(self, key: str) -> Any:
         """Return the value, or None if the run has none yet. Waits only once per incarnation."""
@@ -65,6 +79,34 @@ class JobFacts:
             lambda: self.propose(key, value, comparable_only=comparable_only and time.monotonic() < until),
         )
         return messages.unpack(self._client.facts.get(key) or messages.pack(value))
+
+    def series(self, name: str) -> list[Any]:
+        """Return the values that workers have appended under this name."""
+        values: list[Any] = []
+        while (value := self.known(f"{name} {len(values)}")) is not None:
+            values.append(value)
+        return values
+
+    def append(self, name: str, value: Any, within_s: float = APPEND_S) -> None:
+        """Add a value that the series lacks. This works in any thread, and while the worker is leaving."""
+        data, number, proposed, until = messages.pack(value), 0, -1, time.monotonic() + within_s
+        while (found := self._client.facts.get(f"{name} {number}")) != data:
+            if found is not None:
+                number += 1
+            elif not self.are_shared or self._client.stopped is not None or time.monotonic() > until:
+                return
+            elif proposed != number:
+                self.propose(f"{name} {number}", value)
+                proposed = number
+            else:
+                time.sleep(POLL_S)
+
+    def awaited(self, key: str, within_s: float) -> Any:
+        """Like `known`, but wait for another worker to propose the value."""
+        until = time.monotonic() + within_s * self.has_company
+        while (value := self.known(key)) is None and time.monotonic() < until and not self._controls.stopped():
+            time.sleep(10 * POLL_S)
+        return value
 
     def _read_pages(self) -> None:
         heard, page = self._client.fact_pages, 0

@@ -13,9 +13,10 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.workers.arguments import real, whole
-from anabranch.workers.job.admission import Script
+from anabranch.workers.experiment.held import project_code
 from anabranch.workers.job.notes import is_rank_0, show
 from anabranch.workers.job.order import plain_loader
+from anabranch.workers.job.script import Script
 from anabranch.workers.job.share import Share
 from anabranch.workers.launch.options import launched, with_launch_options
 from anabranch.workers.participation import Participation
@@ -80,7 +81,9 @@ class Job:
         if session._has_job:
             raise UsageError("the session has had a job, and a run has only one: train each stage in its own run")
         self._hooks = ExitStack()
-        self._share = Share(session, replace(script, steps=self.total_steps, start=self.step), self._hooks)
+        holds = {"the loop": project_code()}
+        script = replace(script, steps=self.total_steps, start=self.step, holds=holds)
+        self._share = Share(session, script, self._hooks)
         session._has_job = True
         if self._share.complete:
             self._share.finish()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -12,6 +13,9 @@ from anabranch.errors import AnabranchError, ServerError, UsageError
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import JobStatus, Recipe
 from anabranch.workers.controls import Controls
+from anabranch.workers.job.scaling import Factors, Scaling
+from anabranch.workers.job.spares import SpareNotice
+from anabranch.workers.job.step_clock import StepClock
 from anabranch.workers.member.data_ranges import DataFeed, Items, JobRequest
 from anabranch.workers.member.final_model import publish_fragments
 from anabranch.workers.member.job_share import JobShare
@@ -34,6 +38,7 @@ class Turn:
     done: float  # the job's trained work, in items
     held: list[tuple[int, int]]  # on request: the ranges of positions that are leased and not yet reserved
     boost: float = 1.0  # the factor on the step's learning rate
+    factors: Sequence[Factors] = ()  # for each optimizer
 
 
 class JobLink:
@@ -49,13 +54,16 @@ class JobLink:
                 "synchronizer with this release while no worker is live"
             )
         self._controls, self._vitals = controls, client.vitals
-        wake = partial(background.call_soon, client.range_requests.wake)
+        wake = partial(client.range_requests.wake_through, background.call_soon)
         request = JobRequest(recipe, sizes.capacity, own_data)
         feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake, request)
         self.share = JobShare(feed, sizes, lambda: client.job, lambda: client.incarnation)
+        self.scalings: list[Scaling] = []  # for each optimizer, if the job's updates are averaged
         self._reserved: deque[Items] = deque()
         self._current: Items | None = None
-        self._began: float | None = None
+        self._spares = SpareNotice()
+        self.placement = controls.store.placement if controls.store is not None else None
+        self._clock = StepClock(controls.store.accelerators if controls.store is not None else ())
         background.call_soon(partial(client.feed, feed))
 
     def admission(self) -> JobStatus | None:
@@ -70,31 +78,44 @@ class JobLink:
         """End the previous step, which says nothing about the speed unless it was `timed`, and wait for the next."""
         share, reserved = self.share, []
         if not timed:
-            self._began = None
+            self._clock.discard()
         self._end_step()
         while not self._controls.stopped():
+            self._spares.update(share.status, self._controls.client.incarnation)
             if not share.is_training:
                 self._reserved.clear()
             while len(self._reserved) <= ahead and (items := share.reserve(0 if self._reserved else POLL_S)):
                 self._reserved.append(items)
                 reserved.append(items)
-            if self._reserved:
+            if self._reserved and not self._has_weights:
+                time.sleep(POLL_S)
+            elif self._reserved:
                 size, boost = self._begin_step()
-                return Turn(reserved, size, share.done, share.feed.held if with_held else [], boost)
+                factors = [scaling.next(size, *share.stride(size)) for scaling in self.scalings]
+                return Turn(reserved, size, share.done, share.feed.held if with_held else [], boost, factors)
             if self.is_trained or not self._wait(idle=share.idle):
                 break
         return Turn([], 0, share.done, [])
+
+    @property
+    def _has_weights(self) -> bool:
+        """A worker that joins again may get examples before the run's weights, which would overwrite its steps."""
+        ledger = self.share.feed.ledger
+        return all(ledger.version(fragment) >= 0 for fragment in range(len(ledger)))
 
     def _begin_step(self) -> tuple[int, float]:
         self._current = items = self._reserved.popleft()
         self._vitals.idle = self._vitals.waiting_for_data = False
         boost = self.share.begin(items)
-        self._began = time.monotonic()
+        self._clock.begin(is_compared=self.share.sizes.is_comparing)
         return items.indices.size, boost
 
     def _end_step(self) -> None:
         if self._current is not None:
-            self.share.end(self._current, None if self._began is None else time.monotonic() - self._began)
+            self._clock.end(self._current.indices.size)
+            for size, seconds in self._clock.read():
+                self.share.sizes.record(size, seconds)
+            self.share.end(self._current, None)
             self._vitals.capacity, self._current = self.share.sizes.capacity, None
 
     def _wait(self, *, idle: bool) -> bool:
@@ -130,7 +151,10 @@ class JobLink:
     def pause(self, paused: bool) -> None:
         """Keep an evaluation or a save out of the speed, and tell the run that this worker is not stuck."""
         self._await_model()
-        self._vitals.evaluating, self._began = paused, None
+        self._vitals.evaluating = paused
+        self._clock.discard()
+        if paused and self.placement is not None:
+            self.placement.vacate()
         self._controls.restart_clock()
         self._controls.background.call_soon(self._controls.client.progressed)
 

@@ -22,7 +22,8 @@ from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import Recipe
 from anabranch.workers.data_order import derive_seed
-from anabranch.workers.job.comparison import digest, exact_values, float_summary
+from anabranch.workers.job.examples import digest, exact_values, float_summary
+from anabranch.workers.library_types import is_a
 
 log = logging.getLogger("anabranch.worker")
 
@@ -79,7 +80,7 @@ class BatchOrder:
         does counts examples."""
         self.dataset: Any = loader.dataset
         outer: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-        if type(outer).__name__ == "BatchSamplerShard":  # Accelerate deals these batches out to the ranks.
+        if is_a(outer, "accelerate.data_loader.BatchSamplerShard"):  # It deals these batches out to the ranks.
             ranks_share, outer = outer.split_batches, outer.batch_sampler
         else:
             ranks_share = False
@@ -99,7 +100,7 @@ class BatchOrder:
         """Name what makes one script's order depend on the machine: the batch size by which it groups examples of
         similar length, or the kind of its plain shuffle, which trainers replace on several GPUs. Otherwise ""."""
         sampler = self._sampler
-        if type(sampler).__name__ == "LengthGroupedSampler":
+        if is_a(sampler, "transformers.trainer_pt_utils.LengthGroupedSampler"):
             return int(sampler.batch_size)
         if type(sampler) is DistributedSampler and sampler.shuffle:
             return "distributed"
@@ -193,7 +194,7 @@ class BatchOrder:
         return digest((len(self.dataset), self.counts_examples, content))
 
     def description(self, seed: int) -> dict[str, Any]:
-        """Describe what the fingerprint lacks, for `compare_data`."""
+        """Describe what the fingerprint lacks, for `verification.py`."""
         described: dict[str, Any] = {}
         if isinstance(self.dataset, Subset):
             described["split"] = digest(_plain(self.dataset.indices))
@@ -226,7 +227,7 @@ def _plain(items: Any) -> Any:
 def _for_all_ranks(sampler: Any) -> Any:
     if not isinstance(sampler, DistributedSampler):
         return sampler
-    if type(sampler).__name__ == "DistributedSamplerWrapper":  # Lightning's, around the script's own sampler
+    if is_a(sampler, "fabric.utilities.distributed.DistributedSamplerWrapper"):  # around the script's own sampler
         return cast("Any", sampler.dataset)._sampler
     whole: Any = copy.copy(sampler)
     whole.rank, whole.num_replicas = 0, 1

@@ -6,12 +6,10 @@ It runs in the training thread of rank 0.
 from __future__ import annotations
 
 import logging
-import time
 from typing import Any
 
 import torch
 
-from anabranch.errors import UsageError
 from anabranch.workers.job.facts import JobFacts
 from anabranch.workers.job.link import JobLink
 from anabranch.workers.model.tensors import local
@@ -56,24 +54,8 @@ class Result:
         self._average = average or self._facts.agree("averaged model", self._link.publish())
         self.load_final()
 
-    def exchange(self, key: str, details: Any, missed: float, *, has_trained: bool) -> Any:
-        """Load the weights that the best-placed worker has in its model now, and return its `details`."""
-        link, is_shared = self._link, self._facts.are_shared
-        found = self._await_better(key, missed) if link is not None and is_shared else None
-        if link is None or not is_shared or not (found or has_trained):
-            raise UsageError(
-                "the job is finished, but the run does not have its moving average: take that from a worker that has "
-                "trained. `anabranch export` gives the final weights without it"
-            )
-        reference, details = found or self._facts.agree(key, [link.publish(), details])
-        link.load(reference)
-        return details
-
     def _await_better(self, key: str, missed: float) -> Any:
-        until = time.monotonic() + AVERAGE_S * missed * (self._link is not None and self._link.share.has_company)
-        while not (average := self._facts.known(key)) and time.monotonic() < until:
-            time.sleep(0.05)
-        if not average and missed > MISSED:
+        if not (average := self._facts.awaited(key, AVERAGE_S * missed)) and missed > MISSED:
             log.warning("the averaged weights lack %.0f %% of the job, which other workers trained", 100 * missed)
         return average
 

@@ -8,23 +8,28 @@ are counted as the script counts them; `point` converts them to the recipe's, wh
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
 
+from anabranch.errors import AnabranchError
 from anabranch.workers.controls import Controls
-from anabranch.workers.job.admission import Admission, Script
+from anabranch.workers.job import remedies
+from anabranch.workers.job.admission import Admission
 from anabranch.workers.job.choice import note_finish
-from anabranch.workers.job.clipping import limit_factor, scale_limits
 from anabranch.workers.job.departure import end_script
 from anabranch.workers.job.facts import JobFacts
 from anabranch.workers.job.link import RESULT_S, JobLink, Turn
 from anabranch.workers.job.notes import is_rank_0, rank_and_size, show
-from anabranch.workers.job.rates import ScaledRates, rate_factor
+from anabranch.workers.job.optimizer_step import WHOLE, OptimizerStep, Part
 from anabranch.workers.job.result import Result
+from anabranch.workers.job.scaling import Factors
+from anabranch.workers.job.script import Script
+from anabranch.workers.job.sources import DatasetSource
 from anabranch.workers.job.streams import StreamSource
 from anabranch.workers.member.outgoing import finite
+from anabranch.workers.model.devices import is_out_of_memory
 from anabranch.workers.participation import Participation
 
 T = TypeVar("T")
@@ -50,6 +55,7 @@ class Share:
         first_step: The step from which the run has stored the job's evaluations.
         complete: Whether all of the job's work is merged.
         finished: Whether the script has also passed its last step, and the model holds the final weights.
+        optimizer_step: The current step of the script's optimizers, which `take` begins.
     """
 
     def __init__(self, session: Participation, script: Script, stack: ExitStack) -> None:
@@ -58,8 +64,14 @@ class Share:
         self.total_steps, self.epoch_steps = script.steps, script.epoch_steps
         self._admission = admission = Admission(session, script)
         self._source, self._recipe, self._link = admission.source, admission.recipe, admission.link
+        if self._link is not None and isinstance(self._source, DatasetSource):
+            self._link.share.is_ragged = self._source.is_ragged
+        self._placement = None if self._link is None else self._link.placement
+        self._shapes: set[int] = set()  # that the script has been given
+        self._suspects = remedies.watch()
         self._size = 0  # items of the reserved or current step
         self._boost = 1.0
+        self._factors: Sequence[Factors] = ()
         self._reserved = self.has_trained = False
         self._loaded: list[Any] = []
         self._timed, self._read_at = True, time.monotonic()
@@ -67,19 +79,30 @@ class Share:
         self.complete = self._over and self._lead(_load_from_a_stopped_run)
         self.step, self.finished = 0, False
         if is_rank_0():
-            self._result = Result(session._model, self._link, self._facts)
+            self._result = Result(session._model, self._link, self.facts)
         self._read_progress()
         self._most_missed = 0  # steps in a row that other workers trained
         self.first_step = self._own_step(self.agree("first step", max(self.point(self.step), self._recipe.start)))
-        self._rates = ScaledRates(session._optimizers, self._rate_factor, stack)
-        if admission.scales_clipping:
-            scale_limits(session._optimizers, self._limit_factor, stack)
+        self.optimizer_step = OptimizerStep(session._optimizers)
+        noises = [] if self._link is None else [scaling.noise for scaling in self._link.scalings]
+        self.optimizer_step.install(stack, scales_clipping=admission.scales_clipping, noises=noises)
         if admission.status is not None and admission.status.stage == "trained":
             self.reserve()
 
     @property
-    def _facts(self) -> JobFacts:
+    def facts(self) -> JobFacts:
+        """Only rank 0 has them."""
         return self._admission.facts
+
+    @property
+    def start(self) -> int:
+        """The step of the checkpoint from which the job began, or 0."""
+        return self._own_step(self._recipe.start)
+
+    def synchronized(self) -> frozenset[str]:
+        """Return the names of the run's tensors."""
+        names = self._lead(lambda controls: [one.name for one in controls.layout.tensors] if controls.layout else [])
+        return frozenset(names)
 
     def _lead(self, work: Callable[[Controls], T]) -> T:
         return self._session._on_rank_0(work)
@@ -137,12 +160,17 @@ class Share:
         if self._session.stopped is not None and not self._over:
             self._reserved = False
         while not self._reserved and not self._over:
+            self._suspects.new_shape = 0
             turn = self._on_link(self._turn)
             for items in turn.reserved:
-                self._source.expect(items.indices)
+                if isinstance(self._source, DatasetSource):
+                    self._source.expect(items.indices, items.shape)
+                else:
+                    self._source.expect(items.indices)
             if isinstance(self._source, StreamSource):
                 self._source.held = turn.held
-            self._size, self._boost, self._timed, self._over = turn.size, turn.boost, True, not turn.size
+            self._size, self._boost, self._factors = turn.size, turn.boost, turn.factors
+            self._timed, self._over = True, not turn.size
             if self._over:
                 self._end()
                 break
@@ -163,6 +191,10 @@ class Share:
 
     def _end(self) -> None:
         self._over, self._reserved = True, False
+        self.optimizer_step.set_part(WHOLE)
+        self._suspects.new_shape, self._suspects.holds_memory = 0, False
+        if self._placement is not None:
+            self._placement.vacate()
         self.complete = self._on_link(lambda link: link.is_complete)
         self._read_progress()
         if self.complete and (last := self.known("last step")) is not None:
@@ -202,15 +234,51 @@ class Share:
     def peek(self) -> list[Any]:
         """Load the micro-batches that `take` will return, if any, before the script has caught up with the job."""
         if not self._loaded and self.reserve():
-            self._loaded, self._timed = self._source.load(), False
+            self._loaded, self._timed = self._load(), False
         return self._loaded
 
     def take(self) -> list[Any]:
-        """Load the micro-batches of the reserved step."""
+        """Begin the reserved step, and load its micro-batches."""
         self._reserved, self.has_trained = False, True
-        self._rates.take_used()
+        rate = self._session.warmup_factor * self._boost
+        self.optimizer_step.begin(Part(self._size, self._recipe.batch, rate, self._factors))
         batches, self._loaded = self._loaded, []
-        return batches or self._source.load()
+        return batches or self._load()
+
+    def _load(self) -> list[Any]:
+        source = self._source
+        batches = source.load()
+        self._note_shape(source.shape if isinstance(source, DatasetSource) else source.micro)
+        return batches
+
+    def _note_shape(self, shape: int) -> None:
+        is_new = shape < self._source.micro and shape not in self._shapes
+        self._shapes.add(shape)
+        self._suspects.new_shape = is_new * shape // rank_and_size()[1]
+        if self._placement is not None:
+            self._placement.batch_share = max(self._shapes) / self._source.micro
+            self._suspects.holds_memory = self._placement.is_resident
+
+    def recover(self, error: Exception, batches: list[Any]) -> list[Any]:
+        """Remove what may have made the step with these batches fail, and return those with which to repeat it.
+
+        Returns none if the job cannot be the cause, or if other ranks may be within the step.
+        """
+        if self._link is None or rank_and_size()[1] > 1 or isinstance(error, AnabranchError):
+            return []
+        self._timed = False
+        if is_out_of_memory(error):
+            self._suspects.holds_memory = False
+            return batches if self._placement is not None and self._placement.give_way() else []
+        if not self._suspects.new_shape or not isinstance(self._source, DatasetSource):
+            return []
+        show(
+            f"the script failed on a micro-batch of {self._suspects.new_shape} examples ({error!r:.120}), so this "
+            f'worker keeps {self._source.micro}, as with job.micro_batch = "keep"'
+        )
+        self._link.share.sizes.keep_whole()
+        self._note_shape(self._source.micro)
+        return self._source.load_whole()
 
     @property
     def items(self) -> int:
@@ -218,22 +286,18 @@ class Share:
         return self._size
 
     @property
+    def rank_items(self) -> int:
+        return max(1, self._size // rank_and_size()[1])
+
+    @property
     def part(self) -> float:
         """The share of one of the script's steps that the current step's items are."""
         return self._size * self.total_steps / (self._recipe.steps * self._recipe.batch)
 
-    def _rate_factor(self, optimizer: Any) -> float:
-        if self._over:
-            return 1.0
-        return self._session.warmup_factor * self._boost * rate_factor(optimizer, self._size, self._recipe.batch)
-
-    def _limit_factor(self, optimizer: Any) -> float:
-        return 1.0 if self._over else limit_factor(optimizer, self._size, self._recipe.batch)
-
     def compare_rates(self, step: int) -> None:
         """Call this after training the step that follows `step`."""
         if self._admission.rates is not None:
-            self._admission.rates.sample(step, self._rates.take_used())
+            self._admission.rates.sample(step, self.optimizer_step.used_rates())
 
     def extra_steps(self, step: int) -> Iterator[list[Any]]:
         """Yield micro-batches to train until the job has done `step` steps. At its end, load the final model."""
@@ -258,15 +322,15 @@ class Share:
 
     def known(self, key: str) -> Any:
         """Return the job's value of a fact (`facts.py`), or None."""
-        return self._lead(lambda _: self._facts.known(key))
+        return self._lead(lambda _: self.facts.known(key))
 
     def agree(self, key: str, value: Any, *, comparable_only: bool = False) -> Any:
         """Return the first value that any worker has given for this key."""
-        return self._lead(lambda _: self._facts.agree(key, value, comparable_only=comparable_only))
+        return self._lead(lambda _: self.facts.agree(key, value, comparable_only=comparable_only))
 
     def propose(self, key: str, value: Any) -> None:
         if is_rank_0():
-            self._facts.propose(key, value)
+            self.facts.propose(key, value)
 
     def note_checkpoint(self, step: int) -> None:
         self.propose(f"checkpoint at {self.point(step)}", True)
@@ -283,9 +347,9 @@ class Share:
             if link is not None:
                 link.pause(False)
 
-    def begin_evaluation(self, step: int, *, ranked: bool = True) -> None:
+    def begin_evaluation(self, step: int, *, ranked: bool = True, waits: bool = True) -> None:
         """Wait briefly until the local model is the global one, of which the run writes a checkpoint to rank."""
-        if not self._over:
+        if waits and not self._over:
             self._on_link(JobLink.await_merges)
         if self._link is not None and ranked:
             self._link.report("evaluating", step=self.point(step))
@@ -309,6 +373,11 @@ class Share:
     def is_signalled(self) -> bool:
         """Whether a signal came. A script that stops afterwards is leaving, and has no verdict on the job."""
         return self._lead(lambda _: self._session.notice.received is not None)
+
+    @property
+    def handles_a_signal(self) -> bool:
+        """Whether the script's own handler has got a signal on this rank."""
+        return self._session.notice.received is not None and self._session.notice.reason is None
 
     def leave(self, reason: str | None = None, exit_with: type[SystemExit] = SystemExit) -> NoReturn:
         """Send this worker's last work, and end the script."""
@@ -346,6 +415,9 @@ class Share:
             return "the job is not finished"
         return self.on_rank_0(lambda: self._result.load_best())
 
+    def load_published(self, reference: Any) -> None:
+        self._on_link(lambda link: link.load(reference))
+
     def reload_final(self) -> None:
         self.on_rank_0(lambda: self._result.load_final())
 
@@ -353,12 +425,6 @@ class Share:
         """Call this after hooks that may have replaced the final weights by their average."""
         missed = self._most_missed / self.total_steps
         self.on_rank_0(lambda: self._result.share_average(missed, is_last_chance=is_last_chance))
-
-    def exchange_weights(self, key: str, details: Any) -> Any:
-        """Replace the weights that the script has put into its finished model by those of the worker that has seen
-        most of the job. Returns that worker's `details`."""
-        missed = self._most_missed / self.total_steps
-        return self.on_rank_0(lambda: self._result.exchange(key, details, missed, has_trained=self.has_trained))
 
 
 def _load_from_a_stopped_run(controls: Controls) -> bool:

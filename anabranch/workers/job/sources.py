@@ -10,6 +10,7 @@ import copy
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any, Protocol
 
@@ -33,7 +34,7 @@ class Source(Protocol):
     def fingerprint(self) -> str: ...
 
     def begin(self, recipe: Recipe, least: int) -> dict[str, Any]:
-        """Follow the job's recipe, with micro-batches of at `least` items. Returns what `compare_data` compares."""
+        """Follow the job's recipe, with micro-batches of at `least` items. Returns a description of the data."""
 
     def expect(self, positions: Indices) -> None: ...
 
@@ -79,9 +80,20 @@ class _Planned:
         return self._length
 
 
+def _processes_for_an_epoch(loader: DataLoader[Any]) -> Any:
+    """Start the processes of a loader that is not persistent, and keep them when its sampler runs dry.
+
+    If a pinned loader starts as a persistent one, older releases of torch hold its processes' pipes until exit.
+    """
+    iterator = loader._get_iterator()
+    iterator._persistent_workers = True
+    return iterator
+
+
 @dataclass
 class _Step:
     positions: Indices
+    shape: int
     plan: Plan
 
 
@@ -89,6 +101,7 @@ class DatasetSource:
     """Runs a copy of the script's loader, with its class and options, on the planned micro-batches."""
 
     _recipe: Recipe
+    _loaded: _Step
 
     def __init__(
         self, loader: DataLoader[Any], order: BatchOrder, rank: int, ranks: int, own_seed: int | None
@@ -105,6 +118,8 @@ class DatasetSource:
         self._steps: deque[_Step] = deque()
         self._planned = _Planned(len(loader))
         self._loader = self._copy(self._planned, persistent_workers=loader.num_workers > 0)
+        if loader.num_workers and loader.pin_memory and not loader.persistent_workers:
+            vars(self._loader)["_get_iterator"] = partial(_processes_for_an_epoch, self._copy(self._planned))
         self._batches: Iterator[Any] | None = None  # None: the loader has to start over
         if type(loader).__iter__ is not DataLoader.__iter__:
             self._try_loader(2)
@@ -136,13 +151,15 @@ class DatasetSource:
         self._recipe, self._least = recipe, min(least, self.micro)
         return {} if self._own is not None else self.order.description(recipe.seed)
 
-    def _plan(self, positions: Indices) -> Plan:
+    def _plan(self, positions: Indices, shape: int) -> Plan:
         if not (positions := without(positions, self._skipped)).size:
             return []
-        recipe, parts = self._recipe, np.array_split(positions, -(-positions.size // self.micro))
+        recipe, count = self._recipe, -(-positions.size // self.micro)
+        parts = np.array_split(positions, count) if count > 1 else [positions]
+        least = min(self.micro, max(shape, self._least))
         if self._own is not None:
-            return [list(islice(self._own, max(part.size, self._least))) for part in parts]
-        drawn = (self.order.filled(recipe, part, self._least, self.micro) for part in parts)
+            return [list(islice(self._own, max(part.size, least))) for part in parts]
+        drawn = (self.order.filled(recipe, part, least, self.micro) for part in parts)
         return [items for items in drawn if items]
 
     def _own_part(self, items: list[Any]) -> Any:
@@ -150,8 +167,9 @@ class DatasetSource:
         mine = items[self._rank :: self._ranks] or [items[self._rank % len(items)]]
         return mine if self.order.counts_examples else mine[0]
 
-    def expect(self, positions: Indices) -> None:
-        self._steps.append(_Step(positions, self._plan(positions)))
+    def expect(self, positions: Indices, shape: int = 0) -> None:
+        """Earlier examples fill a micro-batch that is smaller than `shape`."""
+        self._steps.append(_Step(positions, shape, self._plan(positions, shape)))
         self._planned.waiting.extend(map(self._own_part, self._steps[-1].plan))
 
     def is_empty(self) -> bool:
@@ -163,7 +181,8 @@ class DatasetSource:
     def load(self) -> list[Any]:
         if self._batches is None:
             self._planned.waiting = deque(self._own_part(items) for step in self._steps for items in step.plan)
-        count = len(self._steps.popleft().plan)
+        self._loaded = self._steps.popleft()
+        count = len(self._loaded.plan)
         loaded = list(islice(self._batches or (), count))
         if len(loaded) < count:
             self._batches = iter(self._loader)
@@ -172,6 +191,24 @@ class DatasetSource:
             raise self._unfaithful()
         return loaded
 
+    @property
+    def shape(self) -> int:
+        """The items in each micro-batch of the step that was loaded last, unless it ends an epoch."""
+        return min(self.micro, max(self._loaded.shape, self._least))
+
+    def load_whole(self) -> list[Any]:
+        """Load the last step again. Its micro-batches, and all later ones, are filled to the script's size."""
+        self._least, self._batches = self.micro, None
+        self._steps.appendleft(self._loaded)
+        for step in self._steps:
+            step.plan = self._plan(step.positions, step.shape)
+        return self.load()
+
+    def is_ragged(self, position: int) -> bool:
+        """Whether the micro-batch that begins at this position has fewer items than the script's usual one."""
+        last = np.array([position + self.micro - 1])
+        return self._own is None and not self.order.at(self._recipe, self._recipe.seed, last)
+
     def drop(self) -> None:
         self._steps.popleft()
 
@@ -179,7 +216,7 @@ class DatasetSource:
         self._skipped.append(positions)
         for step in self._steps:
             if without(step.positions, [positions]).size < step.positions.size:
-                step.plan, self._batches = self._plan(step.positions), None
+                step.plan, self._batches = self._plan(step.positions, step.shape), None
 
     def begin_epoch(self) -> None:
         if (size := len(self.order.dataset)) != self.size:
@@ -193,7 +230,7 @@ class DatasetSource:
         if self._own is None and self.order.is_reproducible:
             self.order.forget()
             for step in self._steps:
-                step.plan = step.plan and (self._plan(step.positions) or step.plan)
+                step.plan = step.plan and (self._plan(step.positions, step.shape) or step.plan)
 
     def sample(self) -> Any:
         return self._try_loader(1)[0]

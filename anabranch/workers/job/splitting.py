@@ -14,7 +14,6 @@ from anabranch.workers.job.sources import Source
 from anabranch.workers.member.step_sizes import StepSizes
 
 BATCH_NORM_LEAST = 16  # examples per rank. Statistics of fewer are too noisy (Wu and He 2018, Group Normalization).
-MERGES_PER_WORKER = 16  # for each worker after the second; shorter jobs ended above one machine in our trials
 
 
 @dataclass(frozen=True)
@@ -41,18 +40,6 @@ class Splitting:
         else:
             gain = f"Workers cannot split a batch{why}, so it takes about four of them to halve the time"
         return f"training a job of {recipe.steps:,} steps {batch}, {company}. {gain}"
-
-
-def too_short(recipe: Recipe, workers: int, inner_steps: int) -> str:
-    """Return a warning if the job has too few merges for so many workers, or ""."""
-    steps, needed = recipe.steps - recipe.start, MERGES_PER_WORKER * inner_steps
-    if steps >= needed * (workers - 2):
-        return ""
-    return (
-        f"this job is short for {workers} workers: they merge their models only every {inner_steps} of its {steps:,} "
-        f"steps, so the loss may end a few percent higher than alone. Use at most {2 + steps // needed}, or train "
-        f"for {needed * (workers - 2):,} steps"
-    )
 
 
 def choose(

@@ -20,7 +20,7 @@ from typing import Any
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import Recipe
-from anabranch.workers.job.comparison import digest, exact_values, float_summary
+from anabranch.workers.job.examples import digest, exact_values, float_summary
 from anabranch.workers.job.order import PrivateGenerators
 
 log = logging.getLogger("anabranch.worker")
@@ -45,26 +45,38 @@ class StreamSource:
         self._loader, self.examples, self._own_seed, self._limit = loader, examples, own_seed, limit
         self.held: Sequence[tuple[int, int]] = ()  # the ranges of positions that this worker has yet to train
         self._steps: deque[list[int]] = deque()
-        self._kept: dict[int, Any] = {}  # by position
         self._skipped: list[range] = []
+        self._opened: tuple[int, int] | None = None
+        self._attributes: list[Any] = []
+
+    def open(self, seed: int, step_size: int) -> list[Any]:
+        """Return the first two batches. Some streams can be read only once, so a second call continues the first
+        one's pass, unless a hook of the script has changed the stream since."""
+        attributes = getattr(getattr(self._loader, "dataset", None), "__dict__", {}).values()
+        if self._opened != (seed, step_size) or list(map(id, attributes)) != list(map(id, self._attributes)):
+            self._start_over(seed, step_size)
+            self._opened, self._attributes = (seed, step_size), list(attributes)
+        return [self._first] if self._next is _END else [self._first, self._next]
+
+    def _start_over(self, seed: int, step_size: int) -> None:
+        self._kept: dict[int, Any] = {}  # by position
         self._ended: list[Epoch] = []
         self._batches: Iterator[Any] | None = None  # None between passes
         self._next: Any = _END
-        self._position = 0
+        self._position, self._step_size = 0, step_size
+        # A stream may shuffle with the global generators, which every worker seeds differently.
+        self._generators = PrivateGenerators(seed)
+        self._read_to(1)
+        self._first: Any = copy.deepcopy(self._kept[0])
 
     def fingerprint(self) -> str:
         return hashlib.sha256(f"a stream in micro-batches of {self.examples}".encode()).hexdigest()
 
     def begin(self, recipe: Recipe, least: int) -> dict[str, Any]:
-        self._step_size = recipe.batch
-        # A stream may shuffle with the global generators, which every worker seeds differently.
-        self._generators = PrivateGenerators(recipe.seed if self._own_seed is None else self._own_seed)
-        self._read_to(1)
-        self._first = copy.deepcopy(self._kept[0])
+        batches = self.open(recipe.seed if self._own_seed is None else self._own_seed, recipe.batch)
         if self._own_seed is not None:
             return {}
         # The second batch differs if the stream is divided among another number of loader processes.
-        batches = [self._first] if self._next is _END else [self._first, self._next]
         return {"stream": digest(list(map(exact_values, batches))), "stream values": float_summary(batches)}
 
     def expect(self, positions: Indices) -> None:

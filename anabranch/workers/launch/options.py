@@ -6,11 +6,13 @@ import json
 import os
 import secrets
 import signal
-from dataclasses import asdict, dataclass
+import sys
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
 from anabranch.queue.client.url import URL_VARIABLE
+from anabranch.workers.launch.startup.sitecustomize import FilesSeen
 
 VARIABLE = "ANABRANCH_LAUNCH"
 STARTUP = Path(__file__).parent / "startup"
@@ -27,6 +29,8 @@ class LaunchOptions:
     offload_base: bool = False
     wait_s: float = 0.0  # for a host that does not answer when training begins
     again: bool = False
+    job: int = 0  # that the script gets whatever the differences
+    ignore: list[str] = field(default_factory=list)  # names that may differ from the job's
     id: str = ""  # of the launcher, on the host
     first_job: int | None = None  # that was not finished when the launcher started
     prefix: str = ""  # the launcher's generated name, with which those of its members begin
@@ -40,6 +44,11 @@ class LaunchOptions:
 def launched() -> LaunchOptions | None:
     text = os.environ.get(VARIABLE)
     return LaunchOptions(**json.loads(text)) if text else None
+
+
+def files_seen() -> FilesSeen:
+    """Return the files that a launched process has used. Any other process has none on record."""
+    return vars(sys).get("anabranch_files") or FilesSeen()
 
 
 def with_launch_options(**arguments: Any) -> dict[str, Any]:

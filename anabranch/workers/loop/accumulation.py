@@ -44,13 +44,6 @@ class AccelerateLoader:
             stack.callback(state._remove_dataloader, self)
 
 
-def scale_gradients(parameters: Iterable[torch.Tensor], factor: float, stack: ExitStack) -> None:
-    """Make up for the missing micro-batches during the backward pass, so that the script clips a whole gradient."""
-    if factor != 1:
-        for parameter in {id(one): one for one in parameters if one.requires_grad}.values():
-            stack.enter_context(parameter.register_hook(lambda gradient: gradient * factor))  # type: ignore[no-untyped-call]
-
-
 class Gradients:
     """Tells a loop that is still accumulating from one that has passed over a batch."""
 

@@ -8,10 +8,10 @@ from itertools import count
 from typing import Any, TypeVar
 
 from anabranch.errors import UsageError
+from anabranch.workers.job.optimizer_step import OptimizerStep
 from anabranch.workers.loop.accumulation import accelerate_steps
 from anabranch.workers.loop.interface import Loop
-from anabranch.workers.loop.optimizer_steps import OptimizerSteps
-from anabranch.workers.loop.plan import Plan
+from anabranch.workers.loop.plan import Plan, length_of
 
 T = TypeVar("T")
 
@@ -19,35 +19,47 @@ T = TypeVar("T")
 class Alone(Loop):
     def __init__(self, plan: Plan) -> None:
         super().__init__(plan)
-        self._watch = OptimizerSteps(plan.optimizers, self._count)
+        self._optimizer_step = OptimizerStep(plan.optimizers)
         self._number = plan.start  # of the current step
+        self._has_other_lengths = False
         self._endless: Iterator[Any] | None = None  # the batches of a loop by steps
         self._resumed = plan.start % (plan.epoch_steps or plan.start or 1) * plan.accumulation  # batches to skip
 
     def agree(self, value: T) -> T:
         return value
 
+    def _report(self, loss: Any, score: Any) -> None:
+        """No run listens."""
+
     def _count(self) -> None:
         self.step = self._number + 1
 
     def _begin_step(self) -> None:
         self._number = self.step
-        self._watch.reset()
+        self._optimizer_step.begin()
 
     @contextmanager
     def _watching(self) -> Iterator[None]:
         with ExitStack() as stack:
-            self._watch.install(stack)
+            self._optimizer_step.install(stack)
+            self._optimizer_step.watch(stack, self._count)
             stack.callback(setattr, self, "_has_batches", False)
             yield
 
     def _epochs(self, first: int) -> Iterator[int]:
+        plan = self._plan
         with self._watching():
-            for epoch in self._plan.epochs if self._plan.epoch_batches else count():
-                if self.step >= self.total_steps:
+            for epoch in count(plan.epochs.start if plan.epoch_batches else 0):
+                is_planned = plan.is_in_epochs or (plan.epoch_batches and not self._has_other_lengths)
+                if (is_planned and epoch not in plan.epochs) or self._is_over:
                     return
                 self._has_batches = True
                 yield first + epoch
+
+    @property
+    def _is_over(self) -> bool:
+        """A length in epochs holds even if the script changes the length of an epoch."""
+        return self.step >= self.total_steps and not self._plan.is_in_epochs
 
     def _steps(self) -> Iterator[int]:
         self._endless = self._cycle()
@@ -69,7 +81,8 @@ class Alone(Loop):
                 return  # Accelerate has ended the step with the epoch.
 
     def _epoch(self) -> Iterator[tuple[int, Any]]:
-        plan = self._plan
+        plan, length = self._plan, length_of(self._plan.data)
+        self._has_other_lengths |= length != plan.epoch_batches
         for index, batch in self._pass():
             if index % plan.accumulation == 0:
                 self._begin_step()
@@ -77,7 +90,7 @@ class Alone(Loop):
             if (index + 1) % plan.accumulation == 0:
                 self._count()
                 # A loader that has reached its end must notice that, as it does in the script's own loop.
-                if self.step >= self.total_steps and index + 1 != plan.epoch_batches:
+                if self._is_over and index + 1 != length:
                     return
         self._count()
 

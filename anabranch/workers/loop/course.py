@@ -3,7 +3,8 @@
 A trainer passes through every step at no cost, but a plain loop computes in each. So a worker that is behind the job
 skips numbers, and one that is ahead repeats them. Three kinds of points are exempt, because the script acts on them:
 
-- An epoch, and a step that `every` marks, is skipped only if another worker has passed it and left a record.
+- An epoch, and a step that `every` marks, is skipped only if another worker has passed it and left a record
+  (`state/records.py`), and the script has created no object there.
 - The job's last step is never skipped, and its last pass ends with the final model.
 - An epoch that a worker enters has at least one batch.
 
@@ -12,25 +13,33 @@ Where the job has no work left for such a point, the worker rehearses a step.
 
 from __future__ import annotations
 
-from typing import Any
-
 from anabranch.workers.job.share import Share
-from anabranch.workers.loop.decisions import storable
+from anabranch.workers.loop.guards.settings import Settings
 from anabranch.workers.loop.plan import Plan
 from anabranch.workers.loop.schedules import Schedules
+from anabranch.workers.loop.state.records import Records
 from anabranch.workers.loop.step import Step
 
 SLACK = 2  # steps by which a marked step may be trained before or after the job's
+RECORDS = 64  # in a loop that has neither epochs nor marked steps
+LEAST_INTERVAL = 8  # steps between them
 
 
 class Course:
     """`passed` is the number of steps that lie behind this worker."""
 
-    def __init__(self, plan: Plan, share: Share, schedules: Schedules) -> None:
+    def __init__(self, plan: Plan, share: Share, schedules: Schedules, settings: Settings, records: Records) -> None:
         self._plan, self._share, self._schedules = plan, share, schedules
+        self._settings, self._records = settings, records
         self.passed = plan.start
         self._made = plan.start  # the number after that of the last pass
         self._held: int | None = None  # the step that this worker repeats until the job ends
+        self._by_steps = False
+        self._interval = 0  # between the records of ordinary steps
+
+    def go_by_steps(self) -> None:
+        self._by_steps = True
+        self._interval = 0 if self._plan.every else max(LEAST_INTERVAL, self._plan.steps // RECORDS)
 
     @property
     def end(self) -> int:
@@ -51,18 +60,18 @@ class Course:
 
     # --- steps --------------------------------------------------------------------------------------------
 
-    def next_step(self, micro_batches: int, stop: int, *, needed: bool, by_steps: bool) -> Step | None:
+    def next_step(self, micro_batches: int, stop: int, *, needed: bool) -> Step | None:
         """Choose a step before `stop`, given the `micro_batches` that are reserved. One may be `needed`."""
         share, last = self._share, self._plan.steps - 1
         # A loop by steps may save before it trains. Its last step then needs the final model from the beginning.
-        if by_steps and not share.complete and max(self.passed, share.step) >= last - 1 and share.has_company():
+        if self._by_steps and not share.complete and max(self.passed, share.step) >= last - 1 and share.has_company():
             last = max(self.passed, last - 1)
         self._skip_to(min(share.step, self.end - 1, last, stop - needed))
         if (number := self.passed) >= min(stop, self.end) and not needed:
             return None
         self._schedules.catch_up(number)
         late, is_marked, follows = share.step - number, self._is_marked(number), number == self._made
-        if share.complete or late > SLACK:
+        if share.complete or late > SLACK or self._records.files.is_late:
             return Step(number, True, True, is_marked, follows, 1)
         if number == last:
             self._held = number
@@ -71,8 +80,15 @@ class Course:
 
     def _skip_to(self, number: int) -> None:
         if self.passed < number and self._may_skip():
+            lasting = {point: arguments for point, *arguments in self._settings.published()}
+            is_far = 0 < self._interval <= number - self.passed
             while self.passed < number and self._skips_step():
                 self.passed += 1
+                if is_far and self.passed % self._interval == 0:
+                    self._records.replay(self._name(self.passed - 1), self.passed, self.passed)
+                if lasting and (arguments := lasting.get(self._share.point(self.passed - 1))):
+                    self._schedules.catch_up(self.passed)
+                    self._settings.apply(*arguments)
 
     def _skips_step(self) -> bool:
         number, share = self.passed, self._share
@@ -80,15 +96,25 @@ class Course:
             return True
         if share.has_trained and share.step < number + (self._plan.every or 0):
             return False
-        return self._replay(f"step {share.point(number)}", number) or self._only_watches
+        if (can_skip := self._records.can_skip(point := self._name(number))) is None:
+            return self._only_watches
+        if can_skip:
+            self._records.replay(point, number, number + 1)
+        else:
+            self._records.pass_late(point)
+        return can_skip
+
+    def _name(self, number: int) -> str:
+        return f"step {self._share.point(number)}"
 
     def pass_step(self, step: Step) -> None:
-        self.passed = step.number + step.advances
-        self._made = step.number + 1
+        if not step.is_probe:
+            self.passed = step.number + step.advances
+            self._made = step.number + 1
 
     def record_step(self, step: Step) -> None:
-        if step.is_marked and step.advances:
-            self._record(f"step {self._share.point(step.number)}", self._schedules.take_calls_of_step())
+        if step.advances and (step.is_marked or (self._interval and self.passed % self._interval == 0)):
+            self._records.leave(self._name(step.number), step.number + 1, self._schedules.take_calls_of_step())
 
     # --- epochs -------------------------------------------------------------------------------------------
 
@@ -97,24 +123,18 @@ class Course:
         share = self._share
         if share.step < stop or stop >= self.end or not self._may_skip():
             return False
-        if share.known(f"passed epoch {epoch}") is None and not self._only_watches:
+        records, point = self._records, f"epoch {epoch}"
+        if (can_skip := records.can_skip(point)) is None and not self._only_watches:
             return False
-        for number in filter(self._is_marked, range(self.passed, stop)):
-            self._replay(f"step {share.point(number)}", number)
-        self._replay(f"epoch {epoch}", stop)
+        marked = list(filter(self._is_marked, range(self.passed, stop)))
+        if can_skip is False or (can_skip and False in (records.can_skip(self._name(one)) for one in marked)):
+            records.pass_late(point)
+            return False
+        for number in marked:
+            records.replay(self._name(number), number, number + 1)
+        records.replay(point, stop, stop)
         self.passed = stop
         return True
 
     def record_epoch(self, epoch: int) -> None:
-        self._record(f"epoch {epoch}", self._schedules.take_calls_of_epoch())
-
-    def _record(self, point: str, calls: list[Any]) -> None:
-        self._share.propose(f"passed {point}", [calls, storable("state", self._plan.state)])
-
-    def _replay(self, point: str, step: int) -> bool:
-        record: Any = self._share.known(f"passed {point}")
-        if record is not None:
-            self._schedules.catch_up(step)
-            self._schedules.replay(record[0])
-            self._plan.state.update(record[1])
-        return record is not None
+        self._records.leave(f"epoch {epoch}", self.passed, self._schedules.take_calls_of_epoch())

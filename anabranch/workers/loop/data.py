@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
 
@@ -12,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 from anabranch.errors import UsageError
-from anabranch.workers.job.comparison import leaves
+from anabranch.workers.job.examples import leaves
 from anabranch.workers.job.notes import rank_and_size
 from anabranch.workers.job.order import is_stream, plain_loader, seeded
 from anabranch.workers.loop.accumulation import accelerate_steps
@@ -50,7 +51,8 @@ class LoopData:
         """Do to a step's micro-batches what the wrappers around the script's loader do."""
         if hasattr(self.loader, "base_dataloader") and (device := getattr(self.loader, "device", None)) is not None:
             send_to_device = import_module("accelerate.utils").send_to_device
-            batches = [send_to_device(batch, device) for batch in batches]
+            non_blocking = getattr(self.loader, "_non_blocking", False)
+            batches = [send_to_device(batch, device, non_blocking) for batch in batches]
         if self._wrapper is None:
             return batches
         wrapper = copy.copy(self._wrapper)
@@ -74,14 +76,21 @@ class _Draws(Dataset[Any]):
         return self.function()
 
 
+@contextmanager
+def same_draws(seed: int) -> Iterator[None]:
+    """Seed the global generators of the host and of the current GPU during the block."""
+    devices = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
+    with seeded(seed), torch.random.fork_rng(devices):
+        if devices:
+            torch.cuda.manual_seed(seed)
+        yield
+
+
 def _check_draws(function: Callable[[], Any]) -> None:
     """Workers get different batches only if these depend on the global generators, which each worker reseeds."""
 
     def draw(seed: int) -> list[Any]:
-        devices = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
-        with seeded(seed), torch.random.fork_rng(devices):
-            if devices:
-                torch.cuda.manual_seed(seed)
+        with same_draws(seed):
             return [one.tolist() if isinstance(one, torch.Tensor | np.ndarray) else one for one in leaves(function())]
 
     first = repr(draw(0))

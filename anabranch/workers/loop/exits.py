@@ -24,26 +24,33 @@ class ForStatement:
     """The one that consumes a generator. Construct it in that generator, with its frame."""
 
     def __init__(self, generator: FrameType | None) -> None:
-        frame = generator and generator.f_back
-        while frame is not None and _is_generator(frame):
-            frame = frame.f_back
+        frame = consumer(generator)
         # Where the statement asks for its next item. The loop ends there if `zip` or `islice` cuts it short.
-        self._head = frame and _instruction(frame) == "FOR_ITER" and (frame.f_code, frame.f_lasti)
+        self._head = instruction(frame) == "FOR_ITER" and (frame.f_code, frame.f_lasti)
 
     def was_left_on_purpose(self, generator: FrameType | None) -> bool:
         """Call this while the generator handles `GeneratorExit`."""
         frame = generator and generator.f_back
         # Generators in between, such as a progress bar's, are being closed too.
-        while frame is not None and _is_generator(frame) and _instruction(frame) in _SUSPENDED:
+        while frame is not None and _is_generator(frame) and instruction(frame) in _SUSPENDED:
             frame = frame.f_back
-        return frame is not None and (_instruction(frame) in _POPS or (frame.f_code, frame.f_lasti) == self._head)
+        return frame is not None and (instruction(frame) in _POPS or (frame.f_code, frame.f_lasti) == self._head)
+
+
+def consumer(inner: FrameType | None) -> FrameType:
+    """Return the nearest caller that is neither a generator, such as a progress bar's, nor part of this package."""
+    assert inner is not None
+    frame = inner
+    while frame.f_back is not None and (_is_generator(frame) or frame.f_globals.get("__package__") == __package__):
+        frame = frame.f_back
+    return frame
 
 
 def _is_generator(frame: FrameType) -> bool:
     return bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
 
 
-def _instruction(frame: FrameType) -> str:
+def instruction(frame: FrameType) -> str:
     return dis.opname[frame.f_code.co_code[frame.f_lasti]]
 
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 from anabranch.errors import UsageError
+from anabranch.workers.arguments import one_value
+from anabranch.workers.job.notes import show
 from anabranch.workers.loop.plan import Plan
 
 T = TypeVar("T")
@@ -28,16 +31,22 @@ class Loop(ABC):
         self._plan = plan
         self.step, self.total_steps = plan.start, plan.steps
         self._has_begun = False
+        self._iterator: Callable[[], object] = lambda: None  # returns the script's iterator of batches
         self._has_batches = False  # The current epoch or step has not been asked for them yet.
 
     def epochs(self, first: int = 0) -> Iterable[int]:
         """Iterate over the epochs. A worker skips those that others have finished, but never the last.
 
         Args:
-            first: The number of the job's first epoch.
+            first: The number of the job's first epoch, such as 1. It skips nothing: resume with `start_epoch`.
         """
         if self._plan.draws:
             raise UsageError("the data is a function, which has no epochs: iterate over job.steps()")
+        if first > 1:
+            show(
+                f"epochs(first={first}) only renumbers the epochs, and skips none. To resume, pass "
+                f"start_epoch={first} to share instead"
+            )
         length = len(self._plan.epochs) if self._plan.epoch_batches else None
         return _Outer(lambda: self._begin(self._epochs(first)), length)
 
@@ -58,7 +67,9 @@ class Loop(ABC):
 
         def iterate() -> Iterator[Any]:
             pairs = self._once(numbered=numbered, draws=True)
-            return pairs if numbered else (batch for _, batch in pairs)
+            batches = (pair if numbered else pair[1] for pair in pairs)
+            self._iterator = weakref.ref(batches)
+            return batches
 
         return _Batches(iterate, self._plan.data)
 
@@ -76,6 +87,22 @@ class Loop(ABC):
             value: A result on which the script decides, such as a held-out loss. In a run, tensors and arrays are
                 returned as numbers and lists.
         """
+
+    def report(self, loss: Any = None, *, score: Any = None) -> None:
+        """Report an evaluation for the run's page and list of jobs, and for `anabranch export --best`.
+
+        Call it after an epoch, or at the interval `every`. Only rank 0's call counts. Without a run, it does nothing.
+
+        Args:
+            loss: The held-out loss, as a number or a tensor with one element.
+            score: A metric that ranks the run's checkpoints instead of the loss. Lower is better.
+        """
+        if loss is None and score is None:
+            raise UsageError("report() has nothing to report: pass the held-out loss, or score=")
+        self._report(one_value("loss", loss), one_value("score", score))
+
+    @abstractmethod
+    def _report(self, loss: Any, score: Any) -> None: ...
 
     def _begin(self, numbers: Iterator[int]) -> Iterator[int]:
         if self._has_begun:

@@ -20,9 +20,10 @@ class Plan:
     accumulation: int
     start: int
     every: int | None
-    schedulers: list[Any] | None  # None if the script named none, so that it may have forgotten one
-    averages: list[Any] | None
+    schedulers: list[Any]
+    averages: list[Any]
     state: dict[str, Any]
+    is_in_epochs: bool  # Its length was given as a whole number of them.
 
     @property
     def epoch_steps(self) -> int:
@@ -37,6 +38,14 @@ class Plan:
     def epochs(self) -> range:
         """The epochs that are left, if the data has a length."""
         return range(self.start // self.epoch_steps, -(-self.steps // self.epoch_steps))
+
+
+def length_of(data: Any) -> int:
+    """Return the micro-batches that an epoch has now, or 0 if the data has no length."""
+    try:
+        return len(data)
+    except TypeError:  # The loader of a stream has the method, but no length.
+        return 0
 
 
 def is_function(data: Any) -> bool:

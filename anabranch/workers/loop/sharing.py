@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sized
-from contextlib import suppress
 from typing import Any
 
 import torch
@@ -15,7 +13,7 @@ from anabranch.workers.launch.options import launched
 from anabranch.workers.loop.accumulation import accelerate_steps
 from anabranch.workers.loop.alone import Alone
 from anabranch.workers.loop.interface import Loop
-from anabranch.workers.loop.plan import Plan, is_function
+from anabranch.workers.loop.plan import Plan, is_function, length_of
 from anabranch.workers.loop.shared import Shared
 from anabranch.workers.model.optimizer_copies import Optimizers, optimizers_of
 
@@ -34,6 +32,7 @@ def share(
     every: int | None = None,
     state: dict[str, Any] | None = None,
     start: int = 0,
+    start_epoch: int = 0,
     **options: Any,
 ) -> Loop:
     """Share a training loop among the workers of a run. Call it just before the loop, on all ranks.
@@ -52,11 +51,12 @@ def share(
         divisible: Whether the loss is a mean over independent examples, so that workers may divide a micro-batch.
             Sums and in-batch negatives are not.
         ema: A moving average of the weights, or a list of several: a copy of the model such as `AveragedModel`, or an
-            object with `shadow_params` such as the `EMAModel` of diffusers. All workers end with the same one.
+            object that holds one, such as the `EMAModel` of diffusers. All workers end with the same one.
         every: The interval in steps at which the loop evaluates or saves. These steps are not skipped or repeated.
         state: A dictionary of the loop's own numbers, such as its best loss. A worker that skips epochs or intervals
             gets the values that they left.
         start: The optimizer steps of a checkpoint that the script has loaded.
+        start_epoch: The finished epochs of such a checkpoint, instead of `start`.
         options: Further arguments of `join`, such as `also_sync`.
 
     Returns:
@@ -70,10 +70,8 @@ def share(
     if not is_function(data) and not hasattr(data, "__iter__"):
         raise UsageError(f"data is a {type(data).__name__}: pass the DataLoader, or a function that returns a batch")
     accumulation = accelerate_steps(optimizers) if accumulation is None else whole("accumulation", accumulation)
-    batches = 0
-    with suppress(TypeError):  # The loader of a stream has the method, but no length.
-        batches = len(data) if isinstance(data, Sized) else 0
-    steps = total_steps(epochs, steps, -(-batches // accumulation))
+    batches = length_of(data)
+    steps = total_steps(epochs, steps, epoch_steps := -(-batches // accumulation))
     plan = Plan(
         model,
         optimizers,
@@ -81,16 +79,26 @@ def share(
         steps,
         batches,
         accumulation,
-        start=min(whole("start", start, 0), steps),
+        start=min(_first_step(start, start_epoch, epoch_steps), steps),
         every=None if every is None else whole("every", every),
         schedulers=_listed(scheduler),
         averages=_listed(ema),
         state={} if state is None else state,
+        is_in_epochs=epochs is not None and epochs == int(epochs),
     )
     return Alone(plan) if launched() is None else Shared(plan, options, divisible=divisible)
 
 
-def _listed(argument: Any) -> list[Any] | None:
+def _first_step(start: int, start_epoch: int, epoch_steps: int) -> int:
+    step, epoch = whole("start", start, 0), whole("start_epoch", start_epoch, 0)
+    if epoch and step:
+        raise UsageError(f"start = {step}, start_epoch = {epoch}: give only one of them")
+    if epoch and not epoch_steps:
+        raise UsageError(f"start_epoch = {epoch}: the data has no length, so give the checkpoint's step as start=")
+    return step or epoch * epoch_steps
+
+
+def _listed(argument: Any) -> list[Any]:
     if isinstance(argument, list | tuple):
         return [one for one in argument if one is not None]
-    return None if argument is None else [argument]
+    return [] if argument is None else [argument]

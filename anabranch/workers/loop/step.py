@@ -13,3 +13,10 @@ class Step:
     is_marked: bool  # The script may evaluate or save in it.
     follows: bool  # This worker's last pass had the number before it.
     micro_batches: int
+    # Two kinds of rehearsals only examine the script:
+    repeats: bool = False  # the pass before it (`guards/settings.py`)
+    probe_factor: float | None = None  # on its gradients (`normalization.py`)
+
+    @property
+    def is_probe(self) -> bool:
+        return self.repeats or self.probe_factor is not None

@@ -52,6 +52,9 @@ class ParameterStore(Protocol):
     def snapshot(self, fragment: int) -> Float32 | ComingDelta:
         """Like `delta`, but the result may be gathered asynchronously."""
 
+    def pushing(self, fragment: int) -> None:
+        """Note that the next Δ is pushed, with all changes of its buffers since the base (`pushed_buffers.py`)."""
+
     def expect(self, fragment: int, theta: Float32, applied: Float32 | None) -> None:
         """Hint that the fragment will next adopt `theta`, which includes this worker's `applied` Δ."""
 

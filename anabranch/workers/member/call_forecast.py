@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable
 
 from anabranch.queue.protocol import messages
@@ -10,6 +11,7 @@ from anabranch.queue.protocol import messages
 SPACING_FACTOR = 0.25  # smoothing factor of the time between calls
 LONG_STEP = 0.5  # fraction of that time; shorter steps answer soon enough at their boundaries
 EARLY = 0.25  # fraction of that time by which a call may come early
+STEPS_KEPT = 4
 
 
 class CallForecast:
@@ -21,6 +23,8 @@ class CallForecast:
         self._called_at: float | None = None
         self._spacing_s: float | None = None
         self._next_fragment = 0
+        self._calls = 0  # since the last boundary
+        self._per_step = deque[int](maxlen=STEPS_KEPT)
 
     def receive(self, call: messages.Call) -> None:
         """Record a call, ignoring repeats."""
@@ -33,6 +37,12 @@ class CallForecast:
             self._spacing_s = spacing if old is None else old + SPACING_FACTOR * (spacing - old)
         self._called_at = now
         self._next_fragment = call.fragment + 1
+        self._calls += 1
+
+    def boundary(self, *, missed: bool) -> None:
+        """Count a step's calls. If one `missed` its snapshot, it may have held up as many again."""
+        self._per_step.append(self._calls * (2 if missed else 1))
+        self._calls = 0
 
     @property
     def spacing_s(self) -> float:
@@ -48,4 +58,8 @@ class CallForecast:
         spacing_s = max(self._spacing_s, 1e-6)
         calls = (self._clock() + step_s - self._called_at) / spacing_s + EARLY  # since the last one
         due = min(count, int(calls), math.ceil(step_s / spacing_s) + 1)  # calls may stop, as in a pause
+        if (
+            len(self._per_step) == STEPS_KEPT
+        ):  # With a small H, calls come in bursts, and their spacing overestimates.
+            due = min(due, max(self._per_step) + 1)
         return [(self._next_fragment + offset) % count for offset in range(due)]

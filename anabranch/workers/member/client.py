@@ -315,6 +315,11 @@ class Client:
 
     # --- heartbeats ---------------------------------------------------------------------------------------
 
+    @property
+    def will_report(self) -> bool:
+        """Whether `progressed` would change nothing. Any thread may ask."""
+        return self._heartbeats.due.is_set()
+
     def progressed(self) -> None:
         """The training side made a step: report soon. Call it in the I/O thread."""
         self._heartbeats.due.set()

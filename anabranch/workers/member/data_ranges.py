@@ -43,6 +43,7 @@ class Items:
     epoch: int
     indices: Indices
     reserved: tuple[tuple[int, int], ...] = ()  # lease numbers and positions that `DataFeed.deliver` has yet to note
+    shape: int = 0  # to which a job fills the micro-batches of these items
 
 
 @dataclass(frozen=True)
@@ -161,6 +162,13 @@ class DataFeed:
         with self._changed:
             return [(one.lease.first + one.position, one.lease.first + one.lease.stop) for one in self._open]
 
+    def next_position(self, timeout_s: float) -> int | None:
+        """Return the first of a job's positions that is left to take, or None on timeout."""
+        with self._changed:
+            if not self._open and not self._refused:
+                self._changed.wait(timeout_s)
+            return self._open[0].lease.first + self._open[0].position if self._open else None
+
     def next(self, count: int, timeout_s: float, *, reserve: bool = False) -> Items | None:
         """Take up to `count` items of one epoch, or None on timeout. Raises `DatasetMismatch`.
 
@@ -236,6 +244,11 @@ class RangeRequests:
         """Drop the ranges of an incarnation that has ended."""
         if self.feed is not None:
             self.feed.drop()
+
+    def wake_through(self, call_soon: Callable[[Callable[[], None]], None]) -> None:
+        """Wake the request loop from the training thread, unless it will look at the feed again anyway."""
+        if not self._wake.is_set():
+            call_soon(self.wake)
 
     def wake(self) -> None:
         """Wake the request loop."""

@@ -80,13 +80,13 @@ def final_fragments(
             late = f"it could not be fetched within final_s = {within_s:g} s"
             raise ServerError(late if limit.expired() else "the server does not answer") from error
 
-    if left is not None and not _in_thread(partial(connected, partial(_await_merge, left, MERGE_SHARE * within_s))):
+    if left is not None and not in_thread(partial(connected, partial(_await_merge, left, MERGE_SHARE * within_s))):
         log.warning("this worker's last contributions are not merged yet: loading the global model without them")
     fetch = (
         partial(fetch_fragment, leftovers=leftovers) if published is None else partial(_fetch_published, published)
     )
     for fragment in layout.fragments:
-        yield fragment.index, _in_thread(partial(connected, partial(fetch, fragment)))
+        yield fragment.index, in_thread(partial(connected, partial(fetch, fragment)))
 
 
 async def _await_merge(incarnation: Incarnation, within_s: float, connection: RunConnection) -> bool:
@@ -152,12 +152,12 @@ def publish_fragments(member: RunConnection, fragments: Iterable[Float32], ttl_s
             put = partial(connection.blobs.put, member.name, data, codec, ttl_s)
             return await connection.persist(put, "upload the averaged model", bounded=False)
 
-    claims = [_in_thread(partial(upload, encode("fp32", theta), "fp32")).model_dump() for theta in fragments]
-    listing: Claim = _in_thread(partial(upload, memoryview(pack(claims)), "msgpack"))
+    claims = [in_thread(partial(upload, encode("fp32", theta), "fp32")).model_dump() for theta in fragments]
+    listing: Claim = in_thread(partial(upload, memoryview(pack(claims)), "msgpack"))
     return listing
 
 
-def _in_thread(work: Callable[[], Any]) -> Any:
+def in_thread(work: Callable[[], Any]) -> Any:
     """Run a coroutine in its own thread: the caller's may have an event loop already, as in a notebook."""
     result: Future[Any] = Future()
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -104,6 +105,7 @@ class Incarnation:
         self.ledger = Ledger(len(layout.fragments))
         exact = [fragment.exact for fragment in layout.fragments]
         self.learner = Learner(store, adoption_of(spec.workers), self.ledger, spec.workers.codec, exact=exact)
+        self.learner.pushes_buffers = not re.match(r"0\.[0-7]\.", self.record.release)
         self.transfers = Transfers([fragment.size for fragment in layout.fragments])
         self.outbox = Outbox(
             connection,

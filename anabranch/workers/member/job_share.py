@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import replace
 
 from anabranch.queue.protocol.messages import JOB_RESOLUTION, JobStatus
 from anabranch.workers.member.data_ranges import DataFeed, Items
@@ -16,7 +17,8 @@ from anabranch.workers.member.step_sizes import StepSizes
 
 LAG_S = 0.25  # by which an announcement may trail the training
 UNCONFIRMED = 3  # such lags of the other workers' work count without an announcement
-BOOST_POWER, MOST_BOOST = 0.25, 2.0  # measured on up to eight workers (docs/defaults.md)
+BOOST_POWER, MOST_BOOST = 0.25, 2.0  # measured on up to eight workers
+UNEVEN = 1.3  # by which rounded parts may lengthen a worker's stride
 
 
 class JobShare:
@@ -28,6 +30,7 @@ class JobShare:
         self.feed, self.sizes = feed, sizes
         self._status, self._incarnation = status, incarnation
         self.boosts = False  # whether the optimizer's steps will follow `boost`
+        self.is_ragged: Callable[[int], bool] = lambda _: False  # whether the micro-batch at a position is short
         self._seen: JobStatus | None = None
         self._part: int | None = None
         self._gain = 1.0
@@ -47,6 +50,7 @@ class JobShare:
             if (incarnation := self._incarnation()) in status.incarnations:
                 place = status.incarnations.index(incarnation)
                 self._part, self._gain = status.batches[place], status.gains[place]
+                self.sizes.shapes.workers = len(status.incarnations)
         return self._seen
 
     def _continues_alone(self, status: JobStatus) -> bool:
@@ -69,12 +73,29 @@ class JobShare:
     def boost(self) -> float:
         """The factor on the learning rate of the next step. Updates are divided by it before they are sent.
 
-        A merge restores the norm that averaging M noisy updates takes away, and so lengthens their common part up to
-        √M times. That overshoots where the loss is curved. Larger local steps meet that curvature themselves.
+        A radial merge lengthens the common part of M noisy updates up to √M times, which overshoots where the loss is
+        curved. Larger local steps meet that curvature themselves. A job with averaged updates needs no boost.
         """
         if not self.boosts or not self.has_company or (status := self.status) is None or self._part is None:
             return 1.0
+        if status.recipe.averaged:
+            return 1.0
         return float(min(MOST_BOOST, max(1.0, status.recipe.batch / self._part) ** BOOST_POWER))
+
+    def stride(self, items: int) -> tuple[float, float]:
+        """Return the steps of the recipe that a step with these items stands for, and the fleet's items in its time.
+
+        A worker that makes far fewer steps than the others does not make up for them, because that would be unstable.
+        """
+        assert self._seen is not None
+        batch = self._seen.recipe.batch
+        fleet = [(gain, part) for gain, part in zip(self._seen.gains, self._seen.batches, strict=True) if gain]
+        if len(fleet) < 2 or not self._gain:
+            return min(1.0, items / batch), items
+        discount = 1 / sum(1 / gain for gain, _ in fleet)
+        oversize = min(gain * part for gain, part in fleet) / discount / batch
+        work = self._gain * items
+        return min(work / batch, UNEVEN * math.sqrt(max(1.0, oversize))), work / discount
 
     @property
     def is_training(self) -> bool:
@@ -93,9 +114,19 @@ class JobShare:
 
     def reserve(self, timeout_s: float) -> Items | None:
         """Take the items of a later step, or None if there are none yet. Raises `DatasetMismatch`."""
-        trains = self.is_admitted and self.is_training
-        size = self.sizes.next(self._part or 0) if trains else 0
-        return self.feed.next(size, timeout_s, reserve=True)
+        position = self.feed.next_position(timeout_s)
+        size = self._size_at(position) if position is not None and self.is_admitted and self.is_training else 0
+        items = self.feed.next(size, 0, reserve=True)
+        return items and replace(items, shape=self.sizes.shapes.holding(items.indices.size))
+
+    def _size_at(self, position: int) -> int:
+        assert self._seen is not None
+        recipe, micro, part = self._seen.recipe, self.sizes.micro, self._part or 0
+        if not recipe.steps or recipe.batch % micro:  # The job's batches are not made of this worker's.
+            return self.sizes.next(part)
+        size = self.sizes.next(part, room := micro - position % micro)
+        # An epoch's short last batch stays whole, because each of its pieces could be another shape.
+        return micro if size < room == micro and self.is_ragged(position) else size
 
     def begin(self, items: Items) -> float:
         """Begin a step, and return its `boost`."""
@@ -114,7 +145,7 @@ class JobShare:
         own = min(self._step, items.indices.size)
         self._own_since += own
         self._certain += own
-        lag = LAG_S * self._gain * self.sizes.capacity.items_per_s
+        lag = LAG_S * self._gain * self.sizes.items_per_s
         # The others may have stalled. A slow worker must not then pass evaluations that nobody has trained for.
         credible = self._own_since + UNCONFIRMED * lag + _unannounced(status)
         ahead = min(self._since + max(self._step, lag), credible)

@@ -88,6 +88,7 @@ class Learner:
         self._free_at = 0.0  # otherwise, when it is expected to be
         self.upload_s = 0.0  # upload time of a pushed update; 0 if unknown
         self.distant = False  # push mode, as set by the latest call
+        self.pushes_buffers = True  # False if the synchronizer would add up pushed buffers, as before 0.8.0
         self._coming: int | None = None  # fragment being downloaded
         self._forecast = CallForecast(clock)
         self._loss: float | None = None
@@ -197,7 +198,7 @@ class Learner:
             answer = self._answer(call, loss)
             if answer is not None:
                 send(answer)
-        self._copy_due(step_s)
+        self._copy_due(step_s, missed=bool(calls))
         return adopted
 
     def _send_pushes(self, arrived: Collection[int], send: Callable[[Outgoing], None], step_s: float) -> None:
@@ -224,19 +225,25 @@ class Learner:
 
     def _push(self, fragment: int) -> Outgoing:
         """Build a pushed update from the fragment's unsent work."""
+        if whole := self._whole_in_pushes(fragment):
+            self.store.pushing(fragment)
         if self.packed is not None:
             encoded = self.packed.quantize(fragment, self._pushed(fragment))
         else:
             delta = self.store.delta(fragment)
             if (sent := work_of(self._pushed(fragment))) is not None:
-                delta -= sent
+                delta[: delta.size - whole] -= sent[: delta.size - whole]
             encoded = EncodedDelta(self._codec, delta, self._exact[fragment] if self._exact else 0)
         work = self.ledger.take_push(fragment)
         with self._lock:
             self._pushes.setdefault(fragment, []).append(encoded)
             digest, loss = self._digests[fragment], self._loss
-        self.note("parcel", fragment, work.push, work.tokens)
+        self.note("parcel", fragment, work.push, work.tokens, whole)
         return Outgoing(fragment, 0, self.timeline, digest, work, loss, encoded, needed_again=True)
+
+    def _whole_in_pushes(self, fragment: int) -> int:
+        """Count the trailing buffer elements, whose whole Δ is in every pushed update."""
+        return self._exact[fragment] if self._exact and self.pushes_buffers else 0
 
     def _pushed(self, fragment: int) -> list[EncodedDelta]:
         """List the pushed updates whose work is still in the parameters."""
@@ -290,7 +297,8 @@ class Learner:
             return False
         held = self.ledger.holds(fragment)
         if applied := self._pushed(fragment):
-            unmerged = self.ledger.left_by_pushes(fragment) / max(1, held)
+            # Pushed buffers are newer than the version, so they must not be overwritten.
+            unmerged = 1.0 if self._whole_in_pushes(fragment) else self.ledger.left_by_pushes(fragment) / max(1, held)
         else:
             tokens, applied = self._applied(fragment)
             if tokens and not applied:
@@ -400,12 +408,13 @@ class Learner:
         self.note("copied", fragment, copy.base_digest, copy.snapshot.tokens)
         return copy
 
-    def _copy_due(self, step_s: float) -> None:
+    def _copy_due(self, step_s: float, *, missed: bool) -> None:
         with self._lock:
             self._copies.clear()  # those of the boundary before are stale
+            self._forecast.boundary(missed=missed)
             due = self._forecast.due(step_s, len(self.ledger)) if not self.distant else []
         for fragment in due:
-            if self.ledger.version(fragment) >= 0 and self.ledger.holds(fragment) > 0:
+            if self.ledger.version(fragment) >= 0 and self.ledger.holds(fragment) > 0 and self.ledger.idle(fragment):
                 copy = self._copy(fragment)
                 with self._lock:
                     self._copies[fragment] = copy

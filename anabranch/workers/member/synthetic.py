@@ -45,6 +45,9 @@ class NumpyStore:
     def snapshot(self, fragment: int) -> Float32:
         return self.delta(fragment)
 
+    def pushing(self, fragment: int) -> None:
+        pass
+
     def expect(self, fragment: int, theta: Float32, applied: Float32 | None) -> None:
         pass
 

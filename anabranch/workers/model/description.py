@@ -11,6 +11,7 @@
 | `from_scratch` | true if the model has the attribute `trains_from_scratch = True` |
 | `extra` | the synchronized tensors that were frozen or outside the model (`selection.py`) |
 | `step` | the optimizer steps of the checkpoint that the weights come from, where a job then begins |
+| `initial` | without `step`, samples of the weights, which tell whether they are a worker's own checkpoint |
 | `trained_child` | the child module that has all trainable parameters |
 | `frozen`, `buffers`, `vocabulary` | samples of what is not synchronized (`fingerprint.py`) |
 | `files`, `digests`, `processor` | files beside the weights (`saved_files.py`), and where the tokenizer came from |

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from functools import cache
+from typing import Any, NamedTuple
 
 import torch
 
@@ -21,6 +22,26 @@ def is_out_of_memory(error: BaseException) -> bool:
 def accelerators(tensors: Iterable[torch.Tensor]) -> set[torch.device]:
     """Return the devices of these tensors, except the CPU."""
     return {tensor.device for tensor in tensors if not tensor.is_cpu}
+
+
+class Memory(NamedTuple):
+    """Bytes of one device."""
+
+    usable: int  # by this process, including those that it holds
+    allocated: int
+    peak: int
+
+
+def memory_of(device: torch.device) -> Memory | None:
+    """Return None if the device does not tell."""
+    module: Any = torch.get_device_module(device)
+    try:
+        free, total = module.mem_get_info(device)
+        fraction = getattr(module, "get_per_process_memory_fraction", lambda _: 1.0)(device.index)
+        usable = min(free + module.memory_reserved(device), int(fraction * total))
+        return Memory(usable, module.memory_allocated(device), module.max_memory_allocated(device))
+    except (AttributeError, RuntimeError):
+        return None
 
 
 @contextmanager
@@ -41,6 +62,13 @@ def upload(host: torch.Tensor, device: torch.device) -> torch.Tensor:
     return host.to(device, non_blocking=True)
 
 
+@cache
+def _download_stream(device: torch.device) -> Any:
+    """Torch hands out the streams of each priority in turn, and captures graphs on one of the default priority."""
+    cuda: Any = torch.cuda
+    return cuda.Stream(device, priority=-1)
+
+
 def deferred_download(tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
     """Return a function with which any thread can fetch `tensor`, once the work queued so far has finished."""
     device = tensor.device
@@ -49,11 +77,12 @@ def deferred_download(tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
     if device.type != "cuda":
         return tensor.cpu
     cuda: Any = torch.cuda
+    stream = _download_stream(device)
     ready = cuda.current_stream(device).record_event(cuda.Event(blocking=True))
 
     def download() -> torch.Tensor:
         # The current device and stream are per thread. A side stream avoids queueing behind later training steps.
-        with cuda.device(device), cuda.stream(cuda.Stream(device)):
+        with cuda.device(device), cuda.stream(stream):
             ready.synchronize()
             # The copy blocks this thread, so `tensor` outlives it and needs no `record_stream`.
             return torch.empty_like(tensor, device="cpu", pin_memory=True).copy_(tensor)

@@ -18,12 +18,11 @@ import torch
 from numpy.typing import NDArray
 
 from anabranch.spec import is_running
+from anabranch.workers.model.samples import distance, unequal
 from anabranch.workers.model.tensors import is_sharded, local, persistent_buffers, plain_name, share_in, unwrapped
 
 MOST_TENSORS = 256
 _VALUES = 32  # sampled per tensor
-_ROUNDING = 2.0**-7  # relative; twice the error of bfloat16
-_SMALLEST = 1e-7  # float16 rounds smaller values to zero
 _UNRELATED = 0.5  # relative distance: 4 bits give about 0.1, and independent values about 1.4
 _GOLDEN = (math.sqrt(5) - 1) / 2  # Its multiples spread evenly over rows and columns of any length.
 _TOKENS = 48  # tokens that are stored from all over a vocabulary, and again from its end
@@ -99,13 +98,9 @@ def fingerprint(tensors: Mapping[str, torch.Tensor], most: int = MOST_TENSORS) -
 
 def distances(tensors: Mapping[str, torch.Tensor], theirs: Mapping[str, Any]) -> Iterator[tuple[str, float]]:
     """Yield the relative distance of each tensor that differs from a fingerprint by more than rounding."""
-    for name, (shape, text) in theirs.items():
-        if (tensor := tensors.get(name)) is None or not is_readable(tensor) or list(tensor.shape) != shape:
-            continue
-        pairs = np.stack([sample(tensor), np.frombuffer(base64.b64decode(text), "<f4")]).astype(np.float64)
-        ours, first = pairs[:, np.isfinite(pairs).all(axis=0)]
-        if not np.allclose(ours, first, rtol=_ROUNDING, atol=_SMALLEST):
-            yield name, float(np.linalg.norm(ours - first) / max(np.linalg.norm(ours), np.linalg.norm(first)))
+    readable = {name: tensors[name] for name in theirs if name in tensors and is_readable(tensors[name])}
+    for name, ours, first in unequal(fingerprint(readable), theirs):
+        yield name, distance(ours, first)
 
 
 def beyond_quantization(tensor: torch.Tensor, distance: float) -> bool:

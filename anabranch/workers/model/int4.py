@@ -20,7 +20,7 @@ class Int4:
         self._codes = raw[2 * groups : cut].view(groups, SHARING // 2)
 
     def write(self, span: slice, values: torch.Tensor) -> None:
-        """Encode float32 `values`, and use their memory as scratch space."""
+        """Encode float32 `values`, and use their memory as scratch space. The payload may be on the host."""
         scales, codes = self._groups(span)
         if missing := -len(values) % SHARING:
             values = torch.nn.functional.pad(values, (0, missing))
@@ -32,13 +32,14 @@ class Int4:
         largest = values.abs().amax(dim=1)
         # Divide by a tensor, because a backend may replace division by a number with an inexact multiplication.
         bits = (largest / torch.full_like(largest, 7)).view(torch.int32) & 0x7FFFFFFF
-        scales.copy_((bits.clamp_(1 << 23, 0x7FC00000) + 0xFFFF) >> 16)
-        values.mul_(_widened(scales).reciprocal_()).round_().add_(8)
-        codes.copy_(torch.add(values[:, 0::2], values[:, 1::2], alpha=16))
+        rounded = ((bits.clamp_(1 << 23, 0x7FC00000) + 0xFFFF) >> 16).to(torch.int16)
+        values.mul_(_widened(rounded).reciprocal_()).round_().add_(8)
+        codes.copy_(torch.add(values[:, 0::2], values[:, 1::2], alpha=16).to(torch.uint8))
+        scales.copy_(rounded)
 
-    def read(self, span: slice) -> torch.Tensor:
-        """Decode into a new float32 vector."""
-        scales, codes = self._groups(span)
+    def read(self, span: slice, device: torch.device | None = None) -> torch.Tensor:
+        """Decode into a new float32 vector, by default on the payload's device."""
+        scales, codes = (part.to(device) for part in self._groups(span))
         if codes.is_cpu:
             values = codes.new_empty((len(codes), SHARING), dtype=torch.float32)
             kernels_for(self._weights).decode(scales.numpy().view("<u2"), codes.numpy(), values.numpy())

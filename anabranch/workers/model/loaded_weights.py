@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import torch
 
-from anabranch.workers.model.optimizer_copies import inner
+from anabranch.workers.model.optimizer_copies import has_hooks, inner
 from anabranch.workers.model.tensors import local
 
 _TENSORS = 8  # spread over the model
@@ -28,8 +28,7 @@ class LoadedWeights:
         self._optimizers = [inner(optimizer) for optimizer in optimizers]
         self._hooks = [
             optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step))  # type: ignore[no-untyped-call]
-            for optimizer in self._optimizers
-            if hasattr(optimizer, "_optimizer_step_pre_hooks")  # A wrapper may skip the constructor of its base.
+            for optimizer in filter(has_hooks, self._optimizers)
         ]
         self._mark: torch.Tensor | None = None  # the samples at the last boundary, until an optimizer steps
         self._start: torch.Tensor | None = None  # the samples from which the current step started
@@ -74,19 +73,29 @@ class LoadedWeights:
         if self._mark is None or dtypes != self._dtypes:
             return False
         now, mark = self._sample().cpu(), self._mark.cpu()
-        step = torch.zeros_like(now) if self._step is None else self._step.cpu()
         habitual, self._changed_before = self._changed_before, not torch.equal(now, mark)
         if habitual or not self._changed_before:
             return False
+        step = torch.zeros_like(now) if self._step is None else self._step.cpu()
         moving = step != 0 if step.any() else torch.ones_like(now, dtype=torch.bool)
         return bool((now != mark)[moving].float().mean() > 0.5 and (now - mark).norm() > _STEPS * step.norm())
 
     def _write_counts(self) -> list[int]:
         return [parameter._version for parameter in self._parameters]
 
+    @torch.no_grad()
     def _sample(self) -> torch.Tensor:
-        tensors = [local(parameter).detach() for parameter in self._parameters]
-        # Flattening would copy a whole tensor that is not contiguous, such as one in channels-last format.
-        flat = [t.view(-1) if t.is_contiguous() else t[(0,) * (t.ndim - 1)] for t in tensors]
-        parts = [values[:: len(values) // _VALUES | 1] for values in flat]
-        return torch.cat([part.to(parts[0].device, torch.float32) for part in parts])
+        """This runs in every step, so it makes one view per tensor, and usually launches a single kernel."""
+        parts = [_spread(local(parameter)) for parameter in self._parameters]
+        if len({(part.device, part.dtype) for part in parts}) > 1:
+            parts = [part.to(parts[0].device, torch.float32) for part in parts]
+        return torch.cat(parts).float()
+
+
+def _spread(tensor: torch.Tensor) -> torch.Tensor:
+    if type(tensor) is torch.nn.Parameter and tensor.is_contiguous():
+        stride = (size := tensor.numel()) // _VALUES | 1
+        return tensor.as_strided((-(-size // stride),), (stride,))
+    # Flattening would copy a whole tensor that is not contiguous, such as one in channels-last format.
+    values = tensor.view(-1) if tensor.is_contiguous() else tensor[(0,) * (tensor.ndim - 1)]
+    return values[:: len(values) // _VALUES | 1]

@@ -21,6 +21,7 @@ from typing import Any
 import torch
 
 from anabranch.errors import UsageError
+from anabranch.workers.launch.options import launched
 from anabranch.workers.model.devices import forked_rng
 from anabranch.workers.model.tensors import is_sharded, local
 
@@ -118,6 +119,10 @@ def adopter_for(
     return Adopter(first)
 
 
+def has_hooks(optimizer: object) -> bool:
+    return hasattr(optimizer, "_optimizer_step_pre_hooks")  # A wrapper may skip the constructor of its base.
+
+
 def optimizers_of(argument: Optimizers) -> list[torch.optim.Optimizer]:
     """List the optimizers of an argument that may be one, several or none."""
     return list(argument) if isinstance(argument, Sequence) else [] if argument is None else [argument]
@@ -173,15 +178,17 @@ def find_copies(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Opt
     except Exception as error:  # a failed probe must not prevent training
         log.warning(
             "%s could not be probed (%s: %s): if it keeps a second copy of the parameters (masters, averages), it "
-            "may undo global updates; update that copy with join(on_adopt=…)",
+            "may undo global updates; %s",
             kind.__qualname__, type(error).__name__, error,
+            "torch's own optimizers keep none" if launched() else "update that copy with join(on_adopt=…)",
         )  # fmt: skip
         return Copies(optimizer, fixed=masters)
     if left is not None:
+        where = "AnabranchCallback or anabranch.share" if launched() else "anabranch.join"
         raise UsageError(
             f"{kind.__qualname__} keeps a second copy of the parameters that cannot be found: only {left:.0%} of a "
             f"global update is left after {_STEPS - _WARM_UP} steps without gradients. Update that copy with "
-            "`on_adopt` in anabranch.join, or use another optimizer"
+            f"`on_adopt` in {where}, or use another optimizer"
         )
     found = _collect(parameters, optimizer, roots)
     for parameter, kept in masters.items():
@@ -211,9 +218,14 @@ def _masters(
         )
     found = _matched(missing, [p for p in theirs if id(p) not in ours])
     if len(missing) == len(parameters) and not found:
+        remedy = (
+            "a job needs an optimizer whose step() trains the model. Replace a layer-wise one, which steps during "
+            'the backward pass, by its plain form, such as optim="galore_adamw" for "galore_adamw_layerwise"'
+            if launched()
+            else "give anabranch.join the optimizer that trains this model, or none"
+        )
         raise UsageError(
-            f"{type(optimizer).__qualname__} has none of the model's parameters, nor copies of them: give "
-            "anabranch.join the optimizer that trains this model, or none"
+            f"{type(optimizer).__qualname__} has none of the model's parameters, nor copies of them: {remedy}"
         )
     return found
 

@@ -2,6 +2,7 @@
 
 Workers receive versions in bfloat16, so the base needs only 2 bytes per parameter. An accelerator advances its base
 with the int4 differences, which the host has verified. A CPU or an offloaded base uses the downloaded bytes directly.
+With an offloaded base, the device holds nothing between steps (`placement.py`).
 
 On a rank of a sharded model, all payloads are those of the rank's cover (`covers.py`).
 """
@@ -9,7 +10,7 @@ On a rank of a sharded model, all payloads are those of the rank's cover (`cover
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import reduce
+from functools import partial, reduce
 from typing import NamedTuple, cast
 
 import numpy as np
@@ -41,7 +42,7 @@ class _Piece(NamedTuple):
 
 
 class _Quantized(EncodedDelta):
-    """An update that stays on its device for error feedback, and is copied to the host only if it is sent."""
+    """An update that stays beside the base for error feedback, and is copied to the host only if it is sent."""
 
     def __init__(self, payload: Int4, size: int, exact: int) -> None:
         download = deferred_download(payload.raw)
@@ -52,6 +53,8 @@ class _Quantized(EncodedDelta):
 class PackedStore(TorchStore, PackedParameters):
     """Requires consecutive shards. The inherited float32 methods still work, and keep their bases on the host."""
 
+    PEAK_BYTES = 3
+
     def __init__(
         self,
         model: torch.nn.Module,
@@ -61,14 +64,13 @@ class PackedStore(TorchStore, PackedParameters):
         offload_base: bool = False,
         adopter: Adopter | None = None,
     ) -> None:
-        super().__init__(model, layout, buffers, offload_base=True, adopter=adopter)
-        self._device = device = trainable(model)[0][1].device
+        super().__init__(model, layout, buffers, offload_base=offload_base, adopter=adopter)
+        self._home = trainable(model)[0][1].device
         places = {name: share_in(parameter) for name, parameter in trainable(model)}
         self._covers = [Cover(fragment, places) for fragment in layout.fragments]
-        resident = () if offload_base or device.type == "cpu" else self._covers
-        self._halves = {i: torch.empty(c.size, dtype=torch.bfloat16, device=device) for i, c in enumerate(resident)}
+        self._halves: dict[int, torch.Tensor] = {}  # the bases that are on the device
         self._indices = {  # of the shared groups' elements and bytes
-            i: (torch.from_numpy(cover.edges).to(device), torch.from_numpy(cover.shared_bytes).to(device))
+            i: (torch.from_numpy(cover.edges).to(self._home), torch.from_numpy(cover.shared_bytes).to(self._home))
             for i, cover in enumerate(self._covers)
             if cover.shared.size
         }
@@ -76,31 +78,57 @@ class PackedStore(TorchStore, PackedParameters):
         self.complete: Callable[[int, Float32], Float32] = lambda fragment, groups: groups
         self._digests: dict[int, bytes] = {}  # of the versions in `_halves`
 
+    @property
+    def _offload_base(self) -> bool:
+        return True
+
+    @property
+    def _device(self) -> torch.device:
+        """The device that computes the chunks."""
+        return self._home if self.placement.has_scratch else torch.device("cpu")
+
+    @property
+    def can_adopt_unchecked(self) -> bool:
+        """A rebase leaves non-finite weights as they are, and the base does not depend on them."""
+        return bool(self._halves) and self.is_whole and not self._adopter.compares
+
+    def _release(self) -> None:
+        super()._release()
+        self._halves.clear()
+        self._digests.clear()
+
     @torch.no_grad()
     def quantize(self, fragment: int, sent: Sequence[EncodedDelta] = ()) -> EncodedDelta:
-        cover, exact, earlier = self._covers[fragment], self._fragments[fragment].exact, _payloads(sent)
-        raw = torch.empty(encoded_bytes("int4", cover.size + exact, exact), dtype=torch.uint8, device=self._device)
+        payload, edges = self.placement.attempt(partial(self._encode, fragment, _payloads(sent)))
+        self._encode_shared(fragment, edges, payload.raw)
+        exact = self._fragments[fragment].exact
+        return _Quantized(payload, self._covers[fragment].size + exact, exact)
+
+    def _encode(self, fragment: int, earlier: list[Int4]) -> tuple[Int4, list[torch.Tensor]]:
+        """Return the update, and this rank's elements of the groups that it shares with others."""
+        cover, exact, device = self._covers[fragment], self._fragments[fragment].exact, self._device
+        size = encoded_bytes("int4", cover.size + exact, exact)
+        raw = torch.empty(size, dtype=torch.uint8, device=device if self.placement.is_resident else "cpu")
         payload, edges = Int4(raw, cover.size), []
         for span, pieces in self._chunks(fragment):
-            allocate = raw.new_zeros if cover.shared.size else raw.new_empty  # Other ranks' elements are not written.
-            values = allocate(span.stop - span.start, dtype=torch.float32)
+            allocate = torch.zeros if cover.shared.size else torch.empty  # Other ranks' elements are not written.
+            values = allocate(span.stop - span.start, dtype=torch.float32, device=device)
             for name, parameter, own, place in pieces:
                 if own.start == 0:
-                    live = _flat(parameter).to(self._device)
-                values[place].copy_(self._bases[name][own].to(self._device)).sub_(live[own])
+                    live = self._flat(parameter)
+                values[place].copy_(self._bases[name][own].to(device)).sub_(live[own].to(device))
             if earlier:
-                values -= _total(one.read(span) for one in earlier)
+                values -= _total(one.read(span, device) for one in earlier)
             first, end = cover.edges.searchsorted([span.start, span.stop])
             if first < end:
-                edges.append(values.index_select(0, self._indices[fragment][0][first:end] - span.start))
+                edges.append(values.index_select(0, self._indices[fragment][0][first:end].to(device) - span.start))
             payload.write(span, values)
-        self._encode_shared(fragment, edges, raw)
         if exact:
-            self._buffer_delta(fragment, values := raw.new_empty(exact, dtype=torch.float32))
-            if earlier:
-                values -= _total(one.buffers.clone().view(torch.float32) for one in earlier)
+            values = self._buffers[fragment].delta(torch.empty(exact, dtype=torch.float32, device=device))
+            if earlier and not self._buffers[fragment].pushed:
+                values -= self._floats([one.buffers for one in earlier])
             payload.buffers.copy_(values.view(torch.uint8))
-        return _Quantized(payload, cover.size + exact, exact)
+        return payload, edges
 
     def _encode_shared(self, fragment: int, edges: list[torch.Tensor], raw: torch.Tensor) -> None:
         """Encode the shared groups again with all their elements, so that every rank has the same scale and codes."""
@@ -111,7 +139,7 @@ class PackedStore(TorchStore, PackedParameters):
         groups = self.complete(fragment, groups)
         if edges:
             encoded = _bytes(encode("int4", groups.reshape(-1)))
-            raw.index_copy_(0, self._indices[fragment][1], encoded.to(self._device))
+            raw.index_copy_(0, self._indices[fragment][1].to(raw.device), encoded.to(raw.device))
 
     def expect_packed(self, fragment: int, version: PackedVersion) -> None:
         pass
@@ -120,7 +148,7 @@ class PackedStore(TorchStore, PackedParameters):
         self._adopt(fragment, version, None)
 
     def rebase_packed(self, fragment: int, version: PackedVersion, applied: Sequence[EncodedDelta]) -> bool:
-        if finite := self._is_finite(fragment, buffers=False):
+        if finite := self.assumes_finite or self._is_finite(fragment, buffers=False):
             self._adopt(fragment, version, _payloads(applied))
         return finite
 
@@ -129,44 +157,84 @@ class PackedStore(TorchStore, PackedParameters):
         """Rebase onto the version, or overwrite the parameters if `applied` is None."""
         weights, host = self._covers[fragment].size, _bytes(version.data)
         base, tail = host[: 2 * weights].view(torch.bfloat16), host[2 * weights :]
-        resident, steps = self._halves.get(fragment), []
-        if self._digests.pop(fragment, None) == version.since and resident is not None:
-            self._uploading += (sources := [_bytes(difference) for difference in version.differences])
-            steps = [Int4(upload(source, self._device), weights) for source in sources]
-            base, tail = resident, steps[-1].buffers
+        steps = self.placement.attempt(partial(self._differences, fragment, version))
+        self._digests.pop(fragment, None)
         self._put(self._new_values(fragment, base, steps, applied))
-        base = base if resident is None else resident
+        base = self._halves.get(fragment, base)
         self._bases |= {name: base[span.start : span.stop] for name, span in self._covers[fragment].spans.items()}
-        if len(tail):
-            self._set_buffers(fragment, tail.to(self._device, copy=True).view(torch.float32))
-        self._digests[fragment] = version.digest
+        if len(tail := steps[-1].buffers if steps else tail):
+            attempt = self.placement.attempt
+            merged = attempt(partial(self._floats, [one.buffers for one in applied])) if applied else None
+            self._adopt_buffers(fragment, attempt(partial(self._floats, [tail])), merged, keep=applied is not None)
+        if fragment in self._halves:
+            self._digests[fragment] = version.digest
+
+    def _floats(self, tails: list[torch.Tensor]) -> torch.Tensor:
+        """Sum the buffers of payloads, whose bytes are not aligned."""
+        return _total(tail.to(self._device, copy=True).view(torch.float32) for tail in tails)
+
+    def _placed(self, values: torch.Tensor) -> torch.Tensor:
+        return values if self.placement.has_scratch else values.cpu()
+
+    def _differences(self, fragment: int, version: PackedVersion) -> list[Int4]:
+        """Make room for a base that belongs on the device, and upload the differences that advance it, if any do."""
+        weights = self._covers[fragment].size
+        if self.placement.is_resident and self._home.type != "cpu" and fragment not in self._halves:
+            self._halves[fragment] = torch.empty(weights, dtype=torch.bfloat16, device=self._home)
+        if fragment not in self._digests or self._digests[fragment] != version.since:
+            return []
+        self._uploading += (sources := [_bytes(difference) for difference in version.differences])
+        return [Int4(upload(source, self._home), weights) for source in sources]
 
     def _new_values(
-        self, fragment: int, source: torch.Tensor, steps: list[Int4], applied: list[Int4] | None
+        self, fragment: int, base: torch.Tensor, steps: list[Int4], applied: list[Int4] | None
     ) -> Iterator[tuple[str, torch.nn.Parameter, torch.Tensor]]:
-        """Yield each parameter's value on the new base, `source` plus `steps`, and update the device's base."""
+        """Yield each parameter's value on the new `base`, and update the device's base."""
+        attempt = self.placement.attempt
         for span, pieces in self._chunks(fragment):
-            new = source[span].to(self._device)
-            for step in steps:
-                new = step.advance(span, new)
-            merged = _total(one.read(span) for one in applied) if applied else None
-            for name, parameter, own, place in pieces:
-                if own.start == 0:  # This is usually a view, so the parameter changes in place.
-                    live = _flat(parameter).to(self._device, torch.float32, copy=self._adopter.compares)
+            new, merged = attempt(partial(self._new_chunk, fragment, span, base, steps, applied))
+            for piece in pieces:
+                if piece.own.start == 0:  # This is usually a view, so the parameter changes in place.
+                    live = attempt(partial(self._flat, piece.parameter, copy=self._adopter.compares))
                 if applied is None:
-                    live[own].copy_(new[place])
+                    live[piece.own].copy_(new[piece.place])
                 else:
-                    live[own].sub_(self._bases[name][own].to(self._device)).add_(new[place])
-                if merged is not None:
-                    live[own].add_(merged[place])
-                if own.stop == len(live):
-                    yield name, parameter, live
+                    attempt(partial(self._rebase_piece, piece, live[piece.own], new, merged))
+                if piece.own.stop == len(live):
+                    yield piece.name, piece.parameter, live
             if fragment in self._halves:
                 self._halves[fragment][span].copy_(new)
 
+    def _new_chunk(
+        self, fragment: int, span: slice, base: torch.Tensor, steps: list[Int4], applied: list[Int4] | None
+    ) -> tuple[torch.Tensor, torch.Tensor | None]:
+        """Return a chunk of the new base, and of this worker's updates that it contains."""
+        if steps and fragment in self._halves:
+            new = reduce(lambda old, step: step.advance(span, old), steps, self._halves[fragment][span])
+        else:
+            new = base[span].to(self._device)
+        return new, _total(one.read(span, self._device) for one in applied) if applied else None
+
+    def _rebase_piece(
+        self, piece: _Piece, live: torch.Tensor, new: torch.Tensor, merged: torch.Tensor | None
+    ) -> None:
+        device = self._device
+        old, values = self._bases[piece.name][piece.own].to(device), live.to(device).float()
+        added = [chunk[piece.place].to(device) for chunk in (new, merged) if chunk is not None]
+        _total([values.sub_(old), *added])
+        if values is not live:
+            live.copy_(values)
+
+    def _flat(self, parameter: torch.Tensor, *, copy: bool = False) -> torch.Tensor:
+        """Return the local values as a vector: a view if possible, or on request a float32 `copy`."""
+        values = local(parameter).detach()
+        if copy:
+            return values.to(self._device).reshape(-1).to(torch.float32, copy=True)
+        return (values if values.is_contiguous() else values.to(self._device)).reshape(-1)
+
     def _chunks(self, fragment: int) -> Iterator[tuple[slice, list[_Piece]]]:
         """An empty shard has a piece too, so that `on_adopt` gets the same names on all ranks."""
-        size, cover = BLOCK if self._device.type == "cpu" else CHUNK, self._covers[fragment]
+        size, cover = BLOCK if self._home.type == "cpu" else CHUNK, self._covers[fragment]
         chunks: dict[int, list[_Piece]] = {low: [] for low in range(0, max(cover.size, 1), size)}
         for name, parameter, _, _ in self._parts[fragment]:
             start, stop = cover.spans[name].start, cover.spans[name].stop
@@ -184,10 +252,6 @@ def _payloads(updates: Sequence[EncodedDelta]) -> list[Int4]:
 
 def _total(parts: Iterable[torch.Tensor]) -> torch.Tensor:
     return reduce(torch.Tensor.add_, parts)
-
-
-def _flat(parameter: torch.Tensor) -> torch.Tensor:
-    return local(parameter).detach().reshape(-1)
 
 
 def _bytes(data: memoryview) -> torch.Tensor:

@@ -68,6 +68,7 @@ def verify(device: torch.device) -> None:
 
     model = torch.nn.ParameterList([torch.empty(_CHECKED, dtype=torch.float32, device=device)])
     store = PackedStore(model, layout_of(RunSpec(), model, {}))
+    store.placement.insist()
     store.load_packed(0, PackedVersion(old, b"old"))
     model[0].copy_(torch.from_numpy(live))
     update = store.quantize(0)

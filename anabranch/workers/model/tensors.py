@@ -105,11 +105,13 @@ def is_sharded(tensor: torch.Tensor) -> bool:
     return tensors is not None and isinstance(tensor, tensors.DTensor)
 
 
-@torch.no_grad()
 def local(tensor: torch.Tensor) -> torch.Tensor:
     """Return a view of the local shard, or the tensor itself if it is not sharded."""
+    if not is_sharded(tensor):
+        return tensor
     dtensor: Any = tensor
-    share: torch.Tensor = dtensor.to_local() if is_sharded(tensor) else tensor
+    with torch.no_grad():
+        share: torch.Tensor = dtensor.to_local()
     return share
 
 
@@ -144,7 +146,9 @@ def reshard(model: torch.nn.Module) -> None:
 def _fsdp_modules(model: torch.nn.Module) -> list[Any]:
     """List the modules wrapped by `fully_shard`."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
-    return [module for module in model.modules() if isinstance(module, fsdp.FSDPModule)] if fsdp is not None else []
+    if fsdp is None or not torch.distributed.is_initialized():  # Trainers import it even for a single process.
+        return []
+    return [module for module in model.modules() if isinstance(module, fsdp.FSDPModule)]
 
 
 def _is_plain(parameter: Any) -> bool:

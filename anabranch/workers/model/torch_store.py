@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import logging
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from anabranch.merge.fragments import Fragment, Layout, TensorSpec
+from anabranch.workers.launch.options import launched
 from anabranch.workers.member.adoption import Float32
+from anabranch.workers.model.buffers import FragmentBuffers
 from anabranch.workers.model.devices import accelerators, forked_rng
 from anabranch.workers.model.optimizer_copies import Adopter
+from anabranch.workers.model.placement import Placement
 from anabranch.workers.model.tensors import Buffer, local, reshard, trainable
 
 log = logging.getLogger("anabranch.worker")
@@ -27,9 +32,11 @@ class TorchStore:
     """Keeps a flat float32 base of each tensor: 4 extra bytes per parameter, on its device or on the host.
 
     A half-precision parameter rounds adopted values, so its base is rounded too, and Δ is exactly zero until it
-    trains. Buffers hold no unmerged work and are overwritten under every policy. For a sharded model, fragments
+    trains. Buffers keep their unmerged changes by another rule (`buffers.py`). For a sharded model, fragments
     contain only this rank's shards (`sharded_store.py`).
     """
+
+    PEAK_BYTES = 6  # per parameter, on the device
 
     def __init__(
         self,
@@ -40,7 +47,7 @@ class TorchStore:
         offload_base: bool = False,
         adopter: Adopter | None = None,
     ) -> None:
-        """With `offload_base`, bases stay on the host and move to the device one tensor at a time."""
+        """With `offload_base`, bases stay on the host, which also does the arithmetic."""
         named, buffers = dict(trainable(model)), buffers or {}
         whole, layout = layout, _share_of(layout, named)
         self.is_whole = layout == whole
@@ -52,7 +59,9 @@ class TorchStore:
             for found in (fragment.segments for fragment in layout.fragments)
         ]
         self._buffers = [
-            [(buffers[tensor.name], slice(start - f.weights, stop - f.weights)) for tensor, start, stop in f.buffers]
+            FragmentBuffers(
+                [(buffers[t.name], slice(a - f.weights, b - f.weights)) for t, a, b in f.buffers], f.exact
+            )
             for f in layout.fragments
         ]
         if rounded := [n for n, p in named.items() if p.requires_grad and p.dtype.itemsize < torch.float32.itemsize]:
@@ -62,10 +71,18 @@ class TorchStore:
             )  # fmt: skip
         self._adopter = adopter or Adopter()
         self._fragments = layout.fragments
-        self._offload_base = offload_base
+        release = weakref.WeakMethod(self._release)  # A cycle would keep the base on the device after the session.
+        self.placement = Placement(
+            self.parameters,
+            self.PEAK_BYTES,
+            lambda: (method := release()) and method(),
+            offload=offload_base,
+            cautious=launched() is not None,
+        )
         self._bases: dict[str, torch.Tensor] = {}  # by parameter name, once adopted
-        self._buffer_bases = [torch.zeros(f.exact, dtype=torch.float32, device="cpu") for f in layout.fragments]
+        self.carries_buffers = True  # False replays the traces of releases before 0.8.0
         self._uploading: list[torch.Tensor] = []  # sources of asynchronous copies, kept until the next wait
+        self.assumes_finite = False  # set by the session for a boundary, if the store `can_adopt_unchecked`
         self.known_finite: set[int] = set()  # fragments checked by `wait`; its caller clears this before training
 
     @property
@@ -77,6 +94,23 @@ class TorchStore:
     def accelerators(self) -> set[torch.device]:
         """The model's current devices other than the CPU, which may change after joining."""
         return accelerators(self.parameters)
+
+    @property
+    def _offload_base(self) -> bool:
+        return not self.placement.is_resident
+
+    @property
+    def can_adopt_unchecked(self) -> bool:
+        """Whether only the check for non-finite weights makes an adoption wait, and may be left to a later one."""
+        return False
+
+    def _release(self) -> None:
+        self._bases = {name: base.cpu() for name, base in self._bases.items()}
+
+    def _beside_base(self, parameter: torch.Tensor) -> torch.Tensor:
+        """Return the flat local values, on the device that computes with them."""
+        values = local(parameter).detach()
+        return (values.cpu() if self._offload_base else values).reshape(-1)
 
     @torch.no_grad()
     def wait(self, fragments: Sequence[int], loss: torch.Tensor | None) -> float | None:
@@ -90,19 +124,25 @@ class TorchStore:
 
     @torch.no_grad()
     def delta(self, fragment: int) -> Float32:
+        return self.placement.attempt(partial(self._delta, fragment))
+
+    def _delta(self, fragment: int) -> Float32:
         result = _room(self._fragments[fragment].size, self._staging(fragment))
         for name, parameter, start, stop in self._parts[fragment]:
-            live = local(parameter).detach().reshape(-1)
+            live = self._beside_base(parameter)
             base = self._bases[name].to(live.device, torch.float32)
             if live.dtype == torch.float32 and live.device == result.device:
                 torch.sub(base, live, out=result[start:stop])
             else:  # A float64 parameter is rounded once, after the subtraction.
                 result[start:stop] = base - live
-        self._buffer_delta(fragment, result[self._fragments[fragment].weights :])
+        self._buffers[fragment].delta(result[self._fragments[fragment].weights :])
         return _to_numpy(result)
 
     def snapshot(self, fragment: int) -> Float32:
         return self.delta(fragment)
+
+    def pushing(self, fragment: int) -> None:
+        self._buffers[fragment].pushed = True
 
     def expect(self, fragment: int, theta: Float32, applied: Float32 | None) -> None:
         pass
@@ -111,7 +151,8 @@ class TorchStore:
     def load(self, fragment: int, theta: Float32) -> None:
         new = self._staged(fragment, theta)
         self._put((name, p, new[start:stop]) for name, p, start, stop in self._parts[fragment])
-        self._set_base(fragment, new)
+        self.placement.attempt(partial(self._set_base, fragment, new))
+        self._adopt_buffers(fragment, new[self._fragments[fragment].weights :], keep=False)
 
     @torch.no_grad()
     def blend(self, fragment: int, theta: Float32, alpha: float) -> bool:
@@ -126,15 +167,14 @@ class TorchStore:
             out = torch.sub(live, base.to(live.device), out=_room(live.numel(), live.device)).add_(new)
             return out if merged is None else out.add_(merged[place].to(live.device))
 
-        return self._replace(fragment, theta, moved)
+        return self._replace(fragment, theta, moved, merged)
 
     @torch.no_grad()
     def recover(self, fragment: int) -> bool:
         if self._is_finite(fragment, buffers=True):
             return False
         self._put((name, p, self._bases[name]) for name, p, _, _ in self._parts[fragment])
-        for buffer, place in self._buffers[fragment]:
-            buffer.put(self._buffer_bases[fragment][place])
+        self._buffers[fragment].reset()
         return True
 
     @contextmanager
@@ -150,10 +190,8 @@ class TorchStore:
     def initial(self, fragment: int) -> Float32:
         result = _room(self._fragments[fragment].size, torch.device("cpu"))
         for _, parameter, start, stop in self._parts[fragment]:
-            result[start:stop] = flattened(parameter)
-        tail = result[self._fragments[fragment].weights :]
-        for buffer, place in self._buffers[fragment]:
-            tail[place] = self._buffer_bases[fragment][place] if buffer.value is None else flattened(buffer.value)
+            result[start:stop] = local(parameter).detach().cpu().reshape(-1)
+        self._buffers[fragment].read(result[self._fragments[fragment].weights :])
         return _to_numpy(result)
 
     @contextmanager
@@ -162,11 +200,10 @@ class TorchStore:
         live = [tensor.detach() for fragment in self._fragments for tensor in self._tensors(fragment.index)]
         own = [tensor.to("cpu", copy=True) for tensor in live]
         try:
-            for parts, buffers, bases in zip(self._parts, self._buffers, self._buffer_bases, strict=True):
+            for parts, buffers in zip(self._parts, self._buffers, strict=True):
                 for name, parameter, _, _ in parts:
                     parameter.detach().copy_(self._bases[name].view(parameter.shape))
-                for buffer, place in buffers:
-                    buffer.put(bases[place])
+                buffers.show_base()
             with forked_rng(live):
                 yield
         finally:
@@ -174,7 +211,7 @@ class TorchStore:
                 tensor.copy_(values)
 
     def _tensors(self, fragment: int, *, buffers: bool = True) -> list[torch.Tensor]:
-        found = [there for buffer, _ in self._buffers[fragment] if buffers and (there := buffer.value) is not None]
+        found = self._buffers[fragment].tensors if buffers else []
         return [*(local(p) for _, p, _, _ in self._parts[fragment]), *found]
 
     def _is_finite(self, fragment: int, *, buffers: bool) -> bool:
@@ -186,21 +223,28 @@ class TorchStore:
     def _staging(self, fragment: int) -> torch.device:
         """Choose where to assemble a fragment: on its device, or on the host if it spans several."""
         devices = {tensor.device for tensor in self._tensors(fragment)}
-        return devices.pop() if len(devices) == 1 else torch.device("cpu")
+        return devices.pop() if len(devices) == 1 and not self._offload_base else torch.device("cpu")
 
     def _staged(self, fragment: int, theta: Float32) -> torch.Tensor:
-        return from_numpy(theta).to("cpu" if self._offload_base else self._staging(fragment))
+        return self.placement.attempt(lambda: from_numpy(theta).to(self._staging(fragment)))
 
-    def _replace(self, fragment: int, theta: Float32, change: _Change) -> bool:
+    def _replace(self, fragment: int, theta: Float32, change: _Change, applied: torch.Tensor | None = None) -> bool:
         """Change each parameter by `change`. False, and nothing changed, if one is not finite."""
         if not self._is_finite(fragment, buffers=False):
             return False
         new = self._staged(fragment, theta)
+
+        def changed(name: str, parameter: torch.Tensor, place: slice) -> torch.Tensor:
+            live = self._beside_base(parameter).float()
+            return change(live, self._bases[name], new[place].to(live.device), place)
+
         self._put(
-            (name, p, change(flattened(p), self._bases[name], new[start:stop].to(p.device), slice(start, stop)))
+            (name, p, self.placement.attempt(partial(changed, name, p, slice(start, stop))))
             for name, p, start, stop in self._parts[fragment]
         )
-        self._set_base(fragment, new)
+        self.placement.attempt(partial(self._set_base, fragment, new))
+        weights = self._fragments[fragment].weights
+        self._adopt_buffers(fragment, new[weights:], None if applied is None else applied[weights:], keep=True)
         return True
 
     def _put(self, values: Iterable[tuple[str, torch.nn.Parameter, torch.Tensor]]) -> None:
@@ -210,30 +254,24 @@ class TorchStore:
 
     def _set_base(self, fragment: int, new: torch.Tensor) -> None:
         """Keep views of `new` as the base, unless it has to be rounded: new memory costs more than the copy."""
+        new = new.cpu() if self._offload_base else new
         rounds = any(part[1].dtype.itemsize < new.dtype.itemsize for part in self._parts[fragment])
         for name, parameter, start, stop in self._parts[fragment]:
             base = new[start:stop].to(parameter.dtype, copy=True).float() if rounds else new[start:stop]
             self._bases[name] = base if self._offload_base else base.to(parameter.device)
-        self._set_buffers(fragment, new[self._fragments[fragment].weights :])
 
-    def _set_buffers(self, fragment: int, values: torch.Tensor) -> None:
-        kept = self._buffer_bases[fragment] = values.clone()
-        for buffer, place in self._buffers[fragment]:
-            if buffer.kind == "counter":
-                kept[place].round_()
-            elif (there := buffer.value) is not None:
-                kept[place] = kept[place].to(there.dtype)
-            buffer.put(kept[place])
+    def _adopt_buffers(
+        self, fragment: int, version: torch.Tensor, applied: torch.Tensor | None = None, *, keep: bool
+    ) -> None:
+        if not len(version):
+            return
+        buffers, attempt, values = self._buffers[fragment], self.placement.attempt, None
+        if keep and self.carries_buffers:
+            values = attempt(lambda: buffers.carry(self._placed(version), applied))
+        attempt(lambda: buffers.adopt(self._placed(version), values))
 
-    def _buffer_delta(self, fragment: int, out: torch.Tensor) -> None:
-        for buffer, place in self._buffers[fragment]:
-            there, base = buffer.value, self._buffer_bases[fragment][place]
-            out[place] = 0 if there is None else base.to(there.device) - flattened(there)
-
-
-def flattened(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the local values as a float32 vector, which is a view if possible."""
-    return local(tensor).detach().reshape(-1).float()
+    def _placed(self, values: torch.Tensor) -> torch.Tensor:
+        return values.cpu() if self._offload_base else values
 
 
 def _share_of(layout: Layout, named: Mapping[str, torch.nn.Parameter]) -> Layout:

@@ -20,7 +20,10 @@ EVERY_S = 1.0
 _NAMED = 3  # names listed in a warning
 
 _STAY = "are not synchronized (see merge.buffers)"
-_ADVICE = "close the session and join again (all workers must train the same parameters)"
+_ADVICE = (
+    "change the model before training begins, or close the session and join again "
+    "(all workers must train the same parameters)"
+)
 
 
 def warn_of_staying(model: torch.nn.Module, synchronized: Container[str], *, trains: bool) -> set[str]:

@@ -271,7 +271,7 @@ def _diary(spec: RunSpec, options: MemberOptions, device: str) -> Diary | None:
         raise UsageError("--diary with --warm-start: a training trace omits the peer's optimizer state; choose one")
     about = {
         "spec": spec.model_dump(mode="json"), "task": options.task, "options": options.task_options,
-        "device": device, "threads": torch.get_num_threads(), "torch": torch.__version__,
+        "device": device, "threads": torch.get_num_threads(), "torch": torch.__version__, "carries_buffers": True,
     }  # fmt: skip
     return Diary(options.diary, options.name or "", about)
 

@@ -89,6 +89,7 @@ class _Replay:
         spec = parse_spec(about["spec"])
         same = {"device": "cpu", "threads": about.get("threads")}  # the thread count affects rounding in sums
         self._prepare(spec, MemberOptions(task=about["task"], task_options=about["options"], **same))
+        self.store.carries_buffers = about.get("carries_buffers", False)
         own = self.task.batches(spec.seed, self.name)
         shared = self.task.dataset() if isinstance(self.task, SharedTask) else None
         batch: Any = None
@@ -151,10 +152,12 @@ class _Replay:
         self.encoded.setdefault(index, {})[tokens] = encoded
         self._compare(index, base, tokens, encoded)
 
-    def _push(self, index: int, number: int, tokens: int) -> None:
+    def _push(self, index: int, number: int, tokens: int, whole: int = 0) -> None:
+        if whole:
+            self.store.pushing(index)
         delta, sent = self.store.delta(index), self.pushes.setdefault(index, [])
         if (earlier := work_of(sent)) is not None:
-            delta -= earlier
+            delta[: delta.size - whole] -= earlier[: delta.size - whole]
         sent.append(EncodedDelta(self.codec, delta, self.layout.fragments[index].exact))
         self._compare(index, number, tokens, sent[-1])
 
@@ -163,7 +166,9 @@ class _Replay:
         if merged != tokens:
             return  # not sent, or not merged
         self.total.contributions += 1
-        if bytes(encoded.data()) != bytes(payload):
+        # The archive has a pushed update's buffers as the synchronizer restated them.
+        end = -4 * encoded.exact if encoded.exact and isinstance(which, int) else None
+        if bytes(encoded.data())[:end] != bytes(payload)[:end]:
             self.total.difference = (
                 f"{self.name}, incarnation {self.incarnation}: after {self.total.steps} steps its contribution to "
                 f"fragment {index} differs from the one it sent"

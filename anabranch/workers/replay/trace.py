@@ -11,7 +11,7 @@ arrays, whose first item is the entry's kind:
     adopted   fragment, digest of the version, whether unmerged work was kept, tokens of ours that were in it
     recovered fragments that were not finite and went back to their bases, and with them the optimizer's averages
     copied    fragment, digest of its base, tokens: a Δ, which may have been sent
-    parcel    fragment, number, tokens: a pushed update
+    parcel    fragment, number, tokens, and since 0.8.0 the buffer elements whose whole Δ it has: a pushed update
 """
 
 from __future__ import annotations

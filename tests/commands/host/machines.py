@@ -28,6 +28,7 @@ class Machine:
         self.name, self._folder, where = name, folder, RunUrl.parse(url)
         member = where.invitation.name if where.invitation else name
         launch = {"id": secrets.token_hex(8), "first_job": run_async(await_run(where, LIMIT_S)), "wait_s": LIMIT_S}
+        launch["ignore"] = ["2", "STAGES"]  # They have each machine's cues.
         environment = LaunchOptions(str(folder / f"{name}.started"), member, **launch, **options).environment(url)
         words = ["tests.workers.comparison.launched", f"{__package__}.stages", str(folder), name]
         with (folder / f"{name}.log").open("w") as log:

@@ -2,43 +2,19 @@
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, Subset
 
 from anabranch.commands.host.assignment import Situation, decide
-from anabranch.commands.host.matching import differences
 from anabranch.commands.host.records import JobRecord
 from anabranch.queue.protocol.host import VISIT_BYTES, Request, Visit
-from anabranch.workers.job.admission import Script
-from anabranch.workers.job.outline import outline_of, portable
+from anabranch.workers.job.history import History
+from tests.workers.experiment.outlines import ROWS, changed, fine_tuned, network, outline
 
-ROWS = [(torch.full((3,), float(number)), number) for number in range(200)]
+IDLE = Situation("running", has_trained=True)
 RUNNING, FINISHED = Situation("running", busy=True, has_trained=True), Situation("finished", has_trained=True)
 
 
-def network(seed=0, width=32):
-    torch.manual_seed(seed)
-    return torch.nn.Sequential(torch.nn.Linear(3, width), torch.nn.LayerNorm(width), torch.nn.Linear(width, 2))
-
-
-def outline(model=None, rows=ROWS, batch=8, steps=100, rate=0.01, after=0, **script):
-    model = model or network()
-    optimizer = torch.optim.AdamW(model.parameters(), rate)
-    return outline_of(Script(DataLoader(rows, batch), steps, **script), model, [optimizer], after)
-
-
-def kinds(ours, theirs=None):
-    return [one.kind for one in differences(ours, theirs or outline(), 1)]
-
-
-def fine_tuned(by=0.02):
-    model = network()
-    with torch.no_grad():
-        model[0].weight.mul_(1 + by * torch.randn_like(model[0].weight))
-    return model
-
-
-def job(number, *outlines, state="finished"):
-    return JobRecord(number=number, state=state, outlines=list(outlines))
+def job(number, *outlines, state="finished", **more):
+    return JobRecord(number=number, state=state, outlines=list(outlines), **more)
 
 
 def ask(ours, jobs, now, **request):
@@ -47,73 +23,32 @@ def ask(ours, jobs, now, **request):
 
 
 @pytest.mark.parametrize(
-    ("changed", "said"),
+    ("change", "said"),
     [
         ({"rate": 0.02}, "learning rate is 0.02 here and 0.01 in job 1"),
         ({"steps": 101}, "the length is 101 steps here and 100 in job 1"),
         ({"batch": 16, "steps": 50}, "the batch is 16 here and 8 in job 1"),
         ({"seed": 7}, "seed is 7 here and 0 in job 1"),
         ({"rows": ROWS[:100]}, "the dataset is 100 examples here and 200 examples in job 1"),
-        ({"rows": [*ROWS[:30], *ROWS[30:50][::-1], *ROWS[50:]]}, "the dataset is another one than that of job 1"),
+        ({"rows": [*ROWS[:30], *ROWS[30:50][::-1], *ROWS[50:]]}, "the dataset has other values than that of job 1"),
         ({"model": network(width=16)}, "the model has other tensors: 130 trained parameters here and 258 in job 1"),
         ({"model": fine_tuned()}, "the initial weights are not those of job 1, as in 0.weight"),
         ({"after": 1}, "it is the script's next stage after job 1"),
     ],
 )
-def test_a_difference_starts_the_next_job_and_is_named(changed, said):
-    decision = decide(Request(outline=outline(**changed), member="a"), [job(1, outline())], FINISHED)
+def test_a_difference_starts_the_next_job_and_is_named(change, said):
+    decision = decide(Request(outline=outline(**change), member="a"), [job(1, outline())], FINISHED)
     assert (decision.action, decision.says) == ("next", said)
 
 
-def test_another_split_is_another_dataset():
-    one, other = (outline(rows=Subset(ROWS, [n for n in range(200) if n != left])) for left in (40, 41))
-    assert kinds(one, other) == ["refused"]
-
-
-def test_the_rates_and_decays_of_parameter_groups_count():
-    def grouped(**second):
-        model = network()
-        groups = [{"params": model[0].parameters(), "lr": 0.001}, {"params": model[2].parameters(), **second}]
-        return outline_of(Script(DataLoader(ROWS, 8), 100), model, [torch.optim.SGD(groups, 0.1)], 0)
-
-    assert [one.text for one in differences(grouped(lr=0.2, weight_decay=0.5), grouped(), 1)] == [
-        "weight decay is 0.5 here and 0 in job 1",
-        "learning rate per group is 0.001, 0.2 here and 0.001, 0.1 in job 1",
-    ]
-
-
-def test_the_options_of_a_loss_count_and_those_of_a_machine_do_not():
-    options = {"beta": 0.1, "loss_type": "sigmoid", "dataset_num_proc": 8, "data_dir": "x", "where": "/mnt/a"}
-    assert portable(options) == {"beta": "0.1", "loss_type": "sigmoid"}
-    assert kinds(outline(options={"beta": "0.5"}), outline(options={"beta": "0.1"})) == ["experiment"]
-
-
-def test_no_unseeded_initialization_is_taken_for_another_model():
-    first = outline()
-    assert [seed for seed in range(1, 300) if kinds(outline(network(seed)), first)] == []
-
-
-@pytest.mark.parametrize("precision", [torch.bfloat16, torch.float16])
-def test_weights_that_are_loaded_in_half_precision_are_the_same(precision):
-    assert kinds(outline(network().to(precision))) == []
-
-
-@pytest.mark.parametrize("steps", [100, 50], ids=["max_steps", "epochs"])
-def test_another_number_of_gpus_is_no_difference(steps):
-    assert kinds(outline(batch=16, steps=steps, devices=2)) == []
-
-
-def test_a_checkpoint_has_other_weights_and_still_belongs_to_its_job():
-    assert kinds(outline(fine_tuned(), start=40)) == []
-
-
-def test_a_running_job_is_followed_with_another_length_or_batch():
+def test_a_running_job_is_not_joined_with_another_length_or_batch():
     jobs = [job(1, outline(), state="training")]
-    assert ask(outline(steps=200), jobs, RUNNING) == ask(outline(batch=4), jobs, RUNNING) == ("join", 1)
+    assert ask(outline(steps=200), jobs, RUNNING) == ask(outline(batch=4), jobs, RUNNING) == ("refuse", 0)
+    assert ask(outline(batch=4, accumulation=2), jobs, RUNNING) == ("join", 1)
 
 
 def test_another_experiment_is_refused_or_waits_while_a_job_runs():
-    jobs, other = [job(1, outline(), state="training")], outline(rate=0.02)
+    jobs, other = [job(1, outline(), state="training")], outline(rate=0.02, words="--lr 0.02")
     assert ask(other, jobs, RUNNING)[0] == "refuse"
     assert ask(other, jobs, Situation("running", busy=True, has_trained=True, stays=True))[0] == "wait"
     assert ask(other, jobs, RUNNING, allows_differences=True) == ("join", 1)
@@ -121,10 +56,60 @@ def test_another_experiment_is_refused_or_waits_while_a_job_runs():
     assert ask(other, jobs, Situation("unused"))[0] == "next", "the first script failed before its first step"
 
 
-def test_a_machine_with_a_smaller_batch_that_was_launched_in_time_gets_the_result():
-    jobs, small = [job(1, outline())], outline(batch=4, steps=200)
-    assert ask(small, jobs, FINISHED, first_job=1) == ("join", 1)
-    assert ask(small, jobs, FINISHED, first_job=2)[0] == "next"
+def test_what_could_not_be_compared_is_a_difference_only_for_a_job_that_had_finished():
+    sampled = changed(outline(), unchecked=["every example"])
+    assert (
+        ask(sampled, [job(1, sampled)], FINISHED, first_job=1) == ask(sampled, [job(1, sampled)], IDLE) == ("join", 1)
+    )
+    assert ask(sampled, [job(1, sampled)], FINISHED, first_job=2) == ("next", 0)
+
+
+def test_a_job_without_workers_gives_way_and_is_continued_once():
+    first, other = outline(), outline(rate=0.02)
+    assert ask(other, [job(1, first)], IDLE) == ask(first, [job(1, first)], IDLE, again=True) == ("next", 0)
+    jobs = [job(1, first, state="stopped", interrupted=True), job(2, other)]
+    assert ask(first, jobs, FINISHED) == ask(first, jobs, IDLE) == ("next", 1)
+    assert ask(first, jobs, RUNNING)[0] == "wait"
+    assert ask(first, jobs, FINISHED, again=True) == ("next", 0)
+    assert ask(first, [*jobs, job(3, first, continues=1)], RUNNING, first_job=1) == ("join", 3)
+
+
+def test_a_launch_that_repeats_a_training_takes_the_fleets_jobs_in_order_and_none_twice():
+    jobs = [job(1, outline()), job(2, changed(outline(), follows=1))]
+    answers = [ask(outline(), jobs, FINISHED, first_job=2, again=True, finished=had) for had in ([], [1], [1, 2])]
+    assert answers == [("join", 1), ("join", 2), ("next", 0)]
+
+
+def test_the_user_can_choose_a_job_and_that_does_not_mislead_later_scripts():
+    other = outline(rate=0.02)
+    jobs = [job(1, outline(), changed(other, forced=True))]
+    assert [ask(other, jobs, FINISHED, job=number) for number in (0, 1, 2)] == [
+        ("next", 0),
+        ("join", 1),
+        ("refuse", 0),
+    ]
+
+
+def test_one_command_that_draws_other_settings_on_each_machine_is_told_to_seed_them():
+    jobs, now = [job(1, outline())], Situation("running", busy=True, stays=True)
+    assert "seed the search" in decide(Request(outline=outline(rate=0.02), member="a"), jobs, now).says
+    assert ask(outline(rate=0.02), jobs, now, joined=[1])[0] == "wait", "it has pruned that trial before the others"
+
+
+def test_the_trial_after_a_pruned_one_never_continues_it():
+    pruned, following = (outline(after=1, holds={"a callback": {"weight": weight}}) for weight in (1, 2))
+    history, jobs = History(), [job(1, outline()), job(2, pruned)]
+    history.note_join(2, pruned)
+    assert ask(following, jobs, IDLE, left=history.left_for(following)) == ("next", 0)
+    assert ask(pruned, jobs, IDLE, left=history.left_for(pruned)) == ("join", 2), "a notebook runs its cells again"
+
+
+def test_a_job_of_release_0_7_is_handed_out_only_to_a_script_with_nothing_that_it_did_not_record():
+    older = changed(outline(), revision=0, code={}, held={}, data={"content": outline().data["content"]}, sketches={})
+    jobs, with_more = [job(1, older)], outline(environment={"PENALTY": "1"})
+    assert ask(outline(), jobs, FINISHED) == ask(with_more, jobs, IDLE) == ("join", 1)
+    assert ask(with_more, jobs, FINISHED) == ask(outline(words="--x"), jobs, FINISHED) == ("next", 0)
+    assert ask(outline(rows=ROWS[::-1]), jobs, IDLE) == ("next", 0)
 
 
 def test_again_trains_once_more_however_many_machines_pass_it():
@@ -161,15 +146,7 @@ def test_a_finished_job_of_an_earlier_release_is_told_by_its_length():
     assert ask(outline(steps=200), [job(1)], now)[0] == ask(outline(), [job(1)], now, again=True)[0] == "next"
 
 
-def test_a_script_with_other_arguments_is_told_that_they_were_not_compared(monkeypatch):
-    jobs = [job(1, outline())]
-    monkeypatch.setattr("sys.argv", ["train.py", "--token", "secret"])
-    request = Request(outline=outline(), member="a")
-    assert "although the script's arguments differ" in decide(request, jobs, FINISHED).says
-    assert "secret" not in request.model_dump_json()
-
-
 def test_the_outline_of_a_deep_model_fits_into_a_visit():
     model = torch.nn.Sequential(*(torch.nn.Linear(8, 8).requires_grad_(bool(n % 2)) for n in range(2000)))
     visit = Visit(request=Request(outline=outline(model), member="a"))
-    assert len(visit.model_dump_json()) < VISIT_BYTES / 8
+    assert len(visit.model_dump_json()) < VISIT_BYTES / 32

@@ -115,6 +115,23 @@ def test_another_experiment_waits_for_its_turn(launch, tmp_path):
     assert [result["weights"] for result in results] == [exported(run.directory, number) for number in (1, 2)]
 
 
+def test_an_interrupted_job_gives_way_and_its_script_continues_it(launch, tmp_path):
+    with up(tmp_path / "run", *SETTINGS, "--stay") as run:
+        assert launch(run.url, "interrupted", {"signal": "SIGTERM"}).wait() == -signal.SIGTERM
+        [other] = launch(run.url, "other", {"rate": 0.02}).results()
+        assert run.end() == 0
+    with up(tmp_path / "run", "--stay") as run:
+        restarted = launch(run.url, "restarted")
+        [rest] = restarted.results()
+        [chosen] = launch(run.url, "chosen", {"rate": 0.5}, job=1).results()
+        assert run.end() == 0
+    assert "starting job 3: it continues the interrupted job 1" in restarted.log
+    assert (len(other["numbers"]), rest["numbers"]) == (64, other["numbers"][16:]), "its first two steps were kept"
+    assert rest["weights"] == chosen["weights"] == exported(run.directory, 3) != exported(run.directory, 1)
+    listed = [(job["state"], job["interrupted"], job["continues"]) for job in jobs_in(run.directory)]
+    assert listed == [("stopped", True, 0), ("finished", False, 0), ("finished", False, 1)]
+
+
 def test_a_stopped_job_is_kept_and_makes_room_for_the_next(launch, tmp_path):
     with up(tmp_path / "run", *SETTINGS, "--stay", "--checkpoints", str(tmp_path / "disk")) as run:
         assert launch(run.url, "killed", {"signal": "SIGKILL"}).wait() == -signal.SIGKILL

@@ -376,7 +376,7 @@ async def test_the_log_says_now_and_then_how_it_goes_and_what_is_wrong_again_aft
         at = now - 1000
         finding = {"says": "home is stuck", "remedy": "look at it", "tone": "warn"}
         return {
-            **EVERYTHING, "fragments": [1], "live": 3, "tokens": 1000 * at,
+            **EVERYTHING, "fragments": [1], "live": 3, "tokens": 1000 * at, "settings": {"inner_steps": 8},
             "phase": "training" if at < 40 else "paused",
             "findings": [finding] if at < 10 or 40 <= at < 50 or at >= 120 else [],
         }  # fmt: skip

@@ -23,6 +23,7 @@ from anabranch.orchestrator.core.ledger import Account
 from anabranch.orchestrator.core.port import Core, Decisions
 from anabranch.orchestrator.core.rounds.grace import Averages
 from anabranch.orchestrator.core.rounds.stages import Stage
+from anabranch.orchestrator.core.rounds.sync_cost import SyncCost
 from anabranch.orchestrator.core.state import (
     DEPARTED_KEPT,
     OTHERS,
@@ -93,6 +94,7 @@ def a_job() -> JobState:
     return JobState(
         msg.Recipe(steps=5, batch=5, epoch_steps=3, start=1, seed=9), dataset_items=14, settled=7.0, done=9.0,
         discount=0.5, batches={7: 4}, stage="stopping", reason="early", closed=True, evaluated_step=3,
+        inner_steps=2, raised_at=5, spares={8: 1},
     )  # fmt: skip
 
 
@@ -206,6 +208,7 @@ def a_member() -> Member:
         capacity=a_capacity(),
         evaluation_failed=True,
         twins={0: "b"},
+        sync_cost=SyncCost([0.1]),
         wants=2,
         state_from=3,
         refused_for="not finite",
@@ -229,6 +232,7 @@ def a_fragment() -> FragmentState:
         length=0.5,
         stride=0.125,
         lengths={7: (0.25, 0.0625)},
+        opened_at=3.0,
     )
 
 
@@ -350,6 +354,7 @@ def a_state() -> State:
         removed={6},
         unmarked=[(7, 1)],
         committing=[NOW - 2.5],
+        spares_fit_at=2.0,
         unmerged_since=NOW - 20.0,
         failure="quorum 1/2",
     )
@@ -462,14 +467,14 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
             "spec nonce revision members init_given init_reading orphaned due_at memory full unsaved draining "
             "init_requests "
             "evaluating "
-            "changed removed unmarked committing unmerged_since failure joiners",
+            "changed removed unmarked committing unmerged_since spares_fit_at failure joiners",
         ),
-        (stored_state.FRAGMENT_NOT_STORED, "in_hand"),
+        (stored_state.FRAGMENT_NOT_STORED, "in_hand opened_at"),
         (stored_state.ROUND_NOT_STORED, "stage quorum_at grace_s closed closed_at parts"),
         (
             stored_state.MEMBER_NOT_STORED,
             "account joined_at marked_at observed_s stepped_at fetching outcome_read imbalances lately state_from "
-            "twins evaluation_failed",
+            "twins evaluation_failed sync_cost",
         ),
     ],
     ids=["state", "fragment", "round", "member"],

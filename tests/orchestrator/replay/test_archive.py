@@ -19,8 +19,10 @@ from anabranch._util.recordings import Segments, read_frames, segments
 from anabranch.cli import app
 from anabranch.errors import UsageError
 from anabranch.merge.average import MergeRules
+from anabranch.merge.codecs import encode
 from anabranch.merge.merger import inspect
 from anabranch.merge.next_version import next_version
+from anabranch.merge.packed import open_update
 from anabranch.model import layout_for, merger_for
 from anabranch.orchestrator.core.events import Offer
 from anabranch.orchestrator.core.instructions import Merge
@@ -114,6 +116,26 @@ async def test_a_parcel_goes_no_further_again_than_the_answers(tmp_path: Path) -
     await two_merges(tmp_path)
     again = replay_merges(tmp_path)
     assert (again.difference, again.contributions) == (None, 3)
+
+
+@pytest.mark.parametrize("size", [3, 300_000], ids=["decoded", "packed"])
+async def test_two_pushes_of_a_variance_do_not_add_up_and_are_replayed(tmp_path: Path, size: int) -> None:
+    spec, kept = make_spec("kept", workers={"codec": "int4"}, rounds={"fragments": 1}), Archive(tmp_path, 2**26)
+    layout = layout_for(spec, [("a", (size,)), ("variance", (1,))], {"variance": "statistic"})
+    made = GlobalModel(spec, cast("Any", Blobs()), layout, archive=kept)
+    made.versions = [await made.upload(Version(np.ones(size + 1, np.float32), None, exact=1))]
+    for version, (change, variance) in enumerate([(0.75, 0.25), (0.875, 0.125), (0.5, 0.125)]):
+        said: Any = SimpleNamespace(incarnation=1, tokens=8, base_digest=b"", parcel=1, fragment=0, base=0)
+        offer, data = Offer(f"w{version}", b"1-0", said), encode("int4", np.full(size + 1, change, np.float32), 1)
+        delta = open_update("int4", data, size + 1, 1)
+        norms = inspect(layout.fragments[0], delta, max_norm=1e9)
+        made.local.buffered[offer.sender, offer.entry] = Verified(offer, delta, norms, data)
+        await made.merge(Merge("", version + 1, 0, version, ((offer, 1.0),)))
+        made.install(0, version + 1, -1)
+        assert made.versions[0].theta[-1] == variance
+    made.close()
+    kept.close()
+    assert replay_merges(tmp_path).difference is None
 
 
 def digest(part: str) -> Callable[[list[Any]], None]:

@@ -1,5 +1,7 @@
 """A simulated fleet that shares a job, with a model of a few numbers."""
 
+import random
+
 import torch
 
 from anabranch.queue.protocol.messages import Recipe
@@ -13,17 +15,18 @@ from benchmarks.quality.job_world import JobWorld
 class Script:
     can_boost = True
 
-    def __init__(self, spec):
-        self.model = torch.nn.Linear(2, 2)
+    def __init__(self, spec, layers=1):
+        self.model = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(layers)))
         self.layout = layout_of(spec, self.model, {})
         self.store = TorchStore(self.model, self.layout)
         self.steps = []  # size and share of the job that was done
         self.boosts = []
 
     def train(self, positions, done, boost):
+        stride = self.share.stride(positions.size)[0] if self.share.status.recipe.averaged else 1
         with torch.no_grad():
             for parameter in self.model.parameters():
-                parameter += 0.01 * boost
+                parameter += 0.01 * boost * stride
         self.steps.append((positions.size, done))
         self.boosts.append(boost)
         return positions.size, 1.0
@@ -32,18 +35,25 @@ class Script:
 class Fleet:
     """A step with the recipe's whole batch takes one second at speed 1."""
 
-    def __init__(self, steps=100, batch=8, start=0, **settings):
+    def __init__(self, steps=100, batch=8, start=0, layers=1, **settings):
+        self.layers = layers
         self.spec = parse_spec({"merge": {"matrix": "radial"}, **settings})
-        self.recipe, self.scripts, first = Recipe(steps=steps, batch=batch, start=start), {}, Script(self.spec)
+        self.recipe, self.scripts = Recipe(steps=steps, batch=batch, start=start), {}
+        first = Script(self.spec, layers)
         theta = [first.store.initial(fragment.index) for fragment in first.layout.fragments]
         merge_s = [0.01] * len(theta)
         self.world = JobWorld(self.spec, first.layout, theta, 3.0 * steps + 100, latency_s=0.02, merge_s=merge_s)
 
-    def join(self, name, speed=1.0, least=1, grain=1, fixed=0.0):
+    def join(self, name, speed=1.0, least=1, grain=1, fixed=0.0, noise=0.0):
         """`fixed` is the share of a whole step's time that a smaller batch does not save."""
-        batch, script = self.recipe.batch, self.scripts.setdefault(name, Script(self.spec))
+        batch, script = self.recipe.batch, self.scripts.setdefault(name, Script(self.spec, self.layers))
         sizes = StepSizes(least, batch, grain, batch if grain == 1 else least)
-        return self.world.join(name, script, self.recipe, sizes, lambda n: (fixed + (1 - fixed) * n / batch) / speed)
+        draw = random.Random(name)
+
+        def seconds(items):
+            return (fixed + (1 - fixed) * items / batch) / speed * draw.uniform(1 - noise, 1 + noise)
+
+        return self.world.join(name, script, self.recipe, sizes, seconds)
 
     def finish(self):
         """Return how many times sooner than one machine the job was trained."""

@@ -1,49 +1,115 @@
 """A run whose progress a test dictates, in place of the session and the `Share` of one worker."""
 
-import copy
+import secrets
 from contextlib import nullcontext
 from types import SimpleNamespace
 
 import torch
 from torch.utils.data import DataLoader
 
+from anabranch.errors import BlobMissing
+from anabranch.queue.protocol.messages import pack, unpack
+from anabranch.workers.job.optimizer_step import OptimizerStep
 from anabranch.workers.job.share import Place
 from anabranch.workers.notice import Notice
 
 FINAL = 7.0  # every weight of the final model
 
 
+class Facts:
+    """The facts and attachments of a job. Its values pass through msgpack, as real ones do."""
+
+    __slots__ = ("blobs", "values")  # A loop's search for its variables must not enter the run.
+    are_shared = True
+
+    def __init__(self, earlier=None):
+        self.values, self.blobs = (dict(earlier.values), dict(earlier.blobs)) if earlier else ({}, {})
+
+    def known(self, key, _within_s=0):
+        return unpack(self.values[key]) if key in self.values else None
+
+    def propose(self, key, value):
+        return unpack(self.values.setdefault(key, pack(value)))
+
+    agree, awaited, attachments = propose, known, property(lambda self: self)
+
+    def series(self, name):
+        return [self.known(key) for key in self.values if key.rpartition(" ")[0] == name]
+
+    def append(self, name, value, **_):
+        if unpack(pack(value)) not in (series := self.series(name)):
+            self.propose(f"{name} {len(series)}", value)
+
+    def upload(self, data, *_):
+        self.blobs[reference := secrets.token_hex(4)] = data
+        return reference
+
+    def download(self, reference):
+        if reference not in self.blobs:
+            raise BlobMissing("it has expired")
+        return self.blobs[reference]
+
+
+class LeftError(Exception):
+    """Ends a script that was preempted or killed."""
+
+
 class ScriptedRun:
     """`turns` has an entry for each step that the worker may train: the job's step, or that and its micro-batches.
-    After the last, the job is complete at `end`."""
+    After the last, the job is complete at `end`, unless the worker is `then` "preempted" or "killed". The job began
+    at `start`, has the `weights` when the worker joins, and ends with `final` or else with the worker's own."""
 
-    def __init__(self, turns, facts=None, end=None, company=True):
+    def __init__(self, turns, facts=None, end=None, company=True, then=None, weights=None, final=FINAL, start=0):
         self._turns = [turn if isinstance(turn, tuple) else (turn, None) for turn in turns]
-        self.facts, self._end, self._company = copy.deepcopy(facts or {}), end, company
+        self.facts, self._end, self._company = Facts(facts), end, company
         self.counted, self.compared, self.closed, self.stopped_at = [], [], [], None
+        self._then, self._weights, self._final, self.start = then, weights, final, start
+        self.step = self._turns[0][0] if self._turns else 0
+        self.losses, self.reports = [], []
 
     # --- the session ---
 
     name, stopped, data_seed = "scripted", None, 1
 
+    def join_job(self, _url, model, optimizers, *_, **__):
+        self.optimizer_step = OptimizerStep(optimizers)
+        return self.join(model)
+
     def join(self, model):
         self.model, self.notice = model, Notice(lambda: None)
+        if self._weights is not None:
+            model.load_state_dict(self._weights)
+        self._names = {name for name, one in model.named_parameters() if one.requires_grad}
         return SimpleNamespace(
-            name=self.name, stopped=None, data_seed=1, notice=self.notice, step=self.counted.append,
+            name=self.name, stopped=None, data_seed=1, notice=self.notice, step=self._count_step,
             skip=lambda: self.counted.append("skipped"), close=self.closed.append,
             __exit__=lambda *_: self.closed.append("without a contribution"),
         )  # fmt: skip
 
+    def _count_step(self, tokens, loss):
+        self.counted.append(tokens)
+        self.losses.append(None if loss is None else float(loss))
+
     # --- the share ---
 
-    step, items = 0, 1
-    complete = finished = has_trained = must_leave = is_signalled = False
+    items = 1
+    complete = finished = has_trained = must_leave = is_signalled = handles_a_signal = False
 
-    def share(self, _session, script, _stack):
+    def share(self, _session, script, stack):
+        self.optimizer_step.install(stack)
         self._script = script
         return self
 
+    def synchronized(self):
+        return self._names | {name for name, _ in self.model.named_buffers()}
+
+    def leave(self):
+        raise LeftError
+
     def await_step(self, _):
+        if self._then and not self._turns:
+            self.must_leave = True
+            return self.leave() if self._then == "killed" else 0
         if self.complete or not self._turns:
             self.complete, self.step = True, self._end or self._script.steps
             return 0
@@ -53,6 +119,7 @@ class ScriptedRun:
 
     def take(self):
         self._turns.pop(0)
+        self.optimizer_step.begin()
         self.has_trained = True
         return [self.sample() for _ in range(self._count)]
 
@@ -70,23 +137,25 @@ class ScriptedRun:
         self.reload_final()
 
     def reload_final(self):
-        for parameter in self.model.parameters():
-            torch.nn.init.constant_(parameter, FINAL)
+        for parameter in self.model.parameters() if self._final is not None else ():
+            torch.nn.init.constant_(parameter, self._final)
 
     def stop(self, step, _reason):
         self.stopped_at = self.step = step
         self.complete = True
         self.finish()
 
-    def exchange_weights(self, key, details):
-        self.facts.setdefault(key, details)
-        return details
+    def note_checkpoint(self, step):
+        self.propose(f"checkpoint at {step}", True)
+
+    def report(self, *report):
+        self.reports.append(report)
 
     def known(self, key):
-        return copy.deepcopy(self.facts.get(key))
+        return self.facts.known(key)
 
     def agree(self, key, value, **_):
-        return self.facts.setdefault(key, copy.deepcopy(value))
+        return self.facts.propose(key, value)
 
     propose = agree
 

@@ -79,3 +79,10 @@ def give_every_worker(monkeypatch, *, part):
     monkeypatch.setattr(
         "anabranch.orchestrator.core.job.division.divide", lambda _, fleet, __: dict.fromkeys(fleet, part)
     )
+
+
+def measure_pure_noise(monkeypatch):
+    """Make each measurement find that gradients are all noise, so that half of a batch has √2 times the norm."""
+    monkeypatch.setattr(
+        "anabranch.workers.job.gradient_noise.GradientNoise._measure", lambda noise, *_: setattr(noise, "scale", 1e9)
+    )

@@ -3,14 +3,23 @@
 Its tensors wrap CPU tensors. As on a GPU, an operation cannot mix devices, `.numpy()` fails, and reading a value or
 copying without `non_blocking` waits for queued work. As on MPS, there is no float64. It has no streams or pinned
 memory, so it cannot reveal races. `install` cannot be undone: call it only in a dedicated process.
+
+`launch` stands for a step's kernels: they run in real time, one after the other, while the host moves on.
+`environment` makes other processes install the device when they import torch.
 """
 
 from __future__ import annotations
 
 import math
+import os
+import subprocess
+import sys
+import tempfile
 import threading
+import time
 import weakref
 from collections import Counter
+from pathlib import Path
 
 import torch
 from torch.utils import backend_registration
@@ -18,10 +27,30 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 aten = torch.ops.aten
 _READS = (aten._local_scalar_dense, aten.equal, aten.nonzero, aten.masked_select)
+CAPACITY = "STANDIN_BYTES"
+AMPLE = 1 << 34  # bytes that a device without a limit reports
+
+
+class Event:
+    def __init__(self, enable_timing=False):
+        self._at, self._is_timed = 0.0, enable_timing
+
+    def record(self):
+        self._at = max(backend.idle_at, time.monotonic())
+
+    def query(self):
+        return time.monotonic() >= self._at
+
+    def elapsed_time(self, end):
+        if not (self._is_timed and end.query()):
+            raise RuntimeError("both events must be timed and complete")
+        return 1000 * (end._at - self._at)
 
 
 class Backend(backend_registration._DummyBackendModule):
     """The module `torch.standin`, with the counters."""
+
+    Event = Event
 
     def __init__(self):
         self.held = Counter()  # bytes by device index
@@ -33,11 +62,29 @@ class Backend(backend_registration._DummyBackendModule):
         self.to_host = self.to_device = 0
         self.waits = Counter()  # by thread
         self.queued_s = self.now = 0.0  # A wait advances this simulated clock by the queued time.
+        self.idle_at = 0.0
         self.generators_read = set()
+
+    def launch(self, seconds):
+        self.idle_at = max(self.idle_at, time.monotonic()) + seconds
 
     def synchronize(self, device=None):
         self.waits[threading.current_thread()] += 1
         self.now, self.queued_s = self.now + self.queued_s, 0.0
+        if (busy_s := self.idle_at - time.monotonic()) > 0:
+            time.sleep(busy_s)
+
+    def mem_get_info(self, device):
+        total = min(self.capacity, AMPLE)
+        return total - self.memory_allocated(device), total
+
+    def memory_allocated(self, device):
+        return self.held[device.index or 0]
+
+    memory_reserved = memory_allocated
+
+    def max_memory_allocated(self, device):
+        return self.peak
 
     def allocate(self, storage, index):
         if id(storage) in self._storages:
@@ -52,6 +99,14 @@ class Backend(backend_registration._DummyBackendModule):
     def _free(self, key, index, size):
         self._storages.remove(key)
         self.held[index] -= size
+
+    def for_lightning(self):
+        """Return the arguments with which Lightning's Trainer uses this device."""
+        from pytorch_lightning.accelerators import CPUAccelerator
+        from pytorch_lightning.strategies import SingleDeviceStrategy
+
+        accelerator = type("Standin", (CPUAccelerator,), {"setup_device": lambda *_: None})()
+        return {"strategy": SingleDeviceStrategy("standin:0", accelerator)}
 
     def device_count(self):
         return 2
@@ -86,6 +141,9 @@ class DeviceTensor(torch.Tensor):
         )
         self.host = host
         return self
+
+    def tolist(self):
+        return self.cpu().tolist()
 
     def __repr__(self):
         return f"{self.host} on {self.device}"
@@ -132,10 +190,32 @@ def _empty(size, stride=None, *, dtype=None, device=None, **_):
     return DeviceTensor(host, device)
 
 
+def _copy_from(source, target, non_blocking=False):
+    """`torch.tensor(..., device=...)` copies without dispatching to the tensor's class."""
+    _count_copy(source, target.device, non_blocking)
+    target.host.copy_(source)
+    return target
+
+
 def install():
     backend_registration._setup_privateuseone_for_python_backend("standin", backend)
     for name in ("aten::empty.memory_format", "aten::empty_strided"):
         torch.library.impl(name, "privateuseone", _empty)
+    torch.library.impl("aten::_copy_from", "privateuseone", _copy_from)
     backend.autocast = torch.library.Library("_", "IMPL")
     backend.autocast.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
     torch.autograd.set_multithreading_enabled(False)
+    backend.capacity = float(os.environ.get(CAPACITY, "inf"))
+
+
+def environment(folder):
+    """Return the variables with which torch finds the device, as it finds an installed plug-in."""
+    (plugin := Path(folder, "standin-0.dist-info")).mkdir(parents=True, exist_ok=True)
+    (plugin / "METADATA").write_text("Name: standin\nVersion: 0\n")
+    (plugin / "entry_points.txt").write_text(f"[torch.backends]\nstandin = {__spec__.name}:install\n")
+    return {"PYTHONPATH": os.pathsep.join([str(folder), str(Path(__file__).parents[3])])}
+
+
+if __name__ == "__main__":  # Runs the command that follows with the device.
+    with tempfile.TemporaryDirectory() as temporary:
+        sys.exit(subprocess.call(sys.argv[1:], env=os.environ | environment(temporary)))

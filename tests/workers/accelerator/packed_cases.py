@@ -13,7 +13,7 @@ from anabranch.workers.model.int4 import Int4
 from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.torch_store import TorchStore
 from tests.support.harness import bench, shipped_spec
-from tests.support.training.sessions import joined, tiny, train_until
+from tests.support.training.sessions import joined, run_model, tiny, train_until
 from tests.support.training.twins import VARIANTS, Worker, assert_same_bits
 from tests.support.wait import wait_until
 
@@ -94,3 +94,18 @@ async def test_transfers_waits_and_memory_in_a_run(standin, run_url, run_name, m
         assert held == most_held
         assert peak <= held + 2.5
         assert path != "default" or waits <= 1
+
+
+async def test_adoptions_between_checks_do_not_wait_and_a_divergence_is_still_undone(
+    standin, run_url, run_name, monkeypatch
+):
+    monkeypatch.setattr("anabranch.workers.session.CHECK_EVERY_S", np.inf)
+    model = tiny(hidden=256).to("standin")  # A smaller fragment would be uploaded whole.
+    async with bench(run_url, shipped_spec(run_name, task=TASK)) as run, joined(run, "w", model) as session:
+        standin.reset()
+        await train_until(session, model, run, 3)
+        assert not standin.waits[threading.current_thread()]
+        model[0].weight.detach().fill_(np.nan)
+        await train_until(session, model, run, max(run.versions()) + 3)
+        assert model[0].weight.isfinite().all()
+        assert all(np.isfinite(values).all() for values in run_model(run).values())

@@ -29,6 +29,7 @@ _BOTH = {
     "stall_at": (0.6, 1.3),
     "kill_at": (0.8, 1.5, 2.0),
 }
+_OF_GPUS = {"precision": ("float32", "float32", "autocast", "bfloat16"), "compiled": SOMETIMES}
 CHOICES = {
     "transformers": _BOTH
     | {
@@ -60,7 +61,7 @@ def seeds(default):
 def draw(trainer, seed):
     """Each option at random, and then those changed that the trainer itself cannot combine with the others."""
     choose = random.Random(f"{trainer} {seed}").choice
-    drawn = {name: choose(values) for name, values in CHOICES[trainer].items()}
+    drawn = {name: choose(values) for name, values in (CHOICES[trainer] | _OF_GPUS).items()}
     for needs in (_any_script_needs, {"transformers": _transformers_needs, "lightning": _lightning_needs}[trainer]):
         for changes in needs(lambda: Options(trainer, **drawn)):
             drawn.update(changes)

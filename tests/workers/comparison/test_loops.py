@@ -76,9 +76,10 @@ def test_one_worker_makes_the_same_steps_and_evaluations(name, tmp_path):
     assert worker.status == 0, worker.log
     assert evaluations(worker) == evaluations(alone)
     assert worker.result["step"] == alone.result["step"]
-    assert [(e["step"], e["rate"]) for e in worker.of("forward")] == [
-        (e["step"], e["rate"]) for e in alone.of("forward")
-    ]
+    passes, expected = ([(e["step"], e["rate"]) for e in one.of("forward")] for one in (worker, alone))
+    if options.schedule == "by_hand":  # The first step that changes the rate is rehearsed once more.
+        del passes[2 * options.accumulation : 2 * options.accumulation + 2]
+    assert passes == expected
     if options.scaler:  # Other batches overflow in other steps.
         assert len(worker.of("optimizer.step")) < options.steps
     elif options.outer == "epochs":

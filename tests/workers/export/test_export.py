@@ -204,20 +204,12 @@ async def test_a_whole_model_has_nothing_to_merge(tmp_path: Path, format_: Any) 
         export_checkpoint(where, tmp_path / "out", ExportOptions(format_))
 
 
-@pytest.mark.parametrize(
-    ("task", "message"),
-    [
-        ("gpt", r"built-in byte-level GPT, which is not a transformers architecture: use --format safetensors"),
-        ("own.module:Task", r"does not record its architecture .*--config, or use --format safetensors"),
-    ],
-)
-async def test_without_a_config_it_is_said_what_to_do(tmp_path: Path, task: str, message: str) -> None:
+@pytest.mark.parametrize("task", ["gpt", "own.module:Task"])
+@pytest.mark.parametrize("format_", ["hf", "safetensors"])
+async def test_without_a_config_only_the_tensors_are_written(tmp_path: Path, task: str, format_: Any) -> None:
     spec = parse_spec({"rounds": {"fragments": 1}, "task": {"name": task}})
     where = await save_model(tmp_path / "c", spec, {"a": np.ones((2, 2))})
-    with pytest.raises(UsageError, match=message):
-        export_checkpoint(where, tmp_path / "out")
-    assert not (tmp_path / "out").exists()
-    assert export_checkpoint(where, tmp_path / "out", ExportOptions("safetensors")) == [WEIGHTS]
+    assert export_checkpoint(where, tmp_path / "out", ExportOptions(format_)) == [WEIGHTS]
     np.testing.assert_array_equal(load_file(tmp_path / "out" / WEIGHTS)["a"], np.ones((2, 2)))
 
 

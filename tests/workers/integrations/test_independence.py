@@ -10,7 +10,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.nn import functional
 
 from anabranch.errors import UsageError
-from anabranch.workers.integrations.huggingface_job import _shares_generations
+from anabranch.workers.integrations.huggingface_script import _shares_generations
 from anabranch.workers.integrations.independence import PAIRWISE, has_independent_examples
 
 WITH_TRL = pytest.mark.filterwarnings("ignore")  # of other projects

@@ -16,7 +16,7 @@ from anabranch.workers.integrations.lightning import AnabranchCallback, _by_name
 from anabranch.workers.job.share import Share
 from anabranch.workers.notice import Notice
 from tests.support.harness import bench, make_spec
-from tests.support.training.sessions import give_every_worker, run_model
+from tests.support.training.sessions import give_every_worker, measure_pure_noise, run_model
 from tests.support.wait import wait_until
 
 ROWS = 4
@@ -55,8 +55,8 @@ def loader():
     return torch.utils.data.DataLoader([torch.ones(ROWS, 2)] * 63, batch_size=None)
 
 
-def spec_of(run):
-    return make_spec(run, task={"name": "own.module:Task", "options": {}})
+def spec_of(run, **sections):
+    return make_spec(run, task={"name": "own.module:Task", "options": {}}, **sections)
 
 
 async def test_batches_of_one_step_count_together_until_the_run_stops(run_url, run_name, tmp_path):
@@ -250,7 +250,10 @@ async def test_a_worker_that_left_an_epoch_later_than_the_job_is_not_stopped_for
     assert steps == compared
 
 
-async def test_the_clipping_limit_is_doubled_for_half_of_the_batch(run_url, run_name, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("measured", "limit"), [(True, 0.00141), (False, 0.002)])
+async def test_the_clipping_limit_rises_for_half_of_the_batch(
+    run_url, run_name, tmp_path, monkeypatch, measured, limit
+):
     class Clipped(Module):
         def configure_optimizers(self):
             return torch.optim.Adam(self.parameters(), lr=1e-5)
@@ -263,8 +266,9 @@ async def test_the_clipping_limit_is_doubled_for_half_of_the_batch(run_url, run_
 
     norms, data = [], torch.utils.data.DataLoader([torch.full((2,), 100.0)] * 32)
     give_every_worker(monkeypatch, part=1)
-    async with bench(run_url, spec_of(run_name)) as run:
+    measure_pure_noise(monkeypatch)
+    async with bench(run_url, spec_of(run_name, job={"measured_rates": measured})) as run:
         with AnabranchCallback(run.url, share_job=True) as callback:
             trainer = trainer_of(tmp_path, callback, 1, accumulate_grad_batches=2, gradient_clip_val=0.001)
             await asyncio.to_thread(trainer.fit, Clipped(), data)
-    assert max(norms) == 0.002
+    assert max(norms) == limit

@@ -10,7 +10,7 @@ import transformers
 from anabranch.workers.integrations.huggingface import AnabranchCallback
 from tests.support.harness import bench
 from tests.support.training.job_scripts import Net, dataset
-from tests.support.training.sessions import give_every_worker, spec_of
+from tests.support.training.sessions import give_every_worker, measure_pure_noise, spec_of
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # of the Trainer
 
@@ -89,7 +89,10 @@ async def test_a_callback_that_fails_on_a_workers_own_steps_ends_the_script(run_
             await asyncio.to_thread(train, run.url, tmp_path, dataset(16), callbacks=[Failing()])
 
 
-async def test_the_trainers_clipping_limit_is_doubled_for_half_of_the_batch(run_url, run_name, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("measured", "limit"), [(True, 0.00141), (False, 0.002)])
+async def test_the_trainers_clipping_limit_rises_for_half_of_the_batch(
+    run_url, run_name, tmp_path, monkeypatch, measured, limit
+):
     class Watching(transformers.TrainerCallback):
         def on_pre_optimizer_step(self, *_, model, **__):
             gradients = [weight.grad for weight in model.parameters() if weight.grad is not None]
@@ -97,6 +100,7 @@ async def test_the_trainers_clipping_limit_is_doubled_for_half_of_the_batch(run_
 
     norms = []
     give_every_worker(monkeypatch, part=2)
-    async with bench(run_url, spec_of(run_name)) as run:
+    measure_pure_noise(monkeypatch)
+    async with bench(run_url, spec_of(run_name, job={"measured_rates": measured})) as run:
         await asyncio.to_thread(train, run.url, tmp_path, dataset(), callbacks=[Watching()], max_grad_norm=0.001)
-    assert max(norms) == 0.002
+    assert max(norms) == limit

@@ -9,7 +9,8 @@ from torch.nn.utils import clip_grad_norm_  # by name, and before any job has be
 from torch.utils.data import DataLoader
 
 import anabranch
-from anabranch.workers.job.clipping import limit_factor, scale_limits
+from anabranch.workers.job.fixed_scaling import fixed_factors
+from anabranch.workers.job.optimizer_step import OptimizerStep, Part
 from tests.support.harness import bench
 from tests.support.training.sessions import give_every_worker, spec_of
 
@@ -18,6 +19,13 @@ def weight_with_gradient(value=100.0):
     weight = torch.nn.Parameter(torch.zeros(1))
     weight.grad = torch.full((1,), value)
     return weight
+
+
+def quarter_step(optimizers, stack):
+    step = OptimizerStep(optimizers)
+    step.install(stack, scales_clipping=True)
+    step.begin(Part(1, 4))
+    return step
 
 
 def in_two_calls(parameters, limit):
@@ -29,15 +37,23 @@ def in_two_calls(parameters, limit):
 
 @pytest.mark.parametrize(
     ("kind", "part", "factor"),
-    [("AdamW", 2, 8), ("Adam", 12, 16 / 12), ("AdamW", 16, 1), ("AdamW", 32, 1), ("AdamW", 0, 1), ("SGD", 2, 1)],
+    [
+        ("AdamW", 1, 8),
+        ("AdamW", 4, 4),
+        ("Adam", 12, 16 / 12),
+        ("AdamW", 16, 1),
+        ("AdamW", 32, 1),
+        ("AdamW", 0, 1),
+        ("SGD", 2, 1),
+    ],
 )
 def test_the_limit_of_adam_grows_as_the_part_shrinks(kind, part, factor):
-    assert limit_factor(getattr(torch.optim, kind)([weight_with_gradient()]), part, 16) == factor
+    assert fixed_factors(getattr(torch.optim, kind)([weight_with_gradient()]), part, 16).limit == factor
 
 
 @pytest.mark.parametrize("clip", [clip_grad_norm_, in_two_calls, torch.compile(clip_grad_norm_, backend="eager")])
 def test_the_limit_is_raised_only_for_the_jobs_weights_and_only_during_the_job(clip):
-    weight, factors = weight_with_gradient(), [4.0]
+    weight = weight_with_gradient()
 
     def clipped(parameter, gradient):
         parameter.grad.fill_(gradient)
@@ -45,18 +61,34 @@ def test_the_limit_is_raised_only_for_the_jobs_weights_and_only_during_the_job(c
         return pytest.approx(parameter.grad.item())
 
     with ExitStack() as stack:
-        scale_limits([torch.optim.Adam([weight])], lambda _: factors[-1], stack)
+        step = quarter_step([torch.optim.Adam([weight])], stack)
         assert [clipped(weight, 100), clipped(weight, 1.5), clipped(weight_with_gradient(), 100)] == [2, 1.5, 0.5]
-        factors.append(2.0)
+        step.begin(Part(2, 4))
         assert clipped(weight, 100) == 1
     assert clipped(weight, 100) == 0.5
+
+
+def test_clipping_that_is_compiled_as_one_graph_follows_the_part_without_compiling_again():
+    model, graphs = torch.nn.ParameterList([weight_with_gradient()]), []
+
+    @torch.compile(fullgraph=True, dynamic=False, backend=lambda graph, _: graphs.append(graph) or graph)
+    def clip():
+        return clip_grad_norm_(list(model.parameters()), 1.0)
+
+    with ExitStack() as stack:
+        step = quarter_step([torch.optim.Adam(model.parameters())], stack)
+        for items in (8, 4, 2, 1):
+            step.begin(Part(items, 8))
+            model[0].grad.fill_(100)
+            assert (clip().item(), model[0].grad.item()) == pytest.approx((100, 8 / items))
+    assert len(graphs) == 1
 
 
 def test_gradients_that_are_clipped_together_keep_the_limit_if_sgd_trains_some():
     one, other = weight_with_gradient(3.0), weight_with_gradient(4.0)
     with ExitStack() as stack:
         optimizers = [torch.optim.Adam([one]), torch.optim.SGD([other])]
-        scale_limits(optimizers, lambda optimizer: limit_factor(optimizer, 1, 4), stack)
+        quarter_step(optimizers, stack)
         clip_grad_norm_([one, other], 1.0)
     assert [one.grad.item(), other.grad.item()] == pytest.approx([0.6, 0.8])
 
@@ -76,6 +108,8 @@ async def test_a_real_worker_clips_at_the_limit_of_its_part(run_url, run_name, m
         return norms
 
     give_every_worker(monkeypatch, part=part)
-    async with bench(run_url, spec_of(run_name, job={"exact_epochs": True, "scale_clipping": is_on})) as run:
+    async with bench(
+        run_url, spec_of(run_name, job={"exact_epochs": True, "scale_clipping": is_on, "measured_rates": False})
+    ) as run:
         norms = await asyncio.to_thread(train, run.url)
     assert {norm for size, norm in norms if size == part} == {limit}

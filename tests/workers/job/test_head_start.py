@@ -16,11 +16,12 @@ from anabranch.orchestrator.core.members import initial_model as core
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.joining import start_session
 from anabranch.workers.member import initial_model
+from anabranch.workers.member.job_share import JobShare
 from anabranch.workers.member.registration import is_beside
 from tests.support.downloads import count_downloads
 from tests.support.harness import bench
 from tests.support.training.sessions import equal, parameters, run_model, spec_of, tiny
-from tests.support.wait import wait_until
+from tests.support.wait import wait_until, wait_until_sync
 
 STEPS = 12
 EXACT = {
@@ -130,6 +131,25 @@ async def test_the_steps_count_only_if_a_faster_upload_has_the_same_weights(
     assert_close(model, alone(tiny(seed)))
 
 
+async def test_a_worker_that_joins_again_makes_no_step_before_it_has_the_runs_weights(
+    run_url, run_name, uploads, monkeypatch
+):
+    def reserve(share, timeout_s):
+        """The new incarnation's examples arrive while the training thread waits for some."""
+        if share.feed.ledger.steps == STEPS and not waited:
+            waited.append(True)
+            wait_until_sync(lambda: share.feed.held, "it has examples again")
+        return usual(share, timeout_s)
+
+    model, usual, waited = tiny(0), JobShare.reserve, []
+    monkeypatch.setattr(core, "ASK_ANOTHER_S", 0.0)
+    monkeypatch.setattr(JobShare, "reserve", reserve)
+    async with bench(run_url, spec_of(run_name, **EXACT)) as run:
+        await overtaken(run, uploads, model, tiny(1))
+        assert run.state.tokens == STEPS
+    assert_close(model, alone(tiny(1)))
+
+
 async def test_a_worker_whose_frozen_weights_differ_from_the_faster_upload_stops(
     run_url, run_name, uploads, monkeypatch
 ):
@@ -208,3 +228,15 @@ def test_one_weight_outside_the_sample_keeps_float32_and_buffers_stay_exact():
 )
 async def test_a_worker_knows_whether_it_is_on_the_servers_machine(url, beside):
     assert await is_beside(RunUrl.parse(url)) is beside
+
+
+@pytest.mark.parametrize(("seed", "start"), [(0, 10), (1, 0)], ids=["its checkpoint", "other weights"])
+async def test_a_job_begins_at_a_checkpoints_step_only_with_its_weights(run_url, run_name, seed, start):
+    def resume(model):
+        anabranch.join(run.url, tiny(0)).close()
+        with anabranch.join(run.url, model, torch.optim.SGD(model.parameters(), 0.05)) as session:
+            anabranch.Job(session, DataLoader(range(STEPS), 1), epochs=1, start=10)
+
+    async with bench(run_url, spec_of(run_name)) as run:
+        await asyncio.to_thread(resume, tiny(seed))
+        assert run.state.job.recipe.start == start

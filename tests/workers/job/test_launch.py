@@ -26,7 +26,7 @@ class Workers:
     def start(self, url, name, kind="trainer", before=(), **options):
         script = [sys.executable, *before, job_scripts.__file__, kind, self.folder, name, json.dumps(options)]
         log = self._stack.enter_context((self.folder / f"{name}.log").open("w"))
-        command = [*LAUNCH, url, "--name", name, "--", *script] if url else script
+        command = [*LAUNCH, url, "--name", name, "--ignore", "4", "--", *script] if url else script
         self.processes[name] = process = subprocess.Popen(command, stdout=log, stderr=log)
         self._stack.callback(process.wait)
         self._stack.callback(process.terminate)

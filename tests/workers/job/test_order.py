@@ -9,8 +9,8 @@ from torch.utils.data import DataLoader, DistributedSampler, Sampler, WeightedRa
 
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import Recipe
+from anabranch.workers.job.fixed_scaling import fixed_factors
 from anabranch.workers.job.order import BatchOrder
-from anabranch.workers.job.rates import rate_factor
 from anabranch.workers.job.sources import DatasetSource
 from anabranch.workers.job.splitting import choose
 
@@ -102,8 +102,8 @@ def test_the_start_up_message_says_how_many_workers_can_split_a_batch_and_what_l
 
 def test_only_plain_gradient_descent_gets_a_lower_rate_for_a_part_of_the_batch():
     weights = [torch.nn.Parameter(torch.ones(1))]
-    assert [rate_factor(torch.optim.SGD(weights), part, 16) for part in (4, 16, 32)] == [0.5, 1, 1]
-    assert rate_factor(torch.optim.AdamW(weights), 4, 16) == 1
+    assert [fixed_factors(torch.optim.SGD(weights), part, 16).rate for part in (4, 16, 32)] == [0.5, 1, 1]
+    assert fixed_factors(torch.optim.AdamW(weights), 4, 16).rate == 1
 
 
 @pytest.mark.parametrize(("first", "later"), list(permutations(["shuffled", "own generator", "distributed"], 2)))
@@ -128,3 +128,10 @@ def test_machines_with_different_batches_group_by_the_first_ones():
     orders = [BatchOrder(DataLoader(DATA, 4, sampler=LengthGroupedSampler(n, lengths=DATA)), 1) for n in (2, 4)]
     orders[1].follow(orders[0].style)
     assert orders[0].at(RECIPE, 7, np.arange(48)) == orders[1].at(RECIPE, 7, np.arange(48))
+
+
+@pytest.mark.parametrize("name", ["BatchSamplerShard", "LengthGroupedSampler"])
+def test_a_scripts_own_sampler_may_have_the_name_of_a_librarys(name):
+    order = BatchOrder(DataLoader(range(4), batch_sampler=type(name, (list,), {})([[3, 2], [1, 0]])), 1)
+    order.check(0, at_least=2)
+    assert (order.style, order.first(2)) == ("", [[3, 2], [1, 0]])

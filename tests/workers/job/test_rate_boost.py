@@ -1,4 +1,4 @@
-"""Adam takes larger steps on a part of the batch, and the update that is sent is as long as without that."""
+"""Without measured rates, Adam takes larger steps on a part of the batch, and sends an update of the usual length."""
 
 import asyncio
 
@@ -9,11 +9,10 @@ from torch.utils.data import DataLoader
 
 import anabranch
 from anabranch.merge.codecs import decode, encode, scaled
-from anabranch.queue.protocol.messages import Recipe, Verdict
+from anabranch.queue.protocol.messages import Verdict
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.spec import RunSpec, parse_spec, parse_stored
-from anabranch.workers.job.rates import can_boost
-from anabranch.workers.job.splitting import too_short
+from anabranch.workers.job.fixed_scaling import can_boost
 from anabranch.workers.member.ledger import Ledger
 from tests.support.core.job_fleet import Fleet
 from tests.support.harness import bench
@@ -106,15 +105,6 @@ async def test_real_workers_step_with_the_boost_and_the_script_never_sees_it(run
 
     with pytest.MonkeyPatch.context() as patched:
         give_every_worker(patched, part=1)
-        async with bench(run_url, spec_of(run_name, job={"exact_epochs": True})) as run:
+        async with bench(run_url, spec_of(run_name, job={"exact_epochs": True, "measured_rates": False})) as run:
             lengths = await asyncio.gather(*(asyncio.to_thread(train, run.url) for _ in range(2)))
     assert max(map(max, lengths)) == pytest.approx(0.01 * boost, rel=1e-3)
-
-
-@pytest.mark.parametrize(("steps", "workers"), [(5, 2), (625, 4), (2500, 8)])
-def test_a_job_with_enough_merges_gets_no_warning(steps, workers):
-    assert too_short(Recipe(steps=steps, batch=32), workers, 8) == ""
-
-
-def test_a_short_job_is_told_how_many_workers_it_bears():
-    assert too_short(Recipe(steps=625, batch=32), 8, 8).endswith("Use at most 6, or train for 768 steps")

@@ -7,9 +7,9 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.workers.integrations.supported import SUPPORTED, check_version
-from anabranch.workers.job.comparison import compare_settings, optimizer_settings
 from anabranch.workers.job.metrics import shareable
-from anabranch.workers.job.rates import RateComparison, ScaledRates
+from anabranch.workers.job.optimizer_step import OptimizerStep, Part
+from anabranch.workers.job.rates import RateComparison
 
 
 @pytest.mark.parametrize("call", [lambda step, closure: step(closure), lambda step, closure: step(closure=closure)])
@@ -22,11 +22,26 @@ def test_a_rate_that_the_script_sets_within_a_step_is_lowered_for_that_step_and_
         optimizer.param_groups[0]["lr"], weight.grad = 0.5, torch.ones(())
 
     with ExitStack() as stack:
-        rates = ScaledRates([optimizer], lambda _: 0.25, stack)
+        step = OptimizerStep([optimizer])
+        step.install(stack)
+        step.begin(Part(1, 16))
         call(optimizer.step, closure)
-    assert (seen, weight.item(), optimizer.param_groups[0]["lr"], rates.take_used()) == ([1.0], -0.125, 0.5, [0.5])
+    assert (seen, weight.item(), optimizer.param_groups[0]["lr"], step.used_rates()) == ([1.0], -0.125, 0.5, [0.5])
     optimizer.step()
     assert weight.item() == -0.625
+
+
+def test_a_rate_in_a_tensor_is_scaled_once_and_keeps_its_address():
+    weights, rate, seen = [torch.nn.Parameter(torch.zeros(())) for _ in range(2)], torch.tensor(0.5), []
+    optimizer = torch.optim.SGD([{"params": [weight]} for weight in weights], rate)
+    sum(weights).backward()
+    with ExitStack() as stack:
+        step = OptimizerStep([optimizer])
+        step.install(stack)
+        optimizer.register_step_pre_hook(lambda *_: seen.extend(one is rate for one in step.rates()))
+        step.begin(Part(1, 4))
+        optimizer.step()
+    assert ([weight.item() for weight in weights], rate.item(), seen) == ([-0.25, -0.25], 0.5, [True, True])
 
 
 class Facts(dict):
@@ -47,18 +62,6 @@ def test_of_two_workers_with_different_rates_the_later_one_stops(caplog):
     late.sample(52, [0.01])
     with pytest.raises(UsageError, match=r"step 53 is 0\.01 here and 0\.001 on another worker"):
         late.check()
-
-
-def test_another_rate_is_refused_and_another_optimizer_is_named(caplog):
-    def settings(kind=torch.optim.AdamW, rate=0.1):
-        return optimizer_settings([kind([torch.nn.Parameter(torch.zeros(1))], rate, weight_decay=0)])
-
-    with pytest.raises(UsageError, match=r"learning rate is 0\.2 here and 0\.1 in the job"):
-        compare_settings(settings(rate=0.2), settings(), strict=True, finished=False)
-    with pytest.raises(UsageError, match="already finished, so this script would not train"):
-        compare_settings(settings(torch.optim.Adam), settings(), strict=True, finished=True)
-    compare_settings(settings(torch.optim.Adam), settings(), strict=True, finished=False)
-    assert "optimizer is Adam here and AdamW in the job" in caplog.text
 
 
 def test_metrics_that_cannot_be_stored_are_left_out_but_not_the_monitored_one():

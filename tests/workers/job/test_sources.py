@@ -4,12 +4,10 @@ import random
 
 import numpy as np
 import pytest
-import torch
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler, random_split
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
 
-from anabranch.errors import DatasetMismatch, UsageError
+from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import Recipe
-from anabranch.workers.job.comparison import compare_data
 from anabranch.workers.job.order import BatchOrder
 from anabranch.workers.job.sources import DatasetSource
 from anabranch.workers.job.streams import Epoch, StreamSource
@@ -27,6 +25,33 @@ def source_of(loader, least=1):
 def load(source, first, stop):
     source.expect(np.arange(first, stop))
     return [batch.tolist() for batch in source.load()]
+
+
+def test_the_rest_of_a_lease_is_filled_to_a_known_shape_and_a_refused_shape_to_the_scripts():
+    source, _ = source_of(DataLoader(list(range(70)), 32))
+    source.expect(np.arange(40, 43), 4)
+    source.expect(np.arange(43, 47), 4)
+    assert source.load()[0].tolist() == [39, 40, 41, 42]
+    assert [source.load_whole()[0].tolist(), source.load()[0].tolist()] == [[*range(11, 43)], [*range(15, 47)]]
+    assert [source.is_ragged(position) for position in (32, 64, 96)] == [False, True, False]
+
+
+@pytest.mark.filterwarnings("ignore:.*pin_memory")
+def test_a_pinned_loader_does_not_start_as_a_persistent_one_but_keeps_its_processes_for_an_epoch():
+    started = []
+
+    class Watched(DataLoader):
+        def _get_iterator(self):
+            started.append(self.persistent_workers)
+            return super()._get_iterator()
+
+    source, _ = source_of(Watched(list(range(70)), 32, num_workers=1, pin_memory=True))
+    started.clear()
+    for _ in range(2):
+        source.begin_epoch()
+        assert [load(source, 0, 2), load(source, 5, 7)] == [[[0, 1]], [[5, 6]]]
+    source.begin_epoch()
+    assert started == [False, False]
 
 
 def test_a_subclass_that_prefetches_and_changes_its_batches_is_used():
@@ -96,19 +121,6 @@ def test_a_subclass_of_the_batch_sampler_counts_examples_unless_it_batches_itsel
         DataLoader(data, batch_sampler=kind(SequentialSampler(data), 32, False)) for kind in (WithEpochs, Reversed)
     ]
     assert [BatchOrder(loader, 1).micro for loader in loaders] == [32, 1]
-
-
-def test_another_split_other_values_and_another_order_are_refused_but_not_rounding():
-    table = torch.randn(80, 6, generator=torch.Generator().manual_seed(0))
-
-    def described(table=table, seed=0, **options):
-        part, _ = random_split(list(table), [70, 10], torch.Generator().manual_seed(seed))
-        return source_of(DataLoader(part, 32, **options))[1]
-
-    compare_data(described(table * 1.001), described())
-    for other, why in (({"seed": 1}, "split"), ({"table": -table}, "other values"), ({"shuffle": True}, "order")):
-        with pytest.raises(DatasetMismatch, match=why):
-            compare_data(described(**other), described())
 
 
 class Shuffled(IterableDataset):

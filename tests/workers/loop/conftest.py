@@ -1,4 +1,5 @@
 import pytest
+import torch
 
 from anabranch.workers.launch.options import VARIABLE, LaunchOptions
 from anabranch.workers.loop import shared
@@ -8,11 +9,12 @@ from tests.support.training.scripted_run import ScriptedRun
 @pytest.fixture
 def scripted(monkeypatch, tmp_path):
     """Returns a function that makes the next `anabranch.share` join a `ScriptedRun`."""
+    monkeypatch.setattr(torch, "load", torch.load)  # A worker that lacks a file guards it even after its loop.
 
     def start(*args, **named):
         run = ScriptedRun(*args, **named)
         monkeypatch.setenv(VARIABLE, LaunchOptions(str(tmp_path / "started")).environment("")[VARIABLE])
-        monkeypatch.setattr(shared, "join_job", lambda _url, model, *_, **__: run.join(model))
+        monkeypatch.setattr(shared, "join_job", run.join_job)
         monkeypatch.setattr(shared, "Share", run.share)
         return run
 

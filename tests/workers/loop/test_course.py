@@ -1,6 +1,7 @@
 """What a shared loop sees when the job is ahead of its worker or behind it."""
 
 import re
+import sys
 from contextlib import nullcontext, suppress
 from itertools import islice
 
@@ -67,13 +68,13 @@ def test_every_pass_has_its_steps_rate_and_the_last_ends_with_the_final_model(al
     assert (len(run.counted), run.closed) == (len(turns), ["done"])
 
 
-def test_a_late_joiner_repeats_no_epochs_end(scripted):
+def test_a_late_joiner_repeats_no_epoch_and_gets_their_history(scripted):
     first = scripted(range(16))
     by_epochs()
     scripted(range(9, 16), first.facts)
     passes, ends, _ = by_epochs()
     assert [step for _, step, _ in passes] == list(range(9, 16))
-    assert ends == [(2, 12, 3), (3, 16, 4)]
+    assert ends == [(0, 4, 1), (1, 8, 2), (2, 12, 3), (3, 16, 4)]
 
 
 def test_a_joiner_makes_the_calls_before_the_loop_and_at_the_start_of_its_epoch_only_once(scripted):
@@ -132,6 +133,7 @@ def test_a_step_with_fewer_micro_batches_has_the_whole_gradient_before_it_is_cli
                     seen.append((index, pytest.approx(model.bias.grad.item())))
                     optimizer.step()
                     optimizer.zero_grad()
+    del seen[1:3]  # two rehearsals
     assert seen == [(3, 1), (7, 1), (7, 1), (9, 0.5), (3, 1)]
 
 
@@ -188,23 +190,6 @@ def test_a_joiners_new_average_starts_from_the_runs_weights(scripted):
         train(model, optimizer, *job.batches())
 
 
-@pytest.mark.parametrize("per_epoch", [False, True])
-def test_an_average_of_epochs_is_exchanged_again_after_the_last(scripted, per_epoch):
-    run = scripted(range(8))
-    model, optimizer, loader = parts()
-    average = swa_utils.AveragedModel(model)
-    job = anabranch.share(model, optimizer, loader, epochs=2, ema=average)
-    for _ in job.epochs():
-        for batch in job.batches():
-            train(model, optimizer, batch)
-            if not per_epoch:
-                average.update_parameters(model)
-        if per_epoch:
-            average.update_parameters(model)
-    assert run.facts.get("average of epochs 0") == ({"n_averaged": 2} if per_epoch else None)
-    assert model.weight.item() == FINAL
-
-
 class TestLeavingTheLoop:
     @pytest.fixture
     def loop(self, scripted):
@@ -225,6 +210,29 @@ class TestLeavingTheLoop:
             if self.job.step == 8:
                 break
         assert (self.run.stopped_at, self.model.weight.item(), self.run.closed) == (8, FINAL, ["done"])
+
+    @pytest.mark.usefixtures("loop")
+    @pytest.mark.parametrize("wrapped", [iter, enumerate, lambda epochs: tqdm(enumerate(epochs))])
+    @pytest.mark.parametrize("how", ["break", "return", "raise", "raise and catch"])
+    def test_an_iterator_that_the_script_holds_hides_nothing(self, wrapped, how):
+        def main():
+            with suppress(KeyError):
+                for _ in held:
+                    self.epoch()
+                    if self.job.step < 8:
+                        continue
+                    if how == "break":
+                        break
+                    if how == "return":
+                        return
+                    raise ValueError if how == "raise" else KeyError
+            assert self.run.closed
+
+        held = wrapped(self.job.epochs())
+        with suppress(ValueError):
+            main()
+        expected = (None, ["without a contribution"]) if "raise" in how else (8, ["done"])
+        assert (self.run.stopped_at, self.run.closed, sys.gettrace()) == (*expected, None)
 
     @pytest.mark.usefixtures("loop")
     def test_a_loop_that_is_cut_short_stops_the_job(self):

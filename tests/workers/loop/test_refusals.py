@@ -5,21 +5,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from torch.optim import lr_scheduler, swa_utils
+from torch.optim import lr_scheduler
 
 import anabranch
 from anabranch.errors import UsageError
 from tests.support.training.scripted_run import parts, train
-
-
-def forgets_its_scheduler(model, optimizer, loader):
-    _scheduler = lr_scheduler.ReduceLROnPlateau(optimizer)
-    anabranch.share(model, optimizer, loader, epochs=2)
-
-
-def forgets_its_average(model, optimizer, loader):
-    _average = swa_utils.AveragedModel(model)
-    anabranch.share(model, optimizer, loader, epochs=2)
 
 
 def draws_with_its_own_generator(model, optimizer, _):
@@ -98,8 +88,6 @@ def counts_its_own_steps(model, optimizer, loader):
 @pytest.mark.parametrize(
     ("script", "remedy"),
     [
-        (forgets_its_scheduler, "ReduceLROnPlateau.*scheduler="),
-        (forgets_its_average, "AveragedModel.*ema="),
         (draws_with_its_own_generator, "draw with torch.randint"),
         (accumulates_by_its_own_index, "numbered=True"),
         (accumulates_without_saying_so, "step 0 has ended without an optimizer step.*accumulation="),

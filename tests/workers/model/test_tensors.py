@@ -163,8 +163,7 @@ def test_what_training_changes_in_buffers_is_in_the_delta() -> None:
 
 
 @pytest.mark.parametrize("policy", ["load", "blend", "rebase"])
-def test_buffers_are_overwritten_under_any_policy(policy: str) -> None:
-    """A rebased variance could end below zero."""
+def test_a_version_replaces_non_finite_buffers_and_lower_counters(policy: str) -> None:
     model = model_of()
     store, at = store_of(model)
     theta = store.initial(0)
@@ -185,7 +184,7 @@ def test_buffers_are_overwritten_under_any_policy(policy: str) -> None:
     assert norm_of(model).num_batches_tracked == 42
     delta = store.delta(0)
     assert bool(delta[at["0.weight"]].any()) == (policy != "load")
-    assert not any(delta[at[name]].any() for name in RUNNING)
+    assert [name for name in RUNNING if delta[at[name]].any()] == ["1.running_mean"] * (policy != "load")
 
 
 def test_of_a_buffer_that_is_not_there_nothing_is_sent() -> None:

@@ -193,7 +193,7 @@ def test_what_a_worker_was_told_reaches_its_session(told: Any, tmp_path: Path) -
     assert (what, began.pop("spec")["name"]) == ("began", "r")
     assert began == {
         "name": "box", "task": TINY, "options": {}, "device": "cpu, 1 thread", "threads": 1,
-        "torch": torch.__version__,
+        "torch": torch.__version__, "carries_buffers": True,
     }  # fmt: skip
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from anabranch.orchestrator.core import ending, evaluations, ranges
 from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import Consume, Instruction, Note
-from anabranch.orchestrator.core.job import progress, scores
+from anabranch.orchestrator.core.job import progress, scores, spares
 from anabranch.orchestrator.core.rounds import eligibility, outcomes
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import JobReport
@@ -52,13 +52,14 @@ def review(state: State, now: float) -> Iterator[Instruction]:
     if job.stage == "trained":
         yield from _close(state, job, now)
         return
+    yield from spares.review(state, job, lambda member: _hangs(member, state, now), now)
     yield from progress.announce(state, job)
     if not job.recipe.steps:
         return
     if reason := evaluations.out_of_patience(state):
         yield from _stop_early(state, job, reason)
     _note_evaluations(state, now)
-    if any(member.live and member.idle for member in state.members.values()):
+    if any(m.live and m.idle and m.incarnation not in job.spares for m in state.members.values()):
         for member in [m for m in state.members.values() if m.leases and _is_stuck(m, state, now)]:
             state.changed.add(member.incarnation)
             yield from ranges.give_back(state, member, lost=True)
@@ -84,6 +85,13 @@ def _is_stuck(member: Member, state: State, now: float) -> bool:
     if member.stepped_at is None:
         return now - member.joined_at > FIRST_STEP_S
     return now - member.stepped_at > max(STUCK_S, eligibility.stuck_after_s(member, state))
+
+
+def _hangs(member: Member, state: State, now: float) -> bool:
+    """Whether a spare should replace this worker. An evaluation of ordinary length is no reason."""
+    if member.evaluating:
+        return now - state.job_end.evaluating_since.get(member.incarnation, (0, now))[1] > LINGER_S
+    return _is_stuck(member, state, now)
 
 
 def finish_training(state: State, now: float) -> Iterator[Instruction]:

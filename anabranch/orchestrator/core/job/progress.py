@@ -12,6 +12,7 @@ from itertools import islice
 
 from anabranch.orchestrator.core.instructions import Instruction, Note, Send
 from anabranch.orchestrator.core.job import division
+from anabranch.orchestrator.core.job.equal_loss import END_CYCLES
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import JOB_RESOLUTION, Capacity, JobStatus, RangeRequest, Recipe
 
@@ -19,7 +20,6 @@ RANGES = 1024  # per job, up to twice as many; a range has a whole number of the
 AHEAD_SHARE = 1 / 16  # of a worker's remaining work that it may hold, so that all workers end together
 AHEAD_STEPS, AHEAD_S = 2, 0.5  # It may always hold this much, to hide the time that a request takes.
 MOST_WORKERS = 2048  # as many as one announcement can list; later ones wait for a place
-END_CYCLES = 2  # After the last step, the updates in transit and then the remaining ones cross the link.
 LAST_STEPS = 2  # Reports of the trained items may trail the updates by a step.
 REST_CYCLES, REST_S = 4, 1.0  # A model's second half takes so many cycles to download, which matters from this time.
 
@@ -56,6 +56,10 @@ def workers(state: State) -> dict[int, Capacity]:
     return dict(islice(live, MOST_WORKERS))
 
 
+def _training(state: State, job: JobState) -> dict[int, Capacity]:
+    return {number: one for number, one in workers(state).items() if number not in job.spares}
+
+
 def length(state: State, job: JobState) -> int | None:
     """Return the job's work in items, or None for a task without an end."""
     if job.recipe.steps:
@@ -83,7 +87,7 @@ def needs_more(state: State, data: DataQueue, job: JobState) -> bool:
 def may_lease(state: State, data: DataQueue, member: Member) -> bool:
     """Whether a script's worker gets another range now."""
     job, capacity = state.job, member.capacity
-    if job is None or capacity is None or job.stage != "training":
+    if job is None or capacity is None or job.stage != "training" or member.incarnation in job.spares:
         return False
     part = job.batches.get(member.incarnation, capacity.most)
     remaining = (data.items - job.done) * min(1.0, part / max(1, sum(job.batches.values())))
@@ -95,9 +99,9 @@ def may_lease(state: State, data: DataQueue, member: Member) -> bool:
 
 def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[Instruction]:
     """Divide the batch again, and broadcast the job's status if it has changed."""
-    fleet, done = workers(state), trained(state, job)
+    fleet, done = _training(state, job), trained(state, job)
     batches = division.divide(job.recipe.batch, fleet, job.batches)
-    oversize = division.oversize(job.recipe.batch, fleet, batches)
+    oversize = division.oversize(job.recipe.batch, _measured(fleet) if state.revision >= 8 else fleet, batches)
     exact = state.spec.job.exact_epochs or not job.recipe.steps
     discount = 1.0 if exact else division.discount(oversize) if fleet else job.discount
     if (discount < 1) != (job.discount < 1) and job.stage == "training":
@@ -106,6 +110,11 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
     if always or advanced or (batches, discount) != (job.batches, job.discount):
         job.batches, job.discount, job.done = batches, discount, done
         yield Send(f"the job has trained {done:,.0f} items", status(state, job))
+
+
+def _measured(fleet: dict[int, Capacity]) -> dict[int, Capacity]:
+    """Leave out joiners. Their speed is a guess, and their first step may compile the model for minutes."""
+    return {number: one for number, one in fleet.items() if one.items_per_s} or fleet
 
 
 def _explain(oversize: float, discount: float) -> str:
@@ -121,13 +130,14 @@ def _explain(oversize: float, discount: float) -> str:
 def status(state: State, job: JobState) -> JobStatus:
     fleet = {number: one for number, one in workers(state).items() if number in job.batches}
     shares, end = division.shares(fleet), state.job_end
+    parts = {number: job.batches[number] for number in fleet} | job.spares
     return JobStatus(
         recipe=job.recipe,
         done=job.done,
         stage=job.stage,
-        incarnations=list(fleet),
-        batches=[job.batches[number] for number in fleet],
-        gains=[job.discount / shares[number] for number in fleet],
+        incarnations=list(parts),
+        batches=list(parts.values()),
+        gains=[job.discount / shares[number] if number in fleet else 0.0 for number in parts],
         best=end.best_claim,
         no_best=end.no_best,
     )
@@ -148,7 +158,7 @@ def ends_on_a_slow_link(state: State) -> bool:
 
 def speedup(state: State, job: JobState) -> float | None:
     """Estimate how many times sooner the live workers finish the job than the fastest of them would alone."""
-    fleet = workers(state).values()
+    fleet = _training(state, job).values()
     if (alone := max((one.alone_per_s for one in fleet), default=0.0)) <= division.SLOWEST:
         return None
     together, items = job.discount * sum(one.items_per_s for one in fleet), length(state, job)

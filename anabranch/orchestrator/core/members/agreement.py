@@ -34,7 +34,7 @@ LONGEST = 8  # maximum doublings of that duration
 def merged(state: State, round_: Round) -> Iterator[Instruction]:
     """Update the agreement statistics after a merge, and review quarantines."""
     compared = [(offer, offer.agreement) for offer, _ in round_.parts]
-    if all(cosine is None for _, cosine in compared):
+    if all(cosine is None for _, cosine in compared) or (round_.base + round_.fragment) % _stride(state):
         return
     of_all, of_judged = _usual(_workers(state)), _usual(_judged(state))
     for offer, cosine in compared:
@@ -43,6 +43,11 @@ def merged(state: State, round_: Round) -> Iterator[Instruction]:
             _learn(member.standing, cosine, usual * _clearness(state, offer))
             state.changed.add(member.incarnation)
     yield from _look(state)
+
+
+def _stride(state: State) -> int:
+    """Return how many merges count as one. At H = 1, `KNOWN` updates would otherwise come from only two batches."""
+    return state.spec.rounds.inner_steps // state.inner_steps
 
 
 def tolerated(state: State) -> list[Member]:
@@ -137,7 +142,7 @@ def let_in(state: State, member: Member, reason: str, times: int | None = None) 
 
 def _pause(state: State, standing: Standing) -> None:
     """Start a quarantine twice as long as the previous one, and restart the measurement."""
-    cycles = PAUSE << min(standing.times, LONGEST)
+    cycles = (PAUSE * _stride(state)) << min(standing.times, LONGEST)
     standing.until, standing.measured = state.merges + cycles * len(state.fragments), 0
     standing.times += 1
 

@@ -79,6 +79,7 @@ def _take_figures(state: State, member: Member, message: Progress) -> Iterator[I
     member.report = message
     if member.capacity is not None:  # Only an accepted range request makes it one of the job's workers.
         member.capacity = message.capacity or member.capacity
+        member.sync_cost.take(message)
     for index, discarded in enumerate(message.discarded):
         member.learn(index, message.processed, discarded)
     if message.timeline == state.timeline:  # Otherwise it reports outcomes and leases that were rolled back.
@@ -105,8 +106,8 @@ def _take_steps(state: State, member: Member, message: Progress, before: float, 
             if began < member.marked_at:
                 member.mark += gained * (member.marked_at - began) / (now - began)
         member.stepped_at = now
-    elif member.evaluating and member.stepped_at is not None:
-        member.stepped_at = now  # An evaluation is neither a long step nor a sign of being stuck.
+    elif (member.evaluating or (member.idle and state.is_spare(member))) and member.stepped_at is not None:
+        member.stepped_at = now  # Such a pause is neither a long step nor a sign of being stuck.
     member.step_s = message.step_s if member.observed_s is None else _credible(message.step_s, member.observed_s)
 
 

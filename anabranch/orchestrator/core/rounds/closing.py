@@ -9,7 +9,7 @@ from anabranch.orchestrator.core.events import MergeFinished
 from anabranch.orchestrator.core.instructions import Commit, Drop, Instruction, Merge, Send, SetTimer
 from anabranch.orchestrator.core.job import progress
 from anabranch.orchestrator.core.members import agreement
-from anabranch.orchestrator.core.rounds import credit, eligibility, outcomes, standstill, weighting
+from anabranch.orchestrator.core.rounds import credit, eligibility, outcomes, short_interval, standstill, weighting
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.rounds.stages import OVER
 from anabranch.orchestrator.core.state import Closed, Round, State
@@ -59,7 +59,7 @@ def review_all(state: State, now: float) -> Iterator[Instruction]:
 def _wait_for_more(state: State, round_: Round, now: float) -> Iterator[Instruction]:
     assert round_.quorum_at is not None
     window = state.averages.grace_s if state.revision > 1 else state.averages.published_grace_s
-    round_.grace_s = window(state.pacing)
+    round_.grace_s = max(window(state.pacing), short_interval.grace_s(state, eligibility.missing(round_, state)))
     left = round_.grace_s - (now - round_.quorum_at)
     if left > 0:
         yield SetTimer("grace", "grace", left, round_.number)
@@ -98,9 +98,8 @@ def _close(state: State, round_: Round, how: Closed, now: float) -> Iterator[Ins
     round_.reason = f"{how} after {waited:.2f} s: {len(offers)} of {len(offers) + len(missing)}"
     if missing:
         round_.reason += ", without " + ", ".join(m.name for m in missing[:8])
-    yield Merge(
-        round_.reason, round_.number, fragment.index, round_.base, round_.parts, progress.ends_on_a_slow_link(state)
-    )
+    last = progress.ends_on_a_slow_link(state)
+    yield Merge(round_.reason, round_.number, fragment.index, round_.base, round_.parts, last, credit.averages(state))
 
 
 def _give_up(state: State, round_: Round, reason: str, now: float) -> Iterator[Instruction]:

@@ -129,6 +129,11 @@ def noted(state: State, member: Member, offer: Offer) -> Iterator[Instruction]:
         yield Note(member.overclaims, "claim cut", {**details, "tokens": message.tokens, "counted": offer.counted})
 
 
+def averages(state: State) -> bool:
+    """Whether the workers expect the plain mean of their updates, in which every token counts the same."""
+    return state.job is not None and state.job.recipe.averaged
+
+
 def weights(state: State, offers: Sequence[Offer]) -> list[float]:
     """The weights by `merge.weighting`; zero for a quarantined worker. A pushed update may hold the tokens of many
     versions, so its token weight is capped at that of the heaviest answer."""
@@ -163,7 +168,7 @@ def _weight(state: State, offer: Offer, sizes: Mapping[int, float]) -> float:
         return 0.0
     match state.spec.merge.weighting:
         case "auto" | "tokens":
-            return token_weight(offer.tokens, offer.message.steps)
+            return float(offer.tokens) if averages(state) else token_weight(offer.tokens, offer.message.steps)
         case "dataset":
             return sizes[incarnation]
         case "equal":

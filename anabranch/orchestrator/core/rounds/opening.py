@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from anabranch.orchestrator.core.instructions import Instruction, Note, Send, SetTimer
 from anabranch.orchestrator.core.members import distance
-from anabranch.orchestrator.core.rounds import closing, eligibility
+from anabranch.orchestrator.core.rounds import closing, eligibility, short_interval
 from anabranch.orchestrator.core.rounds.grace import average
 from anabranch.orchestrator.core.rounds.stages import OVER
 from anabranch.orchestrator.core.state import ROUNDS_KEPT, FragmentState, Member, Round, State, keep
@@ -35,7 +35,7 @@ def open_due(state: State, now: float) -> Iterator[Instruction]:
             return
         if pacer.step_s > 0:
             state.averages.step_s = average(state.averages.step_s, pacer.step_s)
-        made, interval = pacer.steps - pacer.mark, state.pacing.interval_steps
+        made, interval = pacer.steps - pacer.mark, state.interval_steps
         _restart_interval(state, pacer, now)
         why = "synchronizes" if pacer.synchronizing else f"made {made:.0f} steps (H/P = {interval:g})"
         yield from _open(state, *choice, f"{pacer.name} {why}", now)
@@ -47,7 +47,7 @@ def makes_due(state: State, message: messages.Message) -> bool:
         member = state.members.get(message.incarnation)
         if member is None or member.deferred or state.due_at is not None:  # `became_able` handles a due round.
             return False
-        return member.synchronizing or member.steps - member.mark >= state.pacing.interval_steps
+        return member.synchronizing or member.steps - member.mark >= state.interval_steps
     return not isinstance(message, messages.Contribution | messages.Register)  # Unverified, or no step yet.
 
 
@@ -60,7 +60,7 @@ def _pacer(state: State, now: float) -> Member | None:
     synchronizing ones whose machines also serve (`deferral.py`), rounds follow each other at once: the sooner they
     are done, the better for the requests.
     """
-    interval, quorum = state.pacing.interval_steps, state.spec.rounds.quorum
+    interval, quorum = state.interval_steps, state.spec.rounds.quorum
     members = state.members.values()
     if not any(eligibility.paces(m, state, now) and not m.synchronizing for m in members):
         interval = 0.0
@@ -80,13 +80,15 @@ def _pacer(state: State, now: float) -> Member | None:
 def _restart_interval(state: State, pacer: Member, now: float) -> None:
     """Restart the step count when a round opens. Steps beyond the interval count for the next round, at most one
     interval of them, so that neither coarse reports nor waiting for the K-th worker lower the rate of rounds."""
-    interval, made = state.pacing.interval_steps, pacer.steps - pacer.mark
+    interval, made = state.interval_steps, pacer.steps - pacer.mark
     carried = max(interval, 1.0) if state.revision > 1 else interval  # with H < P, one step opens several rounds
     state.due_at = None
     for member in state.members.values():
         beyond = member.steps - member.mark - interval
         if beyond < 0:
             member.mark, member.marked_at = float(member.steps), now
+        elif state.has_short_interval:  # A step that ends during the wait for a worker still opens its rounds.
+            member.mark = member.steps - min(beyond, carried)
         else:
             most = interval if beyond + interval > made else 0.0
             member.mark = member.steps - (beyond if beyond < carried else most)
@@ -100,6 +102,8 @@ def _next_fragment(state: State, now: float) -> tuple[FragmentState, list[Member
         fragment = state.fragments[(state.next_fragment + offset) % count]
         if fragment.index in in_flight:
             continue
+        if short_interval.awaits_workers(fragment, state, now):
+            return None  # Workers take their snapshots in the order of the cycle.
         called = eligibility.callable_for(fragment, state, now)
         if called and len(eligibility.counting(fragment, state) | eligibility.counted(called)) >= wanted:
             return fragment, called
@@ -173,6 +177,7 @@ def _open(
         if member.serving is not None and member.deferred:
             member.serving.deferrals += 1
     state.next_round += 1
+    fragment.opened_at = now
     state.next_fragment = (fragment.index + 1) % len(state.fragments)
     state.rounds[round_.number] = round_
     keep(fragment.recent, (round_.number, round_.base), ROUNDS_KEPT)

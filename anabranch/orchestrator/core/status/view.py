@@ -89,11 +89,11 @@ def _reported(members: Sequence[Member]) -> dict[str, Any]:
 def _settings(state: State) -> dict[str, Any]:
     spec = state.spec
     rounds = state.pacing.model_dump(
-        include={"quorum", "inner_steps", "adaptive", "fragments", "in_flight", "grace_factor", "grace_cap_s"}
+        include={"quorum", "adaptive", "fragments", "in_flight", "grace_factor", "grace_cap_s"}
     )
     workers = spec.workers.model_dump(include={"heartbeat_s", "codec", "adoption"})
     merge = spec.merge.model_dump(include={"outer_lr", "outer_momentum"})
-    return {**rounds, **workers, **merge, "task": spec.task.name}
+    return {**rounds, "inner_steps": state.inner_steps, **workers, **merge, "task": spec.task.name}
 
 
 def _averages(state: State) -> dict[str, Any]:
@@ -211,6 +211,7 @@ def _job(state: State) -> dict[str, Any] | None:
         "steps": recipe.steps or None,
         "batch": recipe.batch,
         "batches": {members[number].name: part for number, part in job.batches.items() if number in members},
+        "spares": [members[number].name for number in job.spares if number in members],
         "discount": job.discount,
         "speedup": progress.speedup(state, job) if job.stage == "training" else None,
     }

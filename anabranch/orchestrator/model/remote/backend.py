@@ -39,7 +39,7 @@ class RemoteBackend(MergeBackend):
     async def merge(self, model: ModelVersions, order: Merge) -> Version | str:
         parts = [(offer.sender, offer.entry, offer.message, weight) for offer, weight in order.parts]
         before = model.versions[order.fragment].claims
-        request = protocol.MergeRequest(order.round, order.fragment, order.base, parts, before, order.last)
+        request = protocol.MergeRequest(order.round, order.fragment, order.base, parts, before, *order.flags)
         try:
             if (result := await self._roster.ask(order.fragment, request)) is None:
                 return await self._local.merge(model, order)

@@ -42,11 +42,11 @@ class RequestHandler:
         return None
 
     async def _merge(self, request: protocol.MergeRequest) -> protocol.MergeResult:
-        number, fragment, base, parts, before, last = request
+        number, fragment, base, parts, before, last, averaged = request
         self._rebase(fragment, self._cached(before) or Version.stored(before, self.model.versions[fragment].exact))
         offers = tuple((Offer(sender, entry, message), weight) for sender, entry, message, weight in parts)
         try:
-            new = await self.backend.merge(self.model, Merge("", number, fragment, base, offers, last))
+            new = await self.backend.merge(self.model, Merge("", number, fragment, base, offers, last, averaged))
         except PartsUnread as error:
             return protocol.MergeResult(None, str(error), error.parts)
         if isinstance(new, str):

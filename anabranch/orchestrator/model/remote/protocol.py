@@ -45,6 +45,7 @@ class MergeRequest(NamedTuple):
     parts: list[tuple[str, bytes, Contribution, float]]  # sender, entry, message, weight
     before: dict[Part, Claim]
     last: bool = False
+    averaged: bool = False
 
 
 class InstallRequest(NamedTuple):

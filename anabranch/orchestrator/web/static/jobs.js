@@ -77,7 +77,7 @@ function updateJob(row, job) {
   box.style.accentColor = box.checked ? `var(--${colors.get(job.number)})` : "";
   attr(row, "data-state", job.state);
   text(state.children[0], GLYPHS[job.state] ?? "?");
-  text(state.children[1], job.state);
+  text(state.children[1], job.interrupted ? "interrupted" : job.state);
   text(began, job.began == null ? "–" : date(job.began));
   text(time, job.seconds == null ? "–" : elapsed(Math.round(job.seconds)));
   text(speedup, job.speedup ? `${job.speedup.toFixed(1)}×` : "–");

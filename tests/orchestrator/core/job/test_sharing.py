@@ -76,6 +76,15 @@ def test_an_indivisible_batch_is_discounted_unless_epochs_are_exact(exact, passe
     assert any("four times as many machines" in reason for reason in fleet.events("job")) != exact
 
 
+def test_a_joiner_that_is_still_in_its_first_step_discounts_no_work():
+    fleet = Fleet()
+    fleet.join("a", least=8, grain=8)
+    fleet.world.engine.elapse(10)
+    fleet.join("b", 0.05, least=8, grain=8)
+    fleet.world.engine.elapse(10)
+    assert (len(fleet.world.state.job.batches), fleet.world.state.job.discount) == (2, 1)
+
+
 def test_a_micro_batch_is_not_divided_where_that_saves_no_time():
     fleet = Fleet(steps=200, batch=32)
     for name in "abcd":

@@ -37,6 +37,11 @@ class Options:
     skip: bool = False
     averaging: str = "no"
     tokens: bool = False
+    precision: str = "float32"  # or "autocast" to bfloat16, or "bfloat16" weights
+    compiled: bool = False  # as one graph for each shape
+    device: str = "cpu"  # or "standin:0", the simulated accelerator, from which no checkpoint can be saved
+    memory: int | None = None  # of that device, in bytes
+    width: int = 16
     rate: float = 0.02
     unsupported: str = ""  # something that `launch` refuses, in the words of its error
     # When a fleet meets its faults, in epochs of examples that it has trained.

@@ -2,14 +2,17 @@
 
 import hashlib
 import json
+import os
 import time
 from pathlib import Path
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from tests.support.training import standin
 from tests.workers.comparison.scripts.cues import Cues
 from tests.workers.comparison.scripts.data import collate, heldout
+from tests.workers.comparison.scripts.options import Options
 
 
 class Recorder:
@@ -26,13 +29,14 @@ class Recorder:
         return self  # Weight averaging copies the model.
 
     def note(self, hook, **observed):
+        observed |= {"peak": standin.backend.peak} if hook == "result" else {}
         with self._path.open("a") as record:
             record.write(json.dumps({"hook": hook, **self.position(), **observed}) + "\n")
 
     def forward(self, numbers, editions):
         self.cues.follow()
         self.note("forward", editions=sorted(set(editions)))
-        time.sleep(self._example_s * len(numbers))
+        (standin.backend.launch if hasattr(torch, "standin") else time.sleep)(self._example_s * len(numbers))
 
     def backward(self, numbers, accumulates):
         self._in_gradient = [*self._in_gradient, numbers] if accumulates else [numbers]
@@ -42,17 +46,35 @@ class Recorder:
         self.cues.trained(sum(map(len, self._in_gradient)))
 
 
+def install_device(options):
+    """Call this before the script uses torch."""
+    if options.device != "cpu":
+        os.environ.update({"ACCELERATE_TORCH_DEVICE": options.device, standin.CAPACITY: str(options.memory or "inf")})
+        standin.install()
+
+
+def _predict(layers, x):
+    return layers(x.to(layers[0].weight.dtype))[:, 0].float()
+
+
 class Net(torch.nn.Module):
     """A regression whose held-out loss begins near 1."""
 
-    def __init__(self, recorder):
+    def __init__(self, recorder, options=None):
         super().__init__()
+        options = options or Options("")
         torch.manual_seed(0)
-        self.layers = torch.nn.Sequential(torch.nn.Linear(4, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))
+        self.layers = torch.nn.Sequential(
+            torch.nn.Linear(4, options.width), torch.nn.Tanh(), torch.nn.Linear(options.width, 1)
+        )
+        self.to(options.device, torch.bfloat16 if options.precision == "bfloat16" else torch.float32)
+        self._predict = _predict
+        if options.compiled:
+            self._predict = torch.compile(_predict, fullgraph=True, dynamic=False, backend="eager")
         self._recorder = recorder
 
     def forward(self, number, edition, x, labels, input_ids):
-        predictions = self.layers(x)[:, 0]
+        predictions = self._predict(self.layers, x)
         if self.training and predictions.requires_grad:
             self._recorder.forward(number.tolist(), edition.tolist())
             first = self.layers[0].weight
@@ -69,7 +91,8 @@ class Net(torch.nn.Module):
     @torch.no_grad()
     def heldout_loss(self):
         rows = heldout()
-        return self(**collate([rows[number] for number in range(len(rows))]))["loss"].item()
+        batch = collate([rows[number] for number in range(len(rows))])
+        return (_predict(self.layers.cpu(), batch["x"]) - batch["labels"]).square().mean().item()
 
 
 def digest(state):

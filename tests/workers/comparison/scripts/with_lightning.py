@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 from tests.workers.comparison.scripts.data import collate, heldout, training_data, training_loader
 from tests.workers.comparison.scripts.options import BATCH, from_command_line
-from tests.workers.comparison.scripts.recording import Net, Recorder, digest
+from tests.workers.comparison.scripts.recording import Net, Recorder, digest, install_device
 
 
 def observer(recorder):
@@ -68,7 +68,7 @@ class Interventions(pl.Callback):
 class Module(pl.LightningModule):
     def __init__(self, options, machine, recorder):
         super().__init__()
-        self.net, self.automatic_optimization = Net(recorder), not options.manual
+        self.net, self.automatic_optimization = Net(recorder, options), not options.manual
         self._options, self._offset, self._recorder = options, machine.offset, recorder
 
     def on_train_batch_start(self, batch, index):
@@ -175,7 +175,8 @@ def arguments_of(options):
         "num_sanity_val_steps": 2 * options.eval_on_start,
         "enable_checkpointing": options.save != "no",
         "log_every_n_steps": 3,
-        "accelerator": "cpu",
+        **({"accelerator": "cpu"} if options.device == "cpu" else torch.standin.for_lightning()),
+        "precision": "bf16-mixed" if options.precision == "autocast" else "32-true",
         "enable_progress_bar": False,
         "enable_model_summary": False,
     }
@@ -186,6 +187,7 @@ def weights_in(checkpoint):
 
 
 def main(options, machine):
+    install_device(options)
     pl.seed_everything(3)
     recorder, data = Recorder(machine), training_data(options)
     kind = WarmingUp if options.schedule == "optimizer_step" else Module

@@ -13,7 +13,7 @@ from torch.optim import lr_scheduler, swa_utils
 import anabranch
 from tests.workers.comparison.scripts.data import collate, training_data, training_loader
 from tests.workers.comparison.scripts.options import BATCH, Machine, Options
-from tests.workers.comparison.scripts.recording import Net, Recorder, digest
+from tests.workers.comparison.scripts.recording import Net, Recorder, digest, install_device
 
 PATIENCE = 1  # evaluations without a better score
 
@@ -31,7 +31,7 @@ class LoopOptions(Options):
 class Training:
     def __init__(self, options, machine):
         self.options, self.machine, self.recorder = options, machine, Recorder(machine)
-        self.net = self.model = Net(self.recorder)
+        self.net = self.model = Net(self.recorder, options)
         self.rows = training_data(options)
         self.loader = training_loader(options, self.rows)
         parameters = list(self.net.parameters())
@@ -106,7 +106,7 @@ class Training:
             ):
                 self.train(batch, index + 1 == options.accumulation)
             if step == options.steps - 1:
-                torch.save(self.net.state_dict(), "model.pt")
+                torch.save({name: one.cpu() for name, one in self.net.state_dict().items()}, "model.pt")
 
     def train(self, batch, ends_step):
         options, accelerator = self.options, self.accelerator
@@ -114,7 +114,7 @@ class Training:
         if options.schedule == "by_hand":
             self.optimizers[0].param_groups[0]["lr"] = options.rate * (1 - self.step / options.steps)
         with accelerator.accumulate(self.model) if accelerator else nullcontext():
-            loss = self.model(**batch)["loss"]
+            loss = self.model(**{name: one.to(options.device) for name, one in batch.items()})["loss"]
             if accelerator:
                 accelerator.backward(loss)
             else:
@@ -145,7 +145,7 @@ class Training:
             self.scheduler.step(*[own] * (options.schedule == "plateau"))
         self.recorder.note("evaluate", point=point, score=score, **state)
         if options.outer == "epochs":
-            torch.save(self.net.state_dict(), "model.pt")
+            torch.save({name: one.cpu() for name, one in self.net.state_dict().items()}, "model.pt")
         return options.stop == "early" and state["worse"] > PATIENCE
 
 
@@ -153,6 +153,7 @@ def main():
     options, machine = (
         kind(**json.loads(text)) for kind, text in zip((LoopOptions, Machine), sys.argv[1:], strict=True)
     )
+    install_device(options)
     training = Training(options, machine)
     cues = training.recorder.cues
     cues.before_training()

@@ -7,7 +7,7 @@ from safetensors.torch import load_file
 
 from tests.workers.comparison.scripts.data import collate, heldout, training_data, training_loader
 from tests.workers.comparison.scripts.options import BATCH, from_command_line
-from tests.workers.comparison.scripts.recording import Net, Recorder, digest
+from tests.workers.comparison.scripts.recording import Net, Recorder, digest, install_device
 
 SCHEDULERS = {"step": "linear", "cosine": "cosine", "plateau": "reduce_lr_on_plateau"}
 
@@ -83,7 +83,9 @@ def arguments_of(options):
         logging_steps=3,
         include_num_input_tokens_seen=options.tokens,
         remove_unused_columns=False,
-        use_cpu=True,
+        use_cpu=options.device == "cpu",
+        dataloader_pin_memory=False,
+        bf16=options.precision == "autocast",
         report_to="none",
         disable_tqdm=True,
         **chosen,
@@ -95,8 +97,9 @@ def weights_in(checkpoint):
 
 
 def main(options, machine):
+    install_device(options)
     recorder, data = Recorder(machine), training_data(options)
-    model = Net(recorder)
+    model = Net(recorder, options)
 
     class OwnLoader(transformers.Trainer):
         def get_train_dataloader(self):

@@ -1,0 +1,1 @@
+"""`anabranch gpu-check`: compares launched scripts with themselves alone, on this machine's device."""

@@ -1,0 +1,109 @@
+"""Keeps workers as spares where slow links would make a job end worse than its fastest machine in the same time.
+
+A spare finishes the examples that it holds, and gets no more. It keeps applying the versions, so it can take over at
+once, and it ends with the final model. The host cannot tell how far a recipe's workers drift apart, and assumes the
+worst that was measured.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from anabranch._util.values import brief
+from anabranch.orchestrator.core.instructions import Instruction, Note
+from anabranch.orchestrator.core.job import division, equal_loss, progress
+from anabranch.orchestrator.core.rounds import short_interval
+from anabranch.orchestrator.core.state import JobState, Member, State
+from anabranch.orchestrator.core.status.findings import several
+from anabranch.queue.protocol.messages import Capacity
+
+SLOW_LINK_S = 3.0  # for an update of the whole model. A busy machine can cause shorter times without any network.
+SHORTEST_JOB_S = 20.0
+MARGIN = 1.25  # by which another choice must be better, once there are spares
+RETIRE_S, RECALL_S = 5.0, 20.0  # for which noisy measurements must favor a change
+MOST_TRIED = 16  # fleet sizes
+
+Fleet = dict[int, Capacity]
+
+
+def review(state: State, job: JobState, hangs: Callable[[Member], bool], now: float) -> Iterator[Instruction]:
+    if state.revision < 8 or not job.recipe.steps or job.stage != "training":
+        return
+    present = progress.workers(state)
+    before = job.spares = {number: part for number, part in job.spares.items() if number in present}
+    fleet = {
+        number: one
+        for number, one in present.items()
+        if min(one.items_per_s, one.alone_per_s) > division.SLOWEST and not hangs(state.members[number])
+    }
+    is_allowed = _allows_spares(state, fleet)
+    spares = fleet.keys() - _choose(state, job, fleet).keys() if is_allowed else set()
+    if spares == before.keys() or state.spares_fit_at is None:
+        state.spares_fit_at = now
+    has_failed = before and (job.batches.keys() - fleet.keys() or fleet.keys() == before.keys())
+    wait_s = 0.0 if has_failed or not is_allowed else RECALL_S if before.keys() - spares else RETIRE_S
+    if spares == before.keys() or now - state.spares_fit_at < wait_s:
+        return
+    state.spares_fit_at = now
+    job.spares = {n: before.get(n) or job.batches.get(n, fleet[n].most) for n in sorted(spares)}
+    if called := before.keys() - spares:
+        yield Note(f"no longer kept as a spare: {_names(state, called)}", "spares")
+    if added := spares - before.keys():
+        yield Note(
+            f"the links are too slow for {len(fleet)} workers: an update of the model takes "
+            f"{brief(_link_s(state, fleet))} s, and the fastest machine needs only {brief(_alone_s(job, fleet))} s "
+            f"for the job, so together they would probably reach a given loss later. Kept as a spare: "
+            f"{_names(state, added)}. To train on all of them: anabranch set URL job.spares=false",
+            "spares",
+        )
+
+
+def _allows_spares(state: State, fleet: Fleet) -> bool:
+    if len(fleet) < 2 or not state.spec.job.spares or state.spec.rounds.quorum not in (1, "all"):
+        return False
+    return all(state.members[number].shares_data for number in fleet)  # Nobody else has a worker's own data.
+
+
+def _choose(state: State, job: JobState, fleet: Fleet) -> Fleet:
+    """Return the workers that should train."""
+    margin, alone_s = MARGIN if job.spares else 1.0, _alone_s(job, fleet)
+    usual_period_s = short_interval.USUAL * job.recipe.batch / sum(one.items_per_s for one in fleet.values())
+    if margin * _link_s(state, fleet) < max(SLOW_LINK_S, usual_period_s) or margin * alone_s < SHORTEST_JOB_S:
+        return fleet
+    gain = partial(_speedup, state, job, alone_s)
+    by_link = sorted(fleet.items(), key=lambda item: state.members[item[0]].transfer_s)
+    smaller = [dict(by_link[:count]) for count in range(2, len(fleet), 1 + len(fleet) // MOST_TRIED)]
+    best = max([*(dict([one]) for one in by_link), *smaller], key=gain)
+    if gain(fleet) >= margin * min(1.0, gain(best)):
+        return fleet
+    training = {number: one for number, one in fleet.items() if number not in job.spares}
+    is_settled = job.spares and training and (len(training) == 1 or gain(training) >= 1)
+    return training if is_settled and margin * gain(training) >= gain(best) else best
+
+
+def _speedup(state: State, job: JobState, alone_s: float, fleet: Fleet) -> float:
+    batch, link_s = job.recipe.batch, _link_s(state, fleet)
+    discount = division.discount(division.oversize(batch, fleet, division.divide(batch, fleet, {})))
+    speeds = [discount * one.items_per_s if len(fleet) > 1 else one.alone_per_s for one in fleet.values()]
+    rounds_s = short_interval.cycle_s(state.pacing, link_s / len(state.fragments), state.averages.sync_s or 0.0)
+    period_s = max(rounds_s, batch / sum(speeds))
+    relative = [speed * alone_s / _items(job) for speed in speeds]
+    return equal_loss.speedup(alone_s, relative, period_s, link_s, equal_loss.FROM_SCRATCH)
+
+
+def _items(job: JobState) -> int:
+    """The whole job counts, not its rest, or every job would end on one worker."""
+    return max(1, job.recipe.steps - job.recipe.start) * job.recipe.batch
+
+
+def _alone_s(job: JobState, fleet: Fleet) -> float:
+    return _items(job) / max(one.alone_per_s for one in fleet.values())
+
+
+def _link_s(state: State, fleet: Fleet) -> float:
+    return len(state.fragments) * max(state.members[number].transfer_s for number in fleet)
+
+
+def _names(state: State, numbers: set[int]) -> str:
+    return several([state.members[number].name for number in sorted(numbers)])

@@ -1,0 +1,115 @@
+"""Lowers H below `rounds.inner_steps` in a script's job, whose model should be that of one machine.
+
+A worker applies a version only at the end of a step. With an H of one or two steps, a fragment can therefore be due
+again before every worker holds its last version, and such a worker would miss one merge after another. So these
+rounds wait for all workers, but never for longer than the usual sync period. This also makes too small an H harmless:
+the rounds then follow each other as fast as they can. Deadlines and push mode still follow the usual H.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from statistics import fmean
+
+from anabranch._util.values import brief
+from anabranch.orchestrator.core.instructions import Instruction, Note
+from anabranch.orchestrator.core.rounds import eligibility
+from anabranch.orchestrator.core.rounds.grace import SPARE
+from anabranch.orchestrator.core.state import FragmentState, JobState, Member, State
+from anabranch.spec import RoundsSpec
+
+CHOICES = (1, 2, 3, 4)
+USUAL = 8  # Above this H, `inner_steps.py` has found the rounds too slow.
+LEAST_PERIOD_S = 0.8  # A worker's I/O thread also takes time from training, which no heartbeat shows.
+BUDGET = 0.04  # share of the workers' time for snapshots and adoption
+TOLERANCE = 1.2  # H rises once it is too small by this factor, and returns only with as much headroom.
+CALM_CYCLES = 5, 64  # bounds of the sync periods before such a return, which grow with the job's age
+LONG_STEP = 1.5  # multiple of its usual step time for which a worker's answer is awaited
+
+
+def adapt(state: State, now: float) -> Iterator[Instruction]:
+    """Choose the smallest H that the links, the host and the workers allow."""
+    if state.revision < 8 or (job := state.job) is None or not job.recipe.steps or job.stage != "training":
+        return
+    workers = [m for m in state.members.values() if m.step_s and eligibility.advances(m, state, now)]
+    before = state.inner_steps
+    if obstacle := _obstacle(state, job):
+        chosen, why = 0, obstacle
+    elif len(workers) > 1:
+        chosen, why = _choose(state, job, workers)
+    else:
+        return  # The others are starting, evaluating or out of data.
+    job.inner_steps = chosen
+    if (steps := state.inner_steps) != before:
+        if steps > before and not obstacle:
+            job.raised_at = state.merges
+            for member in workers:
+                member.sync_cost.samples.clear()
+        yield Note(f"H = {steps} instead of {before}: {why}", "set", {"key": "rounds.inner_steps", "value": steps})
+
+
+def _obstacle(state: State, job: JobState) -> str:
+    rounds = state.spec.rounds
+    if not rounds.adaptive or rounds.inner_steps > USUAL or state.spec.workers.adoption != "rebase":
+        return "rounds.inner_steps applies"  # Only `rebase` keeps the steps that are made during a round.
+    training = [m for number, m in state.members.items() if job.batches.get(number)]
+    if len(training) < 2:
+        return "only one worker trains"
+    return next((f"{m.name} cannot join every round" for m in training if m.distant or m.serving is not None), "")
+
+
+def _choose(state: State, job: JobState, workers: list[Member]) -> tuple[int, str]:
+    # An average step time long remembers a compilation or a larger part, so it is only the fallback.
+    step_s = _step_s(workers, job) or min(member.step_s for member in workers)
+    slowest_s = max(_step_s([member], job) for member in workers)
+    link_s, cost_s = max(m.transfer_s for m in workers), fmean(m.sync_cost.cycle_s for m in workers)
+    rounds_s = cycle_s(state.pacing, link_s, state.averages.sync_s or 0.0)
+    period_s, why = max(
+        (LEAST_PERIOD_S, f"a step takes {brief(step_s)} s"),
+        (slowest_s / 2, f"the slowest step takes {brief(slowest_s)} s"),
+        (rounds_s, f"the links and the host need {brief(rounds_s)} s to synchronize the model"),
+        # The cost depends on H, so it is measured again after each doubling.
+        (min(cost_s / BUDGET, 2 * state.inner_steps * step_s), f"a synchronization costs a worker {brief(cost_s)} s"),
+    )
+    least, most = (cycles * len(state.fragments) for cycles in CALM_CYCLES)
+    is_calm = state.merges - job.raised_at >= min(max(job.raised_at, least), most)
+    for steps in CHOICES:
+        returns = steps < state.inner_steps and job.raised_at > 0
+        room = TOLERANCE if returns else 1 / TOLERANCE if steps == job.inner_steps else 1.0
+        fits = steps * step_s >= room * period_s and (is_calm or not returns)
+        if fits and steps >= state.spec.job.min_inner_steps:
+            return steps, why
+    return 0, why
+
+
+def cycle_s(rounds: RoundsSpec, link_s: float, merge_s: float) -> float:
+    """Return the shortest sync period, given the times in which one fragment crosses a link and is merged."""
+    return SPARE * rounds.fragments * max(link_s, (link_s + merge_s) / rounds.in_flight)
+
+
+def _step_s(workers: list[Member], job: JobState) -> float:
+    """Return the time that their parts take at their measured speeds, or 0 if none is known."""
+    known = [(job.batches.get(m.incarnation, 0), m.capacity.items_per_s) for m in workers if m.capacity is not None]
+    if known := [(part, speed) for part, speed in known if part and speed]:
+        return sum(part for part, _ in known) / sum(speed for _, speed in known)
+    return 0.0
+
+
+def awaits_workers(fragment: FragmentState, state: State, now: float) -> bool:
+    """Whether a round on this fragment should not open yet, because a training worker could not answer."""
+    if not state.has_short_interval or fragment.opened_at is None:
+        return False
+    if now - fragment.opened_at >= state.averages.sync_period_s(state.pacing):
+        return False
+    return any(
+        eligibility.paces(m, state, now) and not eligibility.holds(m, fragment) for m in state.members.values()
+    )
+
+
+def grace_s(state: State, missing: list[Member]) -> float:
+    """Return the time in which these workers can end their steps and upload, or 0 where the usual window applies."""
+    rounds = state.pacing
+    if not state.has_short_interval or rounds.grace_cap_s is not None or not rounds.grace_factor:
+        return 0.0
+    needed_s = max((LONG_STEP * m.step_s + rounds.in_flight * m.transfer_s for m in missing), default=0.0)
+    return min(needed_s, state.averages.sync_period_s(rounds) / 2)

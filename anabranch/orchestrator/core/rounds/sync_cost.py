@@ -1,0 +1,37 @@
+"""Measures the training time that a worker loses to snapshots and adoption, from the totals in its heartbeats."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from anabranch.queue.protocol.messages import Progress
+
+KEPT = 8  # samples; their lower median counts, because a script also pauses to log and to save
+ENOUGH = 3
+
+
+@dataclass
+class SyncCost:
+    samples: list[float] = field(default_factory=list)  # seconds for one version of every fragment
+    since: tuple[float, int] | None = None  # the seconds outside steps and the sum of versions when a sample began
+    steps: int = 0
+    life_s: float = 0.0
+
+    def take(self, report: Progress) -> None:
+        if report.idle or report.evaluating or min(report.adopted, default=-1) < 0:
+            self.since = None
+            return
+        if report.steps == self.steps or report.life_s == self.life_s:
+            return  # The totals agree with each other only after a step's boundary.
+        self.steps, self.life_s = report.steps, report.life_s
+        lost_s, versions = report.life_s - report.train_s - report.rest_s, sum(report.adopted)
+        if self.since is not None and (cycles := (versions - self.since[1]) / len(report.adopted)) >= 0:
+            if cycles < 1:
+                return
+            self.samples = [*self.samples[1 - KEPT :], max(0.0, lost_s - self.since[0]) / cycles]
+        self.since = lost_s, versions
+
+    @property
+    def cycle_s(self) -> float:
+        """The cost of synchronizing the whole model once, or 0 if it is unknown."""
+        return sorted(self.samples)[(len(self.samples) - 1) // 2] if len(self.samples) >= ENOUGH else 0.0

@@ -1,0 +1,1 @@
+"""Decides whether two scripts train the same model. `outline.py` collects evidence, and `comparison.py` judges."""

@@ -1,0 +1,128 @@
+"""Describes the project's code: the script and the modules that it imports, apart from installed libraries."""
+
+from __future__ import annotations
+
+import ast
+import os
+import sys
+import sysconfig
+import warnings
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from anabranch.workers.experiment.machine import NAMES, PATH, is_location, short_digest
+from anabranch.workers.launch.options import files_seen
+
+PARSED_BYTES = 1 << 20  # of a package. A larger one, such as a library's clone, is compared byte by byte.
+SCRIPT = "the script"
+
+_OURS = (str(Path(__file__).parents[2]) + os.sep, sysconfig.get_path("stdlib") + os.sep, "<frozen")
+
+
+@cache
+def is_project(file: str) -> bool:
+    """Whether code from this file is the user's. Libraries generate code in strings and in hidden cache folders."""
+    parts = set(Path(file).parts)
+    return not (file.startswith(_OURS) or file == "<string>" or parts & {"site-packages", "dist-packages", ".cache"})
+
+
+def file_of(module: Any) -> str:
+    with suppress(AttributeError):  # Asking a lazy module for an attribute would import it.
+        file = object.__getattribute__(module, "__dict__").get("__file__")
+        return file if isinstance(file, str) else ""
+    return ""
+
+
+class Source:
+    """Attributes:
+    digests: One for each module. Comments, docstrings, layout and a machine's paths do not change it.
+    texts: The string constants, among which are the names of the environment variables that the code reads.
+    """
+
+    def __init__(self) -> None:
+        self.digests: dict[str, str] = {}
+        self.texts: set[str] = set()
+        files = _imported()
+        sizes = Counter[str]()
+        for name, file in files.items():
+            sizes[name.partition(".")[0]] += len(_content(file))
+        waiting = list(files.items())
+        for name, file in waiting:
+            if sizes[name.partition(".")[0]] > PARSED_BYTES or (tree := _parsed(file)) is None:
+                self.digests[name] = short_digest(_content(file).replace(b"\r\n", b"\n"))
+                continue
+            self.digests[name] = short_digest("\0".join(self._words(tree)))
+            for other, path in _imported_later(tree, name, Path(file)):
+                if other not in files and other not in sys.modules:
+                    files[other] = path
+                    waiting.append((other, path))
+
+    def _words(self, tree: ast.AST) -> Iterator[str]:
+        """Unlike `ast.dump`, this gives the same words in every release of Python."""
+        waiting: list[Any] = [tree]
+        while waiting:
+            match node := waiting.pop():
+                case ast.Expr(value=ast.Constant()) | ast.Constant(value=""):
+                    pass
+                case ast.keyword(arg=name, value=ast.Constant()) if name in NAMES:
+                    pass
+                case ast.Constant(value=str(text)):
+                    self.texts.add(text)
+                    yield PATH if is_location(text) else repr(text)
+                case ast.AST():
+                    yield type(node).__name__
+                    for name, part in ast.iter_fields(node):
+                        if part is not None:
+                            waiting += (
+                                [name, *part] if name in ("body", "orelse") and isinstance(part, list) else [part]
+                            )
+                            waiting += [name] * isinstance(part, ast.AST)
+                case list():
+                    waiting += node
+                case _:
+                    yield repr(node)
+
+
+def _imported() -> dict[str, str]:
+    main, written = file_of(sys.modules["__main__"]), files_seen().written
+    files = {name: file_of(module) for name, module in list(sys.modules.items()) if name != "sitecustomize"}
+    own = {name: file for name, file in files.items() if file.endswith(".py") and file != main and is_project(file)}
+    # Each installer writes another wrapper for a command such as `trl`.
+    is_wrapper = os.path.dirname(main) == sysconfig.get_path("scripts")
+    own |= {} if is_wrapper else {SCRIPT: main}
+    return {name: file for name, file in own.items() if file not in written and os.path.isfile(file)}
+
+
+def _content(file: str) -> bytes:
+    """Prefer the text that Python ran, because the user may have edited the file since."""
+    with suppress(OSError):
+        return files_seen().run.get(os.path.abspath(file)) or Path(file).read_bytes()
+    return b""
+
+
+def _parsed(file: str) -> ast.AST | None:
+    with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
+        return ast.parse(_content(file))
+    return None
+
+
+def _imported_later(tree: ast.AST, name: str, file: Path) -> Iterator[tuple[str, str]]:
+    """Yield the neighboring modules that this one names, since a function may import them during training."""
+    package = name.split(".") if file.name == "__init__.py" else name.split(".")[:-1]
+    root = file.absolute().parents[min(len(package), len(file.absolute().parents) - 1)]
+    for node in ast.walk(tree):
+        names = []
+        if isinstance(node, ast.Import):
+            names = [one.name.split(".") for one in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            base = package[: len(package) + 1 - node.level] if node.level else []
+            base += node.module.split(".") if node.module else []
+            names = [base, *([*base, one.name] for one in node.names)]
+        for parts in filter(None, names):
+            for path in (f"{root.joinpath(*parts)}.py", str(root.joinpath(*parts, "__init__.py"))):
+                if is_project(path) and os.path.isfile(path):
+                    yield ".".join(parts), path

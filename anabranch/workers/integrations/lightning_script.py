@@ -1,0 +1,87 @@
+"""Describes what a Lightning `Trainer` is about to train."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from anabranch.errors import UsageError
+from anabranch.workers.experiment.configuration import configuration_of
+from anabranch.workers.integrations.lightning_checks import callbacks_of_kind, check_trainer
+from anabranch.workers.integrations.patching import replace
+from anabranch.workers.job.script import Script
+from anabranch.workers.launch.options import with_launch_options
+
+_COMPARED = ("gradient_clip_algorithm", "min_epochs", "min_steps", "overfit_batches", "check_val_every_n_epoch")
+
+
+def steps_done(trainer: Any) -> int:
+    """Count the steps of a checkpoint. With manual optimization, every batch is a step of the job."""
+    automatic = trainer.lightning_module.automatic_optimization
+    return int(trainer.global_step if automatic else trainer.fit_loop.epoch_loop.batch_progress.total.ready)
+
+
+def optimizer_steps(trainer: Any) -> int:
+    """Return by how much `global_step` is expected to rise in a step of the job."""
+    return 1 if trainer.lightning_module.automatic_optimization else len(trainer.optimizers)
+
+
+def script_of(trainer: Any, own_data: bool) -> Script:
+    batches, limits, loader = trainer.fit_loop.max_batches, [], trainer.fit_loop._combined_loader.flattened[0]
+    check_trainer(trainer)
+    if trainer.max_steps > 0:
+        limits.append(math.ceil(trainer.max_steps / optimizer_steps(trainer)))
+    if trainer.max_epochs > 0 and not math.isinf(batches):
+        # Averaging adds an epoch for BatchNorm's statistics, which each worker makes after the job.
+        averaging = callbacks_of_kind(trainer, "StochasticWeightAveraging")
+        epochs = min([trainer.max_epochs, *(one.swa_end + 1 for one in averaging)])
+        limits.append(epochs * math.ceil(batches / trainer.accumulate_grad_batches))
+    if not limits:
+        raise UsageError("the job has no known length: set max_steps, or max_epochs for a loader with a length")
+    # The first worker's seed orders the job's data, so scripts with different seeds get different orders.
+    seed = (getattr(loader, "generator", None) or torch).initial_seed()
+    module = trainer.lightning_module
+    return Script(
+        loader,
+        int(min(limits)),
+        trainer.accumulate_grad_batches,
+        own_data=with_launch_options(own_data=own_data)["own_data"],
+        seed=seed % 2**31,
+        start=steps_done(trainer),
+        limit=None if math.isinf(batches) else int(batches),
+        settings={"gradient_clip_val": str(trainer.gradient_clip_val)},
+        strict=True,
+        is_seeded=seed < 2**32,  # Torch draws 64 bits for a process that sets none.
+        # Other hyperparameters may be names or counts of this machine. They count as values that the module holds.
+        options=configuration_of(
+            {str(name): one for name, one in module.hparams_initial.items() if isinstance(one, float)}
+        ),
+        configuration=configuration_of({name: getattr(trainer, name) for name in _COMPARED}),
+        local={"output": Path(trainer.default_root_dir).name, "logging": trainer.log_every_n_steps},
+        precision=str(trainer.precision),
+        holds={
+            "the module": module,
+            "the data module": trainer.datamodule,
+            "a callback": trainer.callbacks,
+            "the scheduler": trainer.lr_scheduler_configs,
+            "the validation": [trainer.val_dataloaders, trainer.val_check_interval, trainer.limit_val_batches],
+        },
+        loss=partial(_loss, trainer) if module.automatic_optimization else None,
+    )
+
+
+def _loss(trainer: Any, batch: Any) -> Any:
+    module, plugin = trainer.lightning_module, trainer.precision_plugin
+    with ExitStack() as stack, plugin.train_step_context():
+        for name in ("log", "log_dict"):
+            replace(stack, module, name, lambda *_, **__: None)
+        replace(stack, trainer, "_loggers", [])
+        batch = trainer.strategy.batch_to_device(module._on_before_batch_transfer(plugin.convert_input(batch)))
+        result = module.training_step(*trainer.fit_loop.epoch_loop._build_kwargs({}, batch, 0).values())
+    return result["loss"] if isinstance(result, Mapping) else result

@@ -1,0 +1,57 @@
+"""Data that is too large for a fact. A fact refers to it by the listing of its blobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Any
+
+from anabranch.errors import ServerError
+from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, pack, read_claims
+from anabranch.workers.member.connection import RunConnection
+from anabranch.workers.member.final_model import in_thread
+
+TRANSFER_S = 1800.0
+
+
+class Attachments:
+    """Both transfers use connections of their own, may run in any thread, and raise an `AnabranchError`."""
+
+    def __init__(self, member: RunConnection) -> None:
+        self._member = member
+
+    def upload(self, data: bytes, ttl_s: float, within_s: float = TRANSFER_S) -> Any:
+        """Return a reference for `download`."""
+
+        async def work(connection: RunConnection) -> Any:
+            claims, put = list[Claim](), partial(connection.blobs.put, self._member.name, ttl_s=ttl_s)
+            async with connection.blobs.keeping(claims, ttl_s):
+                for start in range(0, len(data), STATE_LIMIT):
+                    claim = await put(memoryview(data)[start : start + STATE_LIMIT], "msgpack")
+                    claims.append(claim)
+                return (await put(memoryview(pack([one.model_dump() for one in claims])), "msgpack")).model_dump()
+
+        return self._transfer(work, "upload the loop's state", within_s)
+
+    def download(self, reference: Any) -> bytes:
+        async def work(connection: RunConnection) -> bytes:
+            listing = await connection.blobs.get(Claim.model_validate(reference), STATE_LIMIT)
+            claims = read_claims(bytes(listing), "the parts of a loop's state")
+            return b"".join([await connection.blobs.get(one, STATE_LIMIT) for one in claims])
+
+        data: bytes = self._transfer(work, "download the loop's state", TRANSFER_S)
+        return data
+
+    def _transfer(self, work: Callable[[RunConnection], Awaitable[Any]], what: str, within_s: float) -> Any:
+        async def connected() -> Any:
+            try:
+                async with AsyncExitStack() as stack, asyncio.timeout(within_s):
+                    connection = RunConnection.to(self._member.url, self._member.name)
+                    connection.close_with(stack)
+                    return await connection.persist(partial(work, connection), what, bounded=False)
+            except TimeoutError:
+                raise ServerError(f"this worker could not {what} within {within_s:.0f} s") from None
+
+        return in_thread(connected)

@@ -1,0 +1,92 @@
+"""Measures how far a worker's gradients on different examples agree, from a small sample of their elements.
+
+A gradient is the true gradient plus noise, and the noise of different examples is independent. The cosine between
+the gradients of two nearby steps is therefore the true gradient's share of their squared norm. The true gradient may
+oscillate, so the largest magnitude over several lags counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from statistics import harmonic_mean
+
+import numpy as np
+import torch
+
+from anabranch.workers.model.devices import deferred_download
+
+TENSORS, ELEMENTS = 24, 256  # the size of the sample
+LAGS = 3
+WINDOW = 16  # steps that are read from the device together. The first windows are shorter.
+DECAY = 0.95  # of old measurements, per step
+LEAST_AGREEMENT = 1e-3
+
+
+class GradientNoise:
+    """It never waits for the step that a device is working on.
+
+    Attributes:
+        scale: The number of items whose mean gradient is half noise (McCandlish et al. 2018). 0 until it is known.
+    """
+
+    def __init__(self) -> None:
+        self.scale = 0.0
+        self._window = 2
+        self._sampled: list[tuple[torch.Tensor, torch.Tensor]] = []  # parameters, and positions in their gradients
+        self._samples: list[torch.Tensor] = []
+        self._items: list[int] = []
+        self._coming: tuple[Callable[[], torch.Tensor], float] | None = None
+        self._cosines, self._counts, self._sizes = np.zeros(LAGS), np.zeros(LAGS), 0.0
+
+    @torch.no_grad()
+    def observe(self, parameters: Iterable[torch.Tensor], items: int) -> None:
+        """Sample the gradients of a step with so many items."""
+        if self._coming is not None:
+            (download, size), self._coming = self._coming, None
+            self._measure(download(), size)
+        if not self._samples and (not self._sampled or any(_gradient(one) is None for one, _ in self._sampled)):
+            self._choose(parameters)
+        if not self._sampled:
+            return
+        self._samples.append(torch.stack([_sample(*one) for one in self._sampled]))
+        self._items.append(items)
+        if len(self._samples) == self._window:
+            self._coming = deferred_download(torch.stack(self._samples)), harmonic_mean(self._items)
+            self._samples, self._items, self._window = [], [], min(WINDOW, 2 * self._window)
+
+    def _choose(self, parameters: Iterable[torch.Tensor]) -> None:
+        found = [(one, gradient) for one in parameters if (gradient := _gradient(one)) is not None]
+        found = [pair for pair in found if pair[1].device == found[0][1].device]
+        random, self._sampled = np.random.default_rng(0), []
+        for at in random.permutation(len(found))[:TENSORS]:
+            parameter, gradient = found[at]
+            positions = torch.from_numpy(random.integers(gradient.numel(), size=ELEMENTS))
+            self._sampled.append((parameter, positions.to(gradient.device, non_blocking=True)))
+
+    def _measure(self, samples: torch.Tensor, items: float) -> None:
+        values = samples.double().numpy()  # [steps, tensors, elements]
+        with np.errstate(all="ignore"):  # Gradients that are zero or have overflowed become NaN.
+            directions = values / np.linalg.norm(values, axis=2, keepdims=True)
+            cosines = [np.einsum("ste,ste->st", directions[lag:], directions[:-lag]) for lag in range(1, LAGS + 1)]
+        kept, counts = DECAY ** len(values), np.array([np.isfinite(one).sum() for one in cosines])
+        if not counts[0]:
+            return
+        self._cosines = kept * self._cosines + [np.nansum(one) for one in cosines]
+        self._counts = kept * self._counts + counts
+        self._sizes = kept * self._sizes + counts[0] * items
+        agreement = np.clip(np.max(np.abs(self._cosines) / np.maximum(self._counts, 1)), LEAST_AGREEMENT, 1)
+        self.scale = float(self._sizes / self._counts[0] * (1 / agreement - 1))
+
+
+def _gradient(parameter: torch.Tensor) -> torch.Tensor | None:
+    """Return this rank's part of a dense, real gradient."""
+    gradient = getattr(parameter.grad, "_local_tensor", parameter.grad)
+    if gradient is None or gradient.layout != torch.strided or not gradient.is_floating_point():
+        return None
+    return gradient if gradient.numel() else None
+
+
+def _sample(parameter: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
+    if (gradient := _gradient(parameter)) is None or gradient.device != positions.device:
+        return torch.zeros(ELEMENTS, device=positions.device)
+    return gradient.reshape(-1).index_select(0, positions)

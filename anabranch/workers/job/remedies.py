@@ -1,0 +1,57 @@
+"""Adds a remedy to the error that ends a script, if the job may have caused it.
+
+An error in the body of a plain loop passes through none of Anabranch's frames, so this uses `sys.excepthook`.
+"""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass
+from functools import cache
+from types import TracebackType
+
+from anabranch.errors import AnabranchError
+from anabranch.workers.model.devices import is_out_of_memory
+
+
+@dataclass
+class Suspects:
+    """How the current step differs from the script alone."""
+
+    new_shape: int = 0  # examples per rank, in the first step of a divided micro-batch of that size
+    holds_memory: bool = False
+
+    def remedy(self, error: BaseException) -> str:
+        if not isinstance(error, Exception) or isinstance(error, AnabranchError):
+            return ""
+        if is_out_of_memory(error):
+            return self.holds_memory * (
+                "anabranch: this worker kept its base weights on the device, because earlier steps had left room "
+                "for them. Launch it with --offload-base"
+            )
+        return bool(self.new_shape) * (
+            f"anabranch: this was the script's first micro-batch of {self.new_shape} examples. If it needs a fixed "
+            "size, start the host with --set job.micro_batch=keep, or do not pass divisible=True"
+        )
+
+
+_latest = [Suspects()]
+
+
+def watch() -> Suspects:
+    """Return the record for a job that begins."""
+    _install()
+    _latest[0] = suspects = Suspects()
+    return suspects
+
+
+@cache
+def _install() -> None:
+    usual = sys.excepthook
+
+    def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if remedy := _latest[0].remedy(error):
+            error.add_note(remedy)
+        usual(kind, error, trace)
+
+    sys.excepthook = show

@@ -1,0 +1,103 @@
+"""Compares a script with the job that it has joined, through the job's facts. It runs on rank 0.
+
+A host has compared most scripts before. The order of the data is known only now, and a run without a host or a loop
+over `anabranch.Job` has had no comparison at all.
+"""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+from anabranch.errors import DatasetMismatch, MalformedMessage, UsageError
+from anabranch.queue.protocol.host import VISIT_BYTES, Outline
+from anabranch.queue.protocol.messages import FACT_LIMIT, JobStatus, Recipe
+from anabranch.workers.experiment.comparison import Difference, decisive, differences, named, remedy
+from anabranch.workers.experiment.configuration import optimizer_settings
+from anabranch.workers.experiment.machine import short_digest
+from anabranch.workers.experiment.outline import outline_of
+from anabranch.workers.job.choice import Choice
+from anabranch.workers.job.facts import JobFacts
+from anabranch.workers.job.notes import rank_and_size
+from anabranch.workers.job.script import Script
+from anabranch.workers.launch.options import launched
+from anabranch.workers.participation import Participation
+
+log = logging.getLogger("anabranch.worker")
+
+_PART_BYTES = FACT_LIMIT // 2
+
+
+def check_joined(
+    session: Participation,
+    script: Script,
+    choice: Choice,
+    facts: JobFacts,
+    own: Recipe,
+    job: JobStatus,
+    data: Mapping[str, Any],
+) -> None:
+    """Raise `UsageError` if the script must not train in this job. `data` is its source's description."""
+    settings = optimizer_settings(session._optimizers) | dict(script.settings)
+    # The ranks of a worker may each read a shard of a stream.
+    first = data and facts.agree(f"data on {rank_and_size()[1]} ranks" if "stream" in data else "data", data)
+    theirs = brief_outline(job.recipe, facts.agree("settings", settings), first)
+    found = differences(brief_outline(own, settings, data), theirs, "the job")
+    outline = choice.outline
+    if outline is None and launched() is not None:  # The model has the run's weights by now.
+        outline = outline_of(script, session._model, session._optimizers).model_copy(
+            update={"trained": {}, "frozen": {}}
+        )
+    if choice.has_compared:
+        found = [one for one in found if one.aspect == "data"]
+    elif outline is not None and (first_outline := _agree(facts, outline)) is not None:
+        found = [one for one in found if one.aspect == "data"] + differences(outline, first_outline, "the job")
+    judge(decisive(found), strict=script.strict, forced=choice.is_forced, finished=job.stage == "trained")
+
+
+def brief_outline(recipe: Recipe, settings: Mapping[str, str], data: Mapping[str, Any]) -> Outline:
+    """Outline what every release stores about its job. A larger batch counts as more devices."""
+    return Outline(
+        steps=max(1, recipe.steps),
+        batch=recipe.batch,
+        devices=recipe.batch,
+        settings=dict(settings),
+        data={name: value for name, value in data.items() if isinstance(value, str)},
+        values=next((value for value in data.values() if not isinstance(value, str)), []),
+    )
+
+
+def judge(found: list[Difference], *, strict: bool, forced: bool, finished: bool) -> None:
+    """A loop over `anabranch.Job` is not `strict`: it cannot start another job, and its workers may differ."""
+    problem = f"this script differs from the job's: {named(found)}"
+    aspects = {one.aspect for one in found}
+    way = "The job is already finished, so this script would not train" if finished else "A job is one experiment"
+    advice = f"{way}: start a new run (`anabranch up --dir NEW`)"
+    advice += ", or the next job with `anabranch launch --again`" * strict
+    if "data" in aspects:
+        raise DatasetMismatch(f"{problem}. {remedy(found)}" + f". {advice}" * (finished or strict))
+    if found and not forced and (strict or finished or "code" in aspects):
+        raise UsageError(f"{problem}. {advice}. {remedy(found)}")
+    if aspects - {"size"}:  # Admission explains another length.
+        log.warning("%s", problem)
+
+
+def _agree(facts: JobFacts, outline: Outline) -> Outline | None:
+    """Return the first worker's outline, or None if the job had none. It may not fit into one fact."""
+    if (keys := facts.known("outline")) is None:
+        data = zlib.compress(outline.model_dump_json().encode())
+        parts = {
+            f"outline {short_digest(data)} at {at}": data[at : at + _PART_BYTES]
+            for at in range(0, len(data), _PART_BYTES)
+        }
+        for key, part in parts.items():
+            facts.agree(key, part)
+        if (keys := facts.agree("outline", list(parts))) == list(parts):
+            return None
+    try:
+        data = b"".join(facts.agree(key, b"") for key in keys)
+        return Outline.model_validate_json(zlib.decompressobj().decompress(data, VISIT_BYTES))
+    except (TypeError, ValueError, zlib.error):
+        raise MalformedMessage("the job's outline cannot be read: install the release of its first worker") from None

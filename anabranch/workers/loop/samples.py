@@ -1,0 +1,61 @@
+"""Small samples of tensors. They also show writes through `.data`, which torch does not count."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar
+
+import torch
+
+from anabranch.workers.model.tensors import is_sharded, local
+
+T = TypeVar("T")
+
+VALUES = 64  # of each tensor
+
+
+def spread(items: Sequence[T], count: int) -> list[T]:
+    """Choose at most `count` items, including the last."""
+    return list(items[:: -max(1, -(-len(items) // count))])
+
+
+def is_dense(tensor: torch.Tensor) -> bool:
+    """Whether it holds ordinary values, unlike quantized, sparse and offloaded tensors."""
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) or is_sharded(tensor)
+    is_special = tensor.is_meta or tensor.is_quantized or tensor.is_nested or tensor.is_complex()
+    return is_plain and tensor.layout == torch.strided and not is_special
+
+
+def sample(tensor: torch.Tensor) -> torch.Tensor:
+    """Copy a few values, without waiting for their device."""
+    return view(tensor).clone()
+
+
+def view(tensor: torch.Tensor) -> torch.Tensor:
+    values = (local(tensor) if is_sharded(tensor) else tensor).detach()
+    # Flattening would copy a whole tensor that is not contiguous.
+    flat = values.view(-1) if values.is_contiguous() else values[(0,) * (values.ndim - 1)]
+    return flat[:: flat.numel() // VALUES | 1]
+
+
+def on_host(samples: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Join samples into finite numbers, so that a diverged tensor equals itself."""
+    parts = [one.to(samples[0].device, torch.float32) for one in samples]
+    return torch.cat(parts).cpu().nan_to_num(1e9, 1e9, -1e9) if parts else torch.zeros(0)
+
+
+def distance(before: torch.Tensor, now: torch.Tensor) -> float:
+    """Return the relative change between two results of `on_host`."""
+    return float((now - before).norm() / (before.norm() + 1e-12)) if before.shape == now.shape else 1.0
+
+
+def preserved(tensors: Iterable[torch.Tensor]) -> Callable[[], None]:
+    """Copy these tensors to the host, and return a function that restores them."""
+    copies = [(one, local(one).detach().to("cpu", copy=True)) for one in tensors]
+    return lambda: overwrite(copies)
+
+
+def overwrite(targets_and_sources: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
+    for target, source in targets_and_sources:
+        with torch.inference_mode(target.is_inference()):
+            local(target).data.copy_(local(source).detach())

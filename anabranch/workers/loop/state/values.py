@@ -1,0 +1,204 @@
+"""Describes how a loop's numbers, flags, words and small tensors have changed, and repeats that on another worker.
+
+Only changes are described, so a value that differs between machines from the start stays as it is. Readings of a
+clock and texts such as paths are never described.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Container, Iterator
+from dataclasses import dataclass
+from typing import Any, TypeGuard
+
+import numpy as np
+import torch
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from anabranch.workers.loop.samples import is_dense, overwrite
+from anabranch.workers.loop.state.variables import MOST_ITEMS, Found, Path, Variables
+
+Change = list[Any]  # a path, "set", "append" or "replace", the encoded value, and what the list was before
+
+MOST_ELEMENTS = 256  # of a tensor that is described
+_WORD = re.compile(r"\w{0,40}")
+_CLOCKS = (time.time, time.monotonic, time.perf_counter)
+_DATA = (torch.Tensor, np.ndarray, dict, list, tuple, str, float, int)
+
+
+@dataclass(frozen=True)
+class _Other:
+    """A value that cannot be sent."""
+
+    identity: int = 0  # 0 for data
+    acts: bool = False  # It may take part in training, as a loss or a transform does.
+    caches: tuple[int, ...] = ()  # the sizes of a module's own tensors, or the ids of a dataset's arrays
+
+
+@dataclass(frozen=True)
+class _List:
+    length: int
+    whole: Any
+    last: Any
+
+
+_UNSENT = _Other()
+
+
+def encoded(value: Any, depth: int = 3) -> Any:
+    kind = type(value)
+    if value is None or kind in (bool, float) or (kind is int and abs(value) < 2**63):
+        return value
+    if kind is str:
+        return value if _WORD.fullmatch(value) else _UNSENT
+    if issubclass(kind, np.floating | np.integer | np.bool_):
+        return encoded(value.item())
+    if kind is torch.Tensor and value.ndim == 0 and is_dense(value) and not value.requires_grad:
+        return ["tensor", value.item(), value.dtype == torch.float64]
+    if kind in (list, tuple, dict) and depth and len(value) <= MOST_ITEMS:
+        items = [kind.__name__]
+        for key, one in value.items() if kind is dict else enumerate(value):
+            if (item := encoded(one, depth - 1)) is _UNSENT or (type(key) is not str and encoded(key) is not key):
+                return _UNSENT
+            items += [key, item] if kind is dict else [item]
+        return items
+    return _UNSENT
+
+
+def decoded(value: Any) -> Any:
+    if not isinstance(value, list):
+        return value
+    kind, *items = map(decoded, value)
+    if kind == "tensor":
+        return torch.tensor(items[0], dtype=torch.float64 if items[1] else None)
+    if kind == "dict":
+        return dict(zip(items[::2], items[1::2], strict=True))
+    return tuple(items) if kind == "tuple" else items
+
+
+def _is_small_array(value: Any) -> TypeGuard[torch.Tensor]:
+    is_plain = type(value) is torch.Tensor and is_dense(value) and not value.requires_grad
+    return is_plain and value.is_floating_point() and value.ndim > 0 and value.numel() <= MOST_ELEMENTS
+
+
+def _summary(value: Any) -> Any:
+    if (kind := type(value)) is list:
+        return _List(len(value), encoded(value), encoded(value[-1]) if value else _UNSENT)
+    if (plain := encoded(value)) is not _UNSENT or issubclass(kind, _DATA):
+        return plain
+    if issubclass(kind, torch.nn.Module):
+        tensors = (one for one in (*vars(value).values(), *value._buffers.values()) if type(one) is torch.Tensor)
+        return _Other(id(value), True, tuple(one.numel() for one in tensors))
+    if hasattr(kind, "__getitem__") and kind.__dictoffset__:
+        held = (one for one in vars(value).values() if encoded(one) is _UNSENT and not callable(one))
+        return _Other(id(value), issubclass(kind, Dataset), tuple(map(id, held)))
+    return _Other(id(value), callable(value) or issubclass(kind, DataLoader | Dataset | Sampler))
+
+
+class Values:
+    def __init__(self, variables: Variables, found: Found) -> None:
+        self._variables, self._began = variables, [clock() for clock in _CLOCKS]
+        variables.initial = set(found)
+        # Tensors that appear later are batches and results, and no state.
+        self._arrays = {path: one.shape for path, one in found.items() if _is_small_array(one) and path[0] != "data"}
+        self.note(found)
+
+    def note(self, found: Found) -> None:
+        self._before = {path: _summary(value) for path, value in found.items()}
+        weights = {one.data_ptr() for one in found["model",].parameters() if type(one) is torch.nn.Parameter}
+        for path, shape in self._arrays.items():
+            if _is_small_array(one := found.get(path)) and one.shape == shape and one.data_ptr() not in weights:
+                self._before[path] = ["tensor", ["list", *one.flatten().tolist()], True]
+
+    def has_counted(self, found: Found, first: int, last: int) -> bool:
+        """Whether a variable has gone from one of these numbers to the other."""
+        paths = (path for path, value in found.items() if type(value) is int and value == last)
+        return first < last and any(self._before.get(path) == first for path in paths)
+
+    def take(self, found: Found, copies: Container[Path]) -> tuple[list[Change], Path | None]:
+        """Return the changes since the last call, and an object that another worker would have to build itself."""
+        before, changes, built = self._before, list[Change](), None
+        self.note(found)
+        closed = set[Path]()  # Nothing below these is described.
+        for path, now in self._before.items():
+            old, parent = before.get(path, _UNSENT), path[:-1]
+            if path in copies and any(_is_new_object(before, self._before, one) for one in (path, parent)):
+                built = built or path  # Another worker's tensors need this object to hold them.
+            if parent in closed or path in copies:
+                closed.add(path)
+            elif now is old or now == old or self._is_time(now):
+                continue
+            elif isinstance(now, _Other):
+                built = built or (path if self._is_built(path, old, now, found[path]) else None)
+                if now.identity and path not in before and not isinstance(found[path], LRScheduler):
+                    closed.add(path)
+            elif _has_new_cache(before, self._before, path):
+                closed.add(path)
+            elif not isinstance(found[path], dict) or before.get(path) is None:
+                changes += _changes(path, before.get(path), now)
+                if not isinstance(now, _List) or now.whole is not _UNSENT:
+                    closed.add(path)
+        return changes, built
+
+    def _is_built(self, path: Path, old: Any, now: _Other, value: Any) -> bool:
+        if not now.identity or now.identity == getattr(old, "identity", 0):
+            return False
+        return isinstance(value, LRScheduler) or (path in self._variables.initial and (now.acts or old is None))
+
+    def _is_time(self, value: Any) -> bool:
+        clocks = zip(self._began, _CLOCKS, strict=True)
+        return type(value) is float and value != round(value, 3) and any(a <= value <= now() for a, now in clocks)
+
+    def apply(self, found: Found, changes: list[Change]) -> Iterator[Path]:
+        """Yield the paths that this script has."""
+        for listed, action, value, old in changes:
+            path, new = tuple(listed), decoded(value)
+            own = found.get(path)
+            if type(new) is torch.Tensor and new.ndim:
+                if not _is_small_array(own) or own.numel() != new.numel():
+                    continue
+                new = new.view(own.shape).to(own)
+            elif encoded(new) is _UNSENT or (type(own) is str and encoded(own) is _UNSENT):
+                continue  # Another worker must never choose a path or a command here.
+            if action == "append" and isinstance(own, list) and len(own) == old:
+                own.append(new)
+            elif action == "replace" and isinstance(own, list) and encoded(own) == old:
+                own[:] = new
+            elif action != "set" or (new is not None and getattr(_summary(own), "identity", 0)):
+                continue
+            elif path[0] in ("optimizer", "model") and type(own) is type(new) is torch.Tensor:
+                overwrite([(found[path], new)])  # A compiled graph may hold it.
+            elif not self._variables.assign(found, path, new):
+                continue
+            yield path
+
+
+def complete(found: Found, roots: Container[str]) -> list[Change]:
+    """Describe all values below these roots, whether or not they have changed."""
+    plain = ((path, encoded(one)) for path, one in found.items() if path[0] in roots and type(one) is not dict)
+    return [[path, "set", value, None] for path, value in plain if value is not _UNSENT]
+
+
+def _is_new_object(before: Found, now: Found, path: Path) -> bool:
+    return bool(getattr(now.get(path), "identity", 0)) and not getattr(before.get(path), "identity", 0)
+
+
+def _has_new_cache(before: Found, now: Found, path: Path) -> bool:
+    """The numbers of a module or dataset may describe what it has just cached, which the other worker lacks."""
+    old, new = (getattr(summaries.get(path[:-1]), "caches", ()) for summaries in (before, now))
+    return old != new and path[-1] != "training"
+
+
+def _changes(path: Path, old: Any, now: Any) -> list[Change]:
+    """A list that has grown by several items is a log of this worker's own batches, and is left out."""
+    if not isinstance(now, _List):
+        change = [path, "set", now, None]
+    elif not isinstance(old, _List):
+        change = [path, "set", now.whole, None]
+    elif now.length == old.length + 1:
+        change = [path, "append", now.last, old.length]
+    else:
+        change = [path, "replace", now.whole if now.length <= old.length else _UNSENT, old.whole]
+    return [] if _UNSENT in change else [change]

@@ -1,0 +1,94 @@
+"""Chooses the few sizes of micro-batch, or *shapes*, that a worker trains with.
+
+On a GPU, each new shape may compile the model, tune kernels or capture a graph. A worker therefore rounds its part of
+the batch to a shape and keeps it. It still does its share of the work, in somewhat more or fewer steps.
+
+A step takes either whole micro-batches of the script, or a piece of one. Pieces add up to their micro-batch, so the
+end of a lease leaves no odd rest.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from functools import lru_cache
+
+FEWEST, MOST = 3, 5  # shapes, with the script's own. Torch compiles a function for eight, evaluations included.
+ABOVE = 1.3  # A step may exceed its part by the factor that the run tolerates (`core/job/division.py`).
+KEPT = (0.55, 1.45)  # A shape stays while it is within these factors of the part, since speeds are noisy.
+PATIENCE = 6  # steps for which the part must ask for a further shape. Parts move while workers join.
+
+
+class Shapes:
+    """All sizes are items, summed over the worker's ranks."""
+
+    def __init__(self, least: int, grain: int, micro: int) -> None:
+        self.known = {micro}
+        self.workers = 1  # of the job. Each doubling beyond four allows one more shape.
+        self._micro = self._current = micro
+        self._ladder = _ladder(least, grain, micro)
+        self._wish, self._wished = micro, 0
+
+    def _with(self, shape: int) -> set[int]:
+        return self.known if shape in self.known else self.known | {shape, self._micro % shape or shape}
+
+    def available(self, least: int = 1) -> Iterator[int]:
+        """Yield the shapes that are in use or may still be added, from the smallest."""
+        allowed = max(FEWEST, len(self.known), min(MOST, 1 + math.ceil(math.log2(self.workers))))
+        return (shape for shape in self._ladder if shape >= least and len(self._with(shape)) <= allowed)
+
+    def add(self, shape: int) -> None:
+        self.known = self._with(shape)
+
+    def size_for(self, part: int, least: int) -> int:
+        """Round a part of at `least` so many items to the size of a step."""
+        if part >= self._micro:
+            self._current, self._wished = self._micro, 0
+            return self._micro * min(round(part / self._micro), int(ABOVE * part / self._micro))
+        if self._current >= least and KEPT[0] <= self._current / part <= KEPT[1]:
+            self._wished = 0
+            return self._current
+        wish = _nearest(available := list(self.available(least)), part)
+        self._wish, self._wished = wish, 1 + self._wished * (wish == self._wish)
+        if len(self.known) == 1 or self._wished >= PATIENCE:
+            self.add(wish)
+        self._current = wish if wish in self.known else _nearest([s for s in available if s in self.known], part)
+        return self._current
+
+    def piece(self, size: int, room: int) -> int:
+        """Return the step closest to `size` after which known shapes can fill the `room` left in a micro-batch."""
+        if room == self._micro <= size:
+            return size
+        known = tuple(sorted(self.known, reverse=True))
+        fitting = (shape for shape in known if shape <= room and _is_sum(room - shape, known))
+        return min(fitting, key=lambda shape: (shape > size, abs(shape - size)), default=min(size, room))
+
+    def holding(self, items: int) -> int:
+        """Return the smallest known shape that has room for these items, or else the script's own."""
+        return min((shape for shape in self.known if shape >= items), default=self._micro)
+
+
+def _ladder(least: int, grain: int, micro: int) -> list[int]:
+    """List the divisors of the micro-batch. Where they are far apart, add sizes that leave a large rest."""
+    units = micro // grain
+    small = [size for size in range(1, math.isqrt(units) + 1) if units % size == 0]
+    sizes = {*small, *(units // size for size in small)}
+    for pieces in range(2, min(units, 64)):
+        size = -(-units // pieces)
+        rest = units % size
+        if 2 * rest >= size and rest * grain >= least and not any(size / 1.5 < one < size * 1.5 for one in sizes):
+            sizes.add(size)
+    return sorted({micro} | {size * grain for size in sizes if size * grain >= least})
+
+
+def _nearest(shapes: list[int], part: int) -> int:
+    """Prefer a shape that the run tolerates, unless it would make the steps very small."""
+    close = [shape for shape in shapes if part / 2 <= shape <= ABOVE * part]
+    return min(close or shapes, key=lambda shape: max(shape / part, part / shape))
+
+
+@lru_cache(maxsize=4096)
+def _is_sum(total: int, shapes: tuple[int, ...]) -> bool:
+    if len(shapes) == 1:
+        return total % shapes[0] == 0
+    return any(_is_sum(rest, shapes[1:]) for rest in range(total, -1, -shapes[0]))

@@ -1,0 +1,83 @@
+"""Calculate H and the speed-up at equal loss of published GPU jobs, and rewrite the README's table of them.
+
+    python -m benchmarks.clock.advice
+
+Nothing is trained. The formulas are those with which the host chooses a small H and its spares. docs/speed.md lists
+the sources and the assumptions.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+from anabranch.merge.average import MergeRules
+from anabranch.merge.codecs import encoded_bytes
+from anabranch.orchestrator.core.job.equal_loss import FINE_TUNING, FROM_SCRATCH, speedup
+from anabranch.orchestrator.core.job.progress import RANGES
+from anabranch.orchestrator.core.rounds import inner_steps, short_interval
+from anabranch.orchestrator.core.rounds.eligibility import MOST_HELD
+from anabranch.simulate.merge_time import merge_seconds, typical_fragment
+from anabranch.spec import RoundsSpec
+from benchmarks.common.tables import markdown, rewrite
+
+README = Path(__file__).parents[2] / "README.md"
+LINKS = (20, 100, 1000)  # Mbit/s
+JOINING_S = 5.0  # what the start and the end cost the headline's LoRA job on its fastest link
+
+
+class Job(NamedTuple):
+    name: str
+    millions: float  # of trained parameters
+    steps: int
+    step_s: float  # on one GPU
+    drift: float
+    rank: int | None = None  # of adapters
+    weight_bytes: int = 4
+
+
+JOBS = (
+    Job("Llama 3.1 8B, QLoRA", 21, 500, 14, FINE_TUNING, 8),
+    Job("FLUX, QLoRA", 4.7, 700, 3.5, FINE_TUNING, 4),
+    Job("Whisper small, fine-tuning", 244, 5000, 5.8, FINE_TUNING),
+    Job("GPT-2, pretraining", 124, 18865, 2.4, FROM_SCRATCH),
+    Job("ResNet-50, ImageNet", 26, 56300, 0.83, FROM_SCRATCH),
+    Job("BERT-base, MNLI", 110, 36800, 0.13, FINE_TUNING),
+    Job("character GPT", 11, 5000, 0.036, FROM_SCRATCH),
+    Job("Llama 3 8B, short QLoRA", 42, 60, 1.19, FINE_TUNING, 16),
+    Job("TinyLlama, short full fine-tuning", 1100, 60, 2.6, FINE_TUNING, weight_bytes=2),
+    Job("CIFAR-10 speedrun", 2, 476, 0.008, FROM_SCRATCH),
+)
+
+
+def estimate(job: Job, mbit: float, workers: int = 4) -> tuple[int, float]:
+    """Return H and the speed-up at equal loss if all workers train."""
+    rounds, size, bytes_per_s = RoundsSpec(), round(job.millions * 1e6), mbit * 1e6 / 8
+    link_s, step_s = encoded_bytes("int4", size) / bytes_per_s, job.step_s / workers
+    fragment = typical_fragment(size, rounds.fragments, job.rank)
+    merge_s = merge_seconds(fragment, MergeRules("lift", truncated=True), workers)
+    needed_s = short_interval.cycle_s(rounds, link_s / rounds.fragments, merge_s)
+    short = [steps for steps in short_interval.CHOICES if steps * step_s >= short_interval.LEAST_PERIOD_S]
+    steps = next(steps for steps in (*short, *inner_steps.CHOICES) if steps * step_s >= needed_s)
+    # The first worker trains alone while it uploads the model, as far as the ranges reach that it may hold.
+    alone_s, start_s = job.steps * job.step_s, job.weight_bytes * size / bytes_per_s
+    ahead_s = MOST_HELD * max(1, job.steps // RANGES) * job.step_s
+    if (rest_s := alone_s - min(start_s, ahead_s)) <= 0:
+        return steps, alone_s / start_s
+    together_s = rest_s / speedup(rest_s, [1.0] * workers, steps * step_s, link_s, job.drift)
+    return steps, alone_s / (JOINING_S + start_s + together_s)
+
+
+def table() -> str:
+    lines = [["job", "trained", "steps on one GPU", *(f"{mbit:,} Mbit/s" for mbit in LINKS)]]
+    for job in JOBS:
+        found = (estimate(job, mbit) for mbit in LINKS)
+        cells = [f"H = {steps:,}: " + (f"{gain:.1f}×" if gain >= 1.05 else "**no gain**") for steps, gain in found]
+        lines.append([job.name, f"{job.millions:,g}M", f"{job.steps:,} × {job.step_s:g} s", *cells])
+    return markdown(lines)
+
+
+if __name__ == "__main__":
+    rewrite(README, table(), "advice")
+    sys.stdout.write(table() + "\n")

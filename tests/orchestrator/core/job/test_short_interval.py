@@ -1,0 +1,83 @@
+"""In a script's job, H falls below 8 as far as the links, the host and the workers allow."""
+
+from dataclasses import replace
+
+import pytest
+
+from anabranch.spec import RunSpec, parse_stored
+from tests.support.core.job_fleet import Fleet
+
+FRAGMENTS, WORKERS = 8, 3
+
+
+def started(step_s=2.0, link_s=0.05, merge_s=0.05, revision=8, **settings):
+    """Three workers whose steps vary, and end at different times."""
+    fleet = Fleet(1000, 2 * WORKERS, layers=FRAGMENTS, **settings)
+    fleet.world.merge_s, fleet.world.state.revision = [merge_s] * FRAGMENTS, revision
+    for index in range(WORKERS):
+        worker = fleet.join(f"w{index}", 1 / step_s / WORKERS, least=2, grain=2, noise=0.1)
+        worker.up_s = worker.down_s = link_s
+        fleet.world.engine.elapse(step_s / WORKERS)
+    fleet.world.engine.elapse(4 * step_s)
+    return fleet
+
+
+def merges(fleet, seconds):
+    """Return the number of updates in each merge of the next `seconds`."""
+    found = []
+    fleet.world.on_merged = lambda merged: found.append(sum(verdict.applied for verdict in merged.verdicts))
+    fleet.world.engine.elapse(seconds)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("step_s", "given", "steps"),
+    [
+        (2.0, {}, 1),
+        (2.0, {"link_s": 0.3}, 2),
+        (2.0, {"merge_s": 1.0}, 3),
+        (0.5, {}, 2),
+        (0.1, {"link_s": 0.0, "merge_s": 0.01}, 8),
+        (2.0, {"job": {"min_inner_steps": 4}}, 4),
+        (2.0, {"rounds": {"inner_steps": 8}}, 8),
+        (2.0, {"revision": 7}, 8),
+    ],
+)
+def test_h_settles_within_a_few_steps_and_every_merge_has_all_workers(step_s, given, steps):
+    fleet = started(step_s, **given)
+    changes, found = fleet.events("set"), merges(fleet, 12 * step_s)
+    assert (fleet.world.state.inner_steps, fleet.events("set")) == (steps, changes)
+    assert 12 * FRAGMENTS / len(found) == pytest.approx(steps, rel=0.3)
+    assert set(found) == {WORKERS}
+
+
+def test_h_rises_while_synchronizing_costs_the_workers_too_much(monkeypatch):
+    fleet = started()
+    honest = fleet.world._vitals
+
+    def slowed(worker):
+        vitals, cycles = honest(worker), sum(worker.ledger.report()["adopted"]) / FRAGMENTS
+        return replace(vitals, life_s=vitals.life_s + 0.22 * cycles)
+
+    monkeypatch.setattr(fleet.world, "_vitals", slowed)
+    fleet.world.engine.elapse(40)
+    assert fleet.events("set")[-1] == "H = 3 instead of 2: a synchronization costs a worker 0.22 s"
+    monkeypatch.undo()
+    fleet.world.engine.elapse(100)
+    assert fleet.world.state.inner_steps == 1
+
+
+def test_a_worker_whose_downloads_hang_delays_rounds_only_to_the_usual_h():
+    fleet = started()
+    fleet.world.workers[0].fetching = 0
+    fleet.world.engine.elapse(4)
+    assert len(merges(fleet, 2.0 * 17)) >= 2 * FRAGMENTS
+
+
+def test_transfers_share_a_simulated_link():
+    fleet = started(link_s=5.0, rounds={"inner_steps": 8})
+    assert 0 < sum(merges(fleet, 100)) <= WORKERS * (100 / 5.0 + 1)
+
+
+def test_an_existing_run_keeps_its_lowest_h():
+    assert parse_stored(RunSpec().to_wire(7)).job.min_inner_steps == 8

@@ -1,0 +1,28 @@
+"""`python -m tests.workers.experiment.asking SCRIPT ARGUMENT...` writes what a launched script would ask its host."""
+
+import os
+import runpy
+import sys
+from pathlib import Path
+
+import pytorch_lightning.trainer.trainer
+import transformers.trainer
+
+from anabranch.workers.job import choice
+from anabranch.workers.launch.attach import attach
+from anabranch.workers.launch.startup.sitecustomize import FilesSeen
+
+
+def ask(_, outline):
+    Path("outline.json").write_text(outline.model_dump_json())
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    attach(transformers.trainer)
+    attach(pytorch_lightning.trainer.trainer)
+    FilesSeen().watch()
+    choice._Asking.ask = ask
+    sys.argv.pop(0)
+    sys.path.insert(0, os.getcwd())
+    runpy.run_path(os.path.abspath(sys.argv[0]), run_name="__main__")
