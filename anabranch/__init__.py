@@ -17,16 +17,16 @@ if TYPE_CHECKING:
     from anabranch.workers.job.job import Job
     from anabranch.workers.joining import Session, join
     from anabranch.workers.loop.interface import Loop
-    from anabranch.workers.loop.sharing import share
+    from anabranch.workers.loop.share import share
     from anabranch.workers.muon import Muon
-    from anabranch.workers.participation import Participation
+    from anabranch.workers.session.participation import Participation
 
 __all__ = ["Job", "Loop", "Muon", "Participation", "Session", "__version__", "evaluator", "join", "share"]
 
 
 def __getattr__(name: str) -> Any:
-    modules = {"Job": "job.job", "Muon": "muon", "Participation": "participation", "Session": "session"}
-    modules |= {"join": "joining", "Loop": "loop.interface", "share": "loop.sharing"}
+    modules = {"Job": "job.job", "Muon": "muon", "Participation": "session.participation", "Session": "session"}
+    modules |= {"join": "joining", "Loop": "loop.interface", "share": "loop.share"}
     if name in __all__:
         return getattr(import_module(f"anabranch.workers.{modules.get(name, name)}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

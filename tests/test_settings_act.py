@@ -33,8 +33,8 @@ from anabranch.queue.protocol import messages as msg
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.spec import RunSpec, parse_spec
-from anabranch.workers.member.adoption import adoption_of
 from anabranch.workers.member.synthetic import NumpyStore, SyntheticOptions
+from anabranch.workers.member.versions.adoption import adoption_of
 from tests.support.blobs import Blobs
 from tests.support.core.bench import Bench, cycle, only, told
 from tests.support.core.served import Fleet

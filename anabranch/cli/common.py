@@ -77,7 +77,7 @@ def running_url(text: str) -> RunUrl:
     if (beside := _server_url(folder)) is not None and _listens(beside):
         return beside  # the TLS proxy is down, or this machine's address has changed
     if listens is False:
-        from anabranch.commands.remembered import Remembered
+        from anabranch.commands.run_setup.remembered import Remembered
 
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(max(item.stat().st_mtime for item in folder.iterdir())))
         again = "anabranch up" if folder == RUN_DIR else f"anabranch up --dir {shlex.quote(str(folder))}"

@@ -1,4 +1,4 @@
-"""The options of `up` that describe a training job. `commands/job.py` translates them into settings."""
+"""The options of `up` that describe a training job. `run_setup/job_options.py` translates them into settings."""
 
 from __future__ import annotations
 

@@ -81,8 +81,8 @@ def launch(
     spot: Spot = None,
 ) -> None:
     """Run an unchanged Trainer, TRL or Lightning program as a worker that shares the run's job."""
-    from anabranch.commands import launch as program
-    from anabranch.commands.presence import present
+    from anabranch.commands.launcher import launch as program
+    from anabranch.commands.launcher.presence import present
     from anabranch.workers.member.registration import Identity, default_name, name_for
     from anabranch.workers.spot import watch
 

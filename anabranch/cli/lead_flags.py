@@ -99,8 +99,8 @@ class LeadFlags:
 
     def options_of_up(self, directory: Path, public_url: str | None) -> LeadOptions:
         """Like `options`, with the run directory's previous values for omitted flags."""
-        from anabranch.commands.publishing import parse_public_url
-        from anabranch.commands.remembered import Remembered
+        from anabranch.commands.run_setup.remembered import Remembered
+        from anabranch.commands.services.publishing import parse_public_url
 
         before = Remembered(directory)
         alert_urls = before.several("alert-url", None if self.alert_url is None else [self.alert_url])

@@ -43,7 +43,7 @@ def checkpoints(
 ) -> None:
     """List a run's checkpoints with their held-out losses."""
     from anabranch.checkpoints.listing import list_checkpoints
-    from anabranch.commands.remote_checkpoints import list_remote
+    from anabranch.commands.remote.remote_checkpoints import list_remote
 
     found = run_async(list_remote(run_url(where))) if _is_run_url(where) else list_checkpoints(where)
     if as_json:
@@ -82,7 +82,7 @@ def _is_run_url(where: str) -> bool:
 def _checkpoint(where: str, *, best: bool, current: bool = False) -> Iterator[str | Path]:
     """Yield a checkpoint to read during the block. With `current`, a run directory gives its current model."""
     from anabranch.checkpoints.listing import best_checkpoint
-    from anabranch.commands import model_source
+    from anabranch.commands.remote import model_source
 
     if _is_run_url(where):
         with TemporaryDirectory(prefix="anabranch-") as scratch:
@@ -97,8 +97,8 @@ def _checkpoint(where: str, *, best: bool, current: bool = False) -> Iterator[st
 
 
 def _current(where: str, folder: Path, scratch: Path) -> str | Path:
-    from anabranch.commands import model_source
-    from anabranch.commands.definition import run_in
+    from anabranch.commands.remote import model_source
+    from anabranch.commands.run_setup.definition import run_in
 
     try:
         url = running_url(where)

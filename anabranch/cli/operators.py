@@ -49,8 +49,8 @@ def status(
 
     With --watch --json, print one object per second.
     """
-    from anabranch.commands.operate import status as read_status
     from anabranch.commands.output.status_screen import print_status
+    from anabranch.commands.remote.operate import status as read_status
     from anabranch.orchestrator.core.status.findings import addressed
 
     try:
@@ -75,9 +75,9 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
     """Refresh until Ctrl-C. Without a terminal, print one line per second and each new finding."""
     from rich.live import Live
 
-    from anabranch.commands.operate import status as read_status
     from anabranch.commands.output.status_screen import status_screen
     from anabranch.commands.output.wording import sentence, summary_line
+    from anabranch.commands.remote.operate import status as read_status
     from anabranch.errors import ServerError
     from anabranch.orchestrator.core.status import findings
 
@@ -112,9 +112,9 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
 @app.command()
 def workers(url: Url = "", as_json: AsJson = False) -> None:
     """List current and departed members, those with findings first."""
-    from anabranch.commands.operate import status as read_status
     from anabranch.commands.output.status_screen import gone_lines
     from anabranch.commands.output.tables import members_table
+    from anabranch.commands.remote.operate import status as read_status
     from anabranch.orchestrator.core.status.view import needs_attention
 
     shown = run_async(read_status(running_url(url)))
@@ -134,8 +134,8 @@ def workers(url: Url = "", as_json: AsJson = False) -> None:
 @app.command()
 def runs(url: Url = "", as_json: AsJson = False) -> None:
     """List the runs on a server."""
-    from anabranch.commands.operate import runs as read_runs
     from anabranch.commands.output.tables import runs_table
+    from anabranch.commands.remote.operate import runs as read_runs
 
     found = run_async(read_runs(running_url(url)))
     if as_json:
@@ -211,8 +211,8 @@ def checkpoint(
     if to is None:
         _command(url, "checkpoint", wait=wait)
         return
-    from anabranch.commands.local_socket import ask
-    from anabranch.commands.remembered import absolute
+    from anabranch.commands.run_setup.remembered import absolute
+    from anabranch.commands.services.local_socket import ask
 
     if (folder := folder_of(url)) is None or not to or not wait:
         raise UsageError("--to needs a location and the run directory of `up` on this machine, and always waits")
@@ -262,8 +262,8 @@ def restore(
     Afterwards, continue the run with `orchestrator` or `up`.
     """
     from anabranch.commands.output.terminal import busy
-    from anabranch.commands.remembered import Remembered
-    from anabranch.commands.run_directory import has_begun
+    from anabranch.commands.run_setup.remembered import Remembered
+    from anabranch.commands.run_setup.run_directory import has_begun
     from anabranch.commands.up import at_rest
     from anabranch.orchestrator.storage.restore import restore as put
 
@@ -295,7 +295,7 @@ def remove(
 
     Checkpoints are kept, so `restore` can bring the run back.
     """
-    from anabranch.commands.operate import remove as take_away
+    from anabranch.commands.remote.operate import remove as take_away
 
     def agree(what: str) -> None:
         if not yes and not sys.stdin.isatty():
@@ -308,7 +308,7 @@ def remove(
 
 
 def _command(url: str, action: Action, *, wait: bool, **details: Any) -> None:
-    from anabranch.commands.operate import command, obeyed
+    from anabranch.commands.remote.operate import command, obeyed
 
     parsed = running_url(url)
     if wait:

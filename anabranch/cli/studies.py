@@ -158,8 +158,8 @@ def tape(
 
     The server has the recent events. A run directory has a longer history.
     """
-    from anabranch.commands.operate import tape as read_tape
     from anabranch.commands.output.spreadsheets import write_events
+    from anabranch.commands.remote.operate import tape as read_tape
     from anabranch.orchestrator.reporting.tape import ROUTINE, events_in, parts
 
     def show(event: dict[str, Any]) -> None:
@@ -258,7 +258,7 @@ def train(
 ) -> None:
     """Retrain all workers on this CPU and verify their contributions bit for bit."""
     from anabranch.orchestrator.replay.archive import Index, replay_merges
-    from anabranch.workers.replay.retrain import Retrained, retrain
+    from anabranch.workers.process.retrain import Retrained, retrain
 
     def progress(name: str, done: Retrained) -> None:
         if not as_json:

@@ -12,7 +12,7 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from anabranch.workers.notice import is_for_a_fork
+from anabranch.workers.common.notice import is_for_a_fork
 
 
 def call_on_signals(ask: Callable[[str], None]) -> None:

@@ -14,13 +14,13 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from anabranch._util.loops import end_tasks
-from anabranch.commands.encryption import Front
-from anabranch.commands.operate import status
 from anabranch.commands.output.wording import report
-from anabranch.commands.publishing import publish
-from anabranch.commands.remembered import Remembered
-from anabranch.commands.run_directory import LOOPBACK, RunDirectory
-from anabranch.commands.write_budget import supervise
+from anabranch.commands.remote.operate import status
+from anabranch.commands.run_setup.remembered import Remembered
+from anabranch.commands.run_setup.run_directory import LOOPBACK, RunDirectory
+from anabranch.commands.services.encryption import Front
+from anabranch.commands.services.publishing import publish
+from anabranch.commands.services.write_budget import supervise
 from anabranch.orchestrator.options import GB, MEMORY, LeadOptions, PageOptions
 from anabranch.orchestrator.reporting.alerts import check_receiver, send_alerts
 from anabranch.orchestrator.reporting.trackers import fill, parse_sink

@@ -28,7 +28,7 @@ STRAIGHT = 0.9  # cosine with recent merges that indicates noise-free training
 RECENT = 0.1  # share of the newest merge in the running mean
 
 
-class Course:
+class RecentDirection:
     """The recent direction of one fragment's updates."""
 
     def __init__(self, fragment: Fragment, seed: int) -> None:

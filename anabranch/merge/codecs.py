@@ -1,7 +1,7 @@
 """Codecs: the little-endian wire formats of a flat float32 vector.
 
 To add one, list it in `names.py` and `_CODECS`. The integer codecs quantize groups of elements with a shared scale.
-Workers use error feedback with `int4` (`workers/member/adoption.py`).
+Workers use error feedback with `int4` (`workers/member/versions/adoption.py`).
 """
 
 from __future__ import annotations

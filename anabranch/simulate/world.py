@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
 
-from anabranch.merge.agreement import Course
+from anabranch.merge.agreement import RecentDirection
 from anabranch.merge.codecs import decode
 from anabranch.merge.fragments import Layout
 from anabranch.merge.merger import norm
@@ -29,11 +29,11 @@ from anabranch.simulate.engine import Engine
 from anabranch.simulate.inference_server import Server
 from anabranch.simulate.merge_time import merge_seconds
 from anabranch.spec import RunSpec
-from anabranch.workers.member.adoption import ParameterStore, adoption_of
 from anabranch.workers.member.heartbeat import Vitals
 from anabranch.workers.member.learner import Learner, NewVersion
-from anabranch.workers.member.ledger import Ledger
-from anabranch.workers.member.outgoing import DeclinedCall, Outgoing
+from anabranch.workers.member.updates.ledger import Ledger
+from anabranch.workers.member.updates.outgoing import DeclinedCall, Outgoing
+from anabranch.workers.member.versions.adoption import ParameterStore, adoption_of
 
 LATENCY = 0.1  # per message, upload or broadcast
 MERGE_THREADS = 2  # merges that the synchronizer computes at the same time
@@ -99,7 +99,7 @@ class World:
         self._merging_until = [0.0] * MERGE_THREADS
         self._payloads: dict[bytes, Float32] = {}
         self._samples: dict[bytes, Float32 | None] = {}
-        self._courses = [Course(fragment, self.spec.seed) for fragment in self.layout.fragments]
+        self._courses = [RecentDirection(fragment, self.spec.seed) for fragment in self.layout.fragments]
         self._prepared: dict[int, VersionData] = {}
         self._merged: dict[int, float] = {}  # tokens, by incarnation that is over: the core forgets the first ones
         self._over = False

@@ -13,12 +13,12 @@ import torch.distributed as dist
 
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
-from anabranch.workers.arguments import real, whole
-from anabranch.workers.checkpoint_evaluation import Measures
+from anabranch.workers.common.arguments import real, whole
 from anabranch.workers.distributed.island import Island
 from anabranch.workers.export.sample import continue_text
 from anabranch.workers.model.tensors import is_sharded, trainable
 from anabranch.workers.session import Session
+from anabranch.workers.session.checkpoint_evaluation import Measures
 from anabranch.workers.tasks.base import Batch, Task
 
 POLL_S = 0.1

@@ -11,13 +11,13 @@ import torch.distributed as dist
 
 from anabranch.queue.client.url import RunUrl
 from anabranch.serving.readings import Hook, Source
-from anabranch.workers.arguments import whole
+from anabranch.workers.common.arguments import whole
 from anabranch.workers.distributed.island import Island
 from anabranch.workers.launch.options import member_name, note_start, with_launch_options
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
 from anabranch.workers.model.selection import AlsoSync
-from anabranch.workers.participation import Participation
 from anabranch.workers.session import Session as Session
+from anabranch.workers.session.participation import Participation
 
 
 def join(

@@ -29,7 +29,7 @@ from torch.optim.adamw import adamw
 
 from anabranch.errors import UsageError
 from anabranch.merge.spectrum import A, B, C
-from anabranch.workers.arguments import real
+from anabranch.workers.common.arguments import real
 from anabranch.workers.model.hidden_matrices import divide
 from anabranch.workers.model.tensors import gathered, local, share_in
 

@@ -13,10 +13,8 @@ PACKAGE = Path(__file__).parents[2] / "anabranch"
 #: The code that decides what is merged, when, and how.
 DECISIVE = (
     "spec.py", "merge", "orchestrator/core/rounds", "orchestrator/core/job", "orchestrator/core/members",
-    "workers/member/adoption.py", "workers/member/learner.py", "workers/member/job_share.py",
-    "workers/job/scaling.py", "workers/job/optimizer_step.py",
-    "workers/job/gradient_noise.py", "workers/job/optimizer_response.py", "workers/job/fixed_scaling.py",
-    "workers/job/clipping.py", "workers/member/shapes.py", "simulate/merge_time.py", "simulate/world.py",
+    "workers/member/versions/adoption.py", "workers/member/learner.py", "workers/member/steps",
+    "workers/job/optimizer", "simulate/merge_time.py", "simulate/world.py",
 )  # fmt: skip
 
 

@@ -21,18 +21,18 @@ from anabranch.merge.codecs import encoded_bytes
 from anabranch.model import merger_for
 from anabranch.queue.protocol.messages import Recipe
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
-from anabranch.workers.job.fixed_scaling import can_boost
-from anabranch.workers.job.optimizer_response import response_of
-from anabranch.workers.job.optimizer_step import OptimizerStep, Part
-from anabranch.workers.job.order import BatchOrder
-from anabranch.workers.job.scaling import Scaling
-from anabranch.workers.job.sources import DatasetSource
+from anabranch.workers.job.optimizer.fixed_scaling import can_boost
+from anabranch.workers.job.optimizer.response import response_of
+from anabranch.workers.job.optimizer.scaling import Scaling
+from anabranch.workers.job.optimizer.step import OptimizerStep, Part
 from anabranch.workers.job.splitting import choose
-from anabranch.workers.member.job_share import JobShare
+from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.model.description import described
 from anabranch.workers.model.tensors import buffers_of, layout_of
 from anabranch.workers.model.torch_store import TorchStore
-from anabranch.workers.participation import REWARM_STEPS
+from anabranch.workers.sampling.order import BatchOrder
+from anabranch.workers.sampling.sources import DatasetSource
+from anabranch.workers.session.participation import REWARM_STEPS
 from benchmarks.quality.job_world import JobWorld
 from benchmarks.quality.workloads import Workload
 
@@ -48,7 +48,7 @@ class Script:
     """One copy of the training script."""
 
     store: TorchStore
-    share: JobShare | None = None
+    planner: StepPlanner | None = None
 
     def __init__(self, workload: Workload, trial: Trial, steps: int, examples: Any, stack: ExitStack) -> None:
         torch.manual_seed(trial.seed)
@@ -73,9 +73,9 @@ class Script:
         if not (chosen := [self._examples[item] for item in items]):
             return 0, 0.0
         self._steps += 1
-        if self.share is not None:
+        if self.planner is not None:
             size, warmup = positions.size, min(1.0, self._steps / REWARM_STEPS) if self.cold else 1.0
-            factors = [self._scaling.next(size, *self.share.stride(size))] if self.recipe.averaged else []
+            factors = [self._scaling.next(size, *self.planner.stride(size))] if self.recipe.averaged else []
             self._step.begin(Part(size, self.recipe.batch, boost * warmup, factors))
         for group in self._optimizer.param_groups:
             group["lr"] = self._rate * max(0.0, min(done / WARMUP, (1 - done) / (1 - WARMUP)))

@@ -16,7 +16,7 @@ import torch
 from anabranch._util.loops import run_async
 from anabranch.commands.children import Child, start
 from anabranch.commands.demo.run import whole_tokens
-from anabranch.commands.operate import command
+from anabranch.commands.remote.operate import command
 from anabranch.commands.up import Up, bring_up, members_left
 from anabranch.orchestrator.core.status.view import LEDGER
 from anabranch.orchestrator.options import LeadOptions

@@ -16,11 +16,11 @@ from anabranch.merge.codecs import Codec, decode, encode
 from anabranch.model import Float32
 from anabranch.queue.protocol.messages import Call, Verdict
 from anabranch.spec import RunSpec, parse_spec
-from anabranch.workers.member.adoption import adoption_of
 from anabranch.workers.member.learner import Learner, NewVersion
-from anabranch.workers.member.ledger import Ledger
-from anabranch.workers.member.outgoing import DeclinedCall, Outgoing
-from anabranch.workers.member.packed import PackedVersion
+from anabranch.workers.member.updates.ledger import Ledger
+from anabranch.workers.member.updates.outgoing import DeclinedCall, Outgoing
+from anabranch.workers.member.updates.packed import PackedVersion
+from anabranch.workers.member.versions.adoption import adoption_of
 from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.store_choice import verify
 from anabranch.workers.model.tensors import layout_of

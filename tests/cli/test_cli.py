@@ -33,9 +33,9 @@ from anabranch.cli.errors import one_line
 from anabranch.cli.lead_flags import LeadFlags
 from anabranch.cli.reading import Commands
 from anabranch.cli.workers import task_options
-from anabranch.commands import operate
-from anabranch.commands.definition import run_in
-from anabranch.commands.run_directory import RunDirectory
+from anabranch.commands.remote import operate
+from anabranch.commands.run_setup.definition import run_in
+from anabranch.commands.run_setup.run_directory import RunDirectory
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys

@@ -35,7 +35,7 @@ from anabranch.simulate.estimate import Fleet
 from anabranch.spec import parse_spec
 from anabranch.workers.export.model_folder import ExportOptions
 from anabranch.workers.process.member_options import MemberOptions
-from anabranch.workers.replay.retrain import Retrained
+from anabranch.workers.process.retrain import Retrained
 
 URL = "redis://:secret@127.0.0.1:0/0?run=mine"  # no port: nothing is reached
 WHERE = RunUrl.parse(URL)
@@ -226,9 +226,9 @@ def test_up(monkeypatch, stand_in, spec, caplog):
         yield asyncio.get_running_loop().create_future()
 
     monkeypatch.setattr("anabranch.commands.host.host.Host.serving", serving)
-    stand_in("anabranch.commands.operate.has_task", later(True))
+    stand_in("anabranch.commands.remote.operate.has_task", later(True))
     left = stand_in("anabranch.commands.up.members_left", later())
-    stand_in("anabranch.commands.safekeeping.Safekeeping", SimpleNamespace(finish=later(), move=None))
+    stand_in("anabranch.commands.services.safekeeping.Safekeeping", SimpleNamespace(finish=later(), move=None))
     words = ["--dir=here", "--name=mine", *SETTINGS, "--host=127.0.0.3", "--port=7000", "--tls", *LEADS]
     job = ["--model", "--data", "--lora", "--epochs", "--learning-rate", "--patience", "--prompt"]  # test_job.py
     plainly = stand_in("anabranch.cli.logs.speak_plainly", None)
@@ -278,7 +278,7 @@ def test_orchestrator(monkeypatch, stand_in, spec):
         yield running("stopped")
 
     monkeypatch.setattr("anabranch.commands.up.lead", lead)
-    begun = stand_in("anabranch.commands.definition.unless_begun", later())
+    begun = stand_in("anabranch.commands.run_setup.definition.unless_begun", later())
     said = everything("orchestrator", URL, "--dir=here", "--page", *SETTINGS, *LEADS, besides=["--print-config"])
     assert said.out == "status page: http://page\n"
     mine = spec.model_copy(update={"name": "mine"})
@@ -336,7 +336,7 @@ def test_status(stand_in, monkeypatch):
     """With advice that can be pasted; where there is no such run, the exit status says so, too."""
     finding = {"kind": "no evaluator", "says": "nobody measures", "remedy": "start one: anabranch evaluator URL"}
     shown = {"run": "mine", "phase": "training", "findings": [finding]}
-    stand_in("anabranch.commands.operate.status", later(lambda url: shown))
+    stand_in("anabranch.commands.remote.operate.status", later(lambda url: shown))
     assert typed("status", URL).out == "run mine: training\n! nobody measures; start one: anabranch evaluator URL\n"
     monkeypatch.setenv("ANABRANCH_URL", URL)
     told = json.loads(everything("status", "--json", besides=["--watch"]).out)
@@ -362,7 +362,7 @@ def test_status_is_watched_through_an_outage(as_json, monkeypatch):
         if len(slept) == 4:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("anabranch.commands.operate.status", look)
+    monkeypatch.setattr("anabranch.commands.remote.operate.status", look)
     monkeypatch.setattr("anabranch.cli.operators.time", SimpleNamespace(sleep=sleep, strftime=lambda _: "12:00:00"))
     lines = typed("status", URL, "--watch", *["--json"] * as_json).out.splitlines()
     if as_json:
@@ -396,7 +396,7 @@ def test_status_is_drawn_on_a_terminal(monkeypatch, stand_in):
     def look(url):
         return dict(shown)
 
-    stand_in("anabranch.commands.operate.status", later(look))
+    stand_in("anabranch.commands.remote.operate.status", later(look))
     monkeypatch.setattr("anabranch.cli.operators.time", SimpleNamespace(sleep=sleep))
     assert typed("status", URL, "--watch").out == ""
     drawn = re.sub(r"\x1b\[[\d;?]*\w", "", out.getvalue())
@@ -405,26 +405,26 @@ def test_status_is_drawn_on_a_terminal(monkeypatch, stand_in):
     def nobody(url):
         raise ServerUnreachable("Redis does not answer")
 
-    stand_in("anabranch.commands.operate.status", later(nobody))
+    stand_in("anabranch.commands.remote.operate.status", later(nobody))
     assert typed("status", URL, "--watch", status=2).error == "Redis does not answer"
 
 
 def test_workers(stand_in):
     """Those first who need attention."""
     shown = {"members": [HERE, BAD, GONE], "departed": [{"name": "old", "gone": "old left"}]}
-    stand_in("anabranch.commands.operate.status", later(shown))
+    stand_in("anabranch.commands.remote.operate.status", later(shown))
     told = json.loads(everything("workers", URL, "--json").out)
     assert told == {"members": [BAD, GONE, HERE], "departed": shown["departed"]}
     lines = typed("workers", URL).out.splitlines()
     assert [line.split()[0] for line in lines[:3]] == ["member", "slow", "box"]
     assert lines[3:] == ["! slow is stuck", "gone: away: no heartbeat for 3.0 s", "gone: old left"]
-    stand_in("anabranch.commands.operate.status", later({**shown, "members": []}))
+    stand_in("anabranch.commands.remote.operate.status", later({**shown, "members": []}))
     assert typed("workers", URL).out.splitlines()[1:] == ["gone: old left"], "also when nobody is there any more"
 
 
 def test_runs(stand_in):
     run = {"run": "mine", "phase": "paused", "leader": True, "live": 3, "tokens": 5, "parameters": 7, "bytes": None}
-    stand_in("anabranch.commands.operate.runs", later(lambda url: [run] if url == WHERE else []))
+    stand_in("anabranch.commands.remote.operate.runs", later(lambda url: [run] if url == WHERE else []))
     assert json.loads(everything("runs", URL, "--json").out) == [run]
     assert "mine  paused" in typed("runs", URL).out
     assert typed("runs", f"{URL}s").out == "no run on this server; start one with: anabranch orchestrator URL\n"
@@ -460,8 +460,10 @@ def test_actions(action, stand_in):
         "member": (["box"], {"key": "box"}),
         "setting": (["rounds.quorum = 3"], {"key": "rounds.quorum", "value": 3}),
     }[takes]
-    obeyed = stand_in("anabranch.commands.operate.obeyed", later(lambda url, action, say, **_: say("it is done")))
-    sent = stand_in("anabranch.commands.operate.command", later())
+    obeyed = stand_in(
+        "anabranch.commands.remote.operate.obeyed", later(lambda url, action, say, **_: say("it is done"))
+    )
+    sent = stand_in("anabranch.commands.remote.operate.command", later())
     assert typed(action, URL, *words).out == "it is done\n"
     assert [call[:2] + call[3:] for call in obeyed] == [(WHERE, action, *([details] if details else []))]
     assert everything(action, URL, *words, "--no-wait", besides=["--to"]).out == f"{action}: sent to run mine\n"
@@ -481,7 +483,7 @@ def test_remove(stand_in):
         agree("it is large")
         return f"{url.run} is removed"
 
-    removed = stand_in("anabranch.commands.operate.remove", later(remove))
+    removed = stand_in("anabranch.commands.remote.operate.remove", later(remove))
     assert everything("remove", URL, "--payloads=7001", "--yes").out == "it is large\nmine is removed\n"
     assert [(call[0], call[2]) for call in removed] == [(WHERE, "7001")]
 
@@ -490,10 +492,10 @@ def test_remove(stand_in):
 
 
 def test_invitations(stand_in):
-    stand_in("anabranch.commands.invitations.preparations", later([]))
-    stand_in("anabranch.commands.operate.has_task", later(True))
+    stand_in("anabranch.commands.remote.invitations.preparations", later([]))
+    stand_in("anabranch.commands.remote.operate.has_task", later(True))
     made = stand_in(
-        "anabranch.commands.invitations.invite", later((Invitation("mine", "ada"), "pass", ["it forgets"]))
+        "anabranch.commands.remote.invitations.invite", later((Invitation("mine", "ada"), "pass", ["it forgets"]))
     )
     joins = "ANABRANCH_URL='redis://mine~ada:pass@127.0.0.1:0/0?run=mine' anabranch worker\n"
     said = everything("invite", "--name=ada", f"--url={URL}", "--expires=2h")
@@ -508,7 +510,7 @@ def test_invitations(stand_in):
     assert said.out == joins.replace("redis://", "rediss://"), "our certificate is not for others"
     assert "ada also needs a client certificate: add &ssl_certfile=FILE&ssl_keyfile=FILE to that URL" in said.err
 
-    ended = stand_in("anabranch.commands.invitations.revoke", later(["it forgets"]))
+    ended = stand_in("anabranch.commands.remote.invitations.revoke", later(["it forgets"]))
     said = typed("revoke", URL, "ada")
     assert (said.out, said.err) == ("revoked the invitation of ada\n", "note: it forgets\n")
     assert ended == [(WHERE, "ada")]
@@ -517,7 +519,7 @@ def test_invitations(stand_in):
         {"name": "ada", "until": None, "ends": "until it ends"},
         {"name": "bo", "until": 5, "ends": "soon"},
     ]
-    stand_in("anabranch.commands.invitations.invitations", later(lambda url: there))
+    stand_in("anabranch.commands.remote.invitations.invitations", later(lambda url: there))
     assert json.loads(everything("invitations", URL, "--json").out) == there
     assert typed("invitations", URL).out == "ada  until it ends\nbo   soon\n"
     there.clear()
@@ -525,10 +527,11 @@ def test_invitations(stand_in):
 
 
 def test_acl(stand_in):
-    lines = stand_in("anabranch.commands.invitations.role_lines", ["ACL SETUSER a", "ACL SETUSER b"])
+    lines = stand_in("anabranch.commands.remote.invitations.role_lines", ["ACL SETUSER a", "ACL SETUSER b"])
     assert typed("acl", URL).out == "ACL SETUSER a\nACL SETUSER b\n"
     made = stand_in(
-        "anabranch.commands.invitations.install_roles", later(({"reader": WHERE, "worker": WHERE}, ["it forgets"]))
+        "anabranch.commands.remote.invitations.install_roles",
+        later(({"reader": WHERE, "worker": WHERE}, ["it forgets"])),
     )
     said = everything("acl", URL, "--install")
     assert (said.out, said.err) == (f"reader: {URL}\nworker: {URL}\n", "note: it forgets\n")
@@ -622,7 +625,7 @@ def test_tape(of, stand_in):
         for event in EVENTS:
             yield event
 
-    asked, where = stand_in("anabranch.commands.operate.tape", from_server), URL
+    asked, where = stand_in("anabranch.commands.remote.operate.tape", from_server), URL
     if of == "folder":
         Path("run").mkdir()
         Path("run/tape.jsonl").write_text("".join(f"{json.dumps(event)}\n" for event in EVENTS))
@@ -646,7 +649,7 @@ def test_tape(of, stand_in):
         yield EVENTS[0]
         raise KeyboardInterrupt
 
-    stand_in("anabranch.commands.operate.tape", until_ctrl_c)
+    stand_in("anabranch.commands.remote.operate.tape", until_ctrl_c)
     assert typed("tape", URL, "--follow").out == f"{at}  joined         box joined\n"
 
 

@@ -23,8 +23,8 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app
 from anabranch.commands import up as leading
-from anabranch.commands.remembered import Remembered
-from anabranch.commands.run_directory import RunDirectory
+from anabranch.commands.run_setup.remembered import Remembered
+from anabranch.commands.run_setup.run_directory import RunDirectory
 from anabranch.commands.up import bring_up, reachable_url
 from anabranch.errors import ServerError, UsageError
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions

@@ -25,7 +25,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from anabranch.commands.operate import status
+from anabranch.commands.remote.operate import status
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.server.embedded import free_port
 from tests.conftest import ServerFactory

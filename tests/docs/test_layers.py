@@ -75,6 +75,19 @@ def test_modules_import_what_their_layers_may() -> None:
     assert not wrong
 
 
+def test_a_part_of_the_workers_imports_only_from_earlier_levels() -> None:
+    rows = re.findall(r"^\| (\d+) \| (.*?) \|", (ROOT / "ARCHITECTURE.md").read_text(), re.MULTILINE)
+    levels = {part: int(level) for level, cell in rows for part in re.findall(r"`(\w+)(?:/|\.py)`", cell)}
+    parts = {name: name.split(".")[2] for name in MODULES if name.startswith("anabranch.workers.")}
+    assert set(parts.values()) == set(levels)
+    assert not [
+        f"{module} imports {name}"
+        for module, part in parts.items()
+        for name in imports(MODULES[module])
+        if parts.get(name, part) != part and levels[parts[name]] >= levels[part]
+    ]
+
+
 def test_the_core_takes_only_messages_of_the_queue() -> None:
     for module, path in MODULES.items():
         if layer_of(module) == "orchestrator/core":

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 import anabranch
-from anabranch.commands.operate import status
+from anabranch.commands.remote.operate import status
 from anabranch.queue.client.url import RunUrl
 from anabranch.spec import WorkersSpec
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from anabranch.merge.agreement import LEAST, RECENT, SAMPLED, SENDERS, Course
+from anabranch.merge.agreement import LEAST, RECENT, SAMPLED, SENDERS, RecentDirection
 from anabranch.merge.fragments import Fragment, TensorSpec
 
 
@@ -19,7 +19,7 @@ def directions(count, size=LEAST):
 
 
 def test_a_contribution_is_compared_with_what_was_merged():
-    course, (one, other, third) = Course(fragment_of(LEAST), 7), directions(3)
+    course, (one, other, third) = RecentDirection(fragment_of(LEAST), 7), directions(3)
     first = course.sample(one)
     assert course.agreement("a", first) is None, "nothing was merged"
     course.merged([("a", first, 3.0), ("b", course.sample(other), 4.0), ("c", None, 9.0)])
@@ -35,7 +35,7 @@ def test_a_contribution_is_compared_with_what_was_merged():
 
 
 def test_what_cancels_leads_nowhere():
-    course, (one, other) = Course(fragment_of(LEAST), 7), directions(2)
+    course, (one, other) = RecentDirection(fragment_of(LEAST), 7), directions(2)
     course.merged([("a", course.sample(one), 1.0), ("b", course.sample(-one), 1.0)])
     assert course.agreement("new", course.sample(one)) is None
     course.merged([("a", course.sample(other), 1.0)])
@@ -47,7 +47,7 @@ def test_what_cancels_leads_nowhere():
 def test_who_repeats_itself_has_nothing_new_until_that_is_forgotten():
     """Unless the whole model goes on that way."""
     one, other = directions(2)
-    straight, course = (Course(fragment_of(LEAST), 7) for _ in range(2))
+    straight, course = (RecentDirection(fragment_of(LEAST), 7) for _ in range(2))
     first, second, both = (course.sample(delta) for delta in (one, other, one + other))
     straight.merged([("a", first, 1.0)])
     assert straight.agreement("a", first) == pytest.approx(1.0)
@@ -63,19 +63,19 @@ def test_tensors_count_by_their_size_and_buffers_do_not():
     fragment = fragment_of(768, 256, buffer=100)
     delta = np.ones(fragment.size, np.float32)
     delta[768:1024], delta[1024:] = 1e6, 1e9
-    sample = Course(fragment, 7).sample(delta)
+    sample = RecentDirection(fragment, 7).sample(delta)
     np.testing.assert_allclose(sample, np.full(1024, 1 / 32), rtol=1e-5)
 
 
 @pytest.mark.parametrize(("size", "value"), [(LEAST - 1, 1.0), (LEAST, 0.0), (LEAST, np.nan), (LEAST, np.inf)])
 def test_what_says_nothing_has_no_sample(size, value):
-    assert Course(fragment_of(size), 7).sample(np.full(size, value, np.float32)) is None
+    assert RecentDirection(fragment_of(size), 7).sample(np.full(size, value, np.float32)) is None
 
 
 def test_of_much_a_part_is_looked_at_that_only_the_seed_tells():
     fragment = fragment_of(3 * SAMPLED, SAMPLED + 5)
     delta = np.arange(1, fragment.size + 1, dtype=np.float32)
-    one, again, other = (Course(fragment, seed).sample(delta) for seed in (7, 7, 8))
+    one, again, other = (RecentDirection(fragment, seed).sample(delta) for seed in (7, 7, 8))
     assert (one.size, one.dtype) == (SAMPLED, np.float32)
     np.testing.assert_array_equal(one, again)
     assert not np.array_equal(one, other)

@@ -9,7 +9,7 @@ import pytest
 
 from anabranch.errors import UnusablePayload
 from anabranch.merge import kernels
-from anabranch.merge.agreement import Course
+from anabranch.merge.agreement import RecentDirection
 from anabranch.merge.codecs import decode, encode
 from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.merger import inspect
@@ -54,7 +54,7 @@ def all_results(rule, scale, read, map_blocks=map):
         new.worker_weights,
         new.difference,
         rest,
-        Course(FRAGMENT, 0).sample(updates[0]),
+        RecentDirection(FRAGMENT, 0).sample(updates[0]),
     ]
     return [hash(array.tobytes()) for array in arrays if array is not None], inspect(
         FRAGMENT, updates[0], max_norm=None

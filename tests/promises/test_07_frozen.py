@@ -168,7 +168,7 @@ async def test_a_laptop_that_slept_takes_part_again(
     run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch, heartbeat_s: float
 ) -> None:
     monkeypatch.setattr("anabranch.workers.member.connection.REPLY_S", 1.5)  # above the longest blocking read
-    monkeypatch.setattr("anabranch.workers.member.outbox.REPLY_S", 1.5)
+    monkeypatch.setattr("anabranch.workers.member.updates.outbox.REPLY_S", 1.5)
     monkeypatch.setattr("anabranch.queue.payloads.blobs._CHUNK_S", 3.0)
     spec = make_spec(
         run_name, rounds={"quorum": 1}, limits={"broadcast_length": 100}, workers={"heartbeat_s": heartbeat_s}

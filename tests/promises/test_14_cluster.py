@@ -16,8 +16,8 @@ import pytest
 
 from anabranch._util.loops import INLINE_BYTES
 from anabranch.commands.doctor import examine
-from anabranch.commands.invitations import invitations
-from anabranch.commands.operate import remove, runs, status
+from anabranch.commands.remote.invitations import invitations
+from anabranch.commands.remote.operate import remove, runs, status
 from anabranch.errors import ServerUnreachable, UnsuitableServer
 from anabranch.queue.client.cluster import spread_slots
 from anabranch.queue.client.connection import at_slot, connect, extra_slots_of

@@ -14,8 +14,8 @@ import pytest
 from typer.testing import CliRunner
 
 from anabranch.cli import app
-from anabranch.commands.operate import happened, obeyed, tape
 from anabranch.commands.output.spreadsheets import EVENT_COLUMNS, write_events
+from anabranch.commands.remote.operate import happened, obeyed, tape
 from anabranch.errors import UsageError
 from anabranch.orchestrator.reporting import history
 from anabranch.orchestrator.reporting.tape import ROUTINE, events_in

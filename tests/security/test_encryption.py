@@ -12,11 +12,11 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from anabranch.commands import encryption
-from anabranch.commands.encryption import Front
-from anabranch.commands.operate import status
-from anabranch.commands.remembered import Remembered
-from anabranch.commands.run_directory import LOOPBACK, RunDirectory
+from anabranch.commands.remote.operate import status
+from anabranch.commands.run_setup.remembered import Remembered
+from anabranch.commands.run_setup.run_directory import LOOPBACK, RunDirectory
+from anabranch.commands.services import encryption
+from anabranch.commands.services.encryption import Front
 from anabranch.errors import ServerError, UrlError, WrongCertificate
 from anabranch.orchestrator.web.answers import health
 from anabranch.queue.client.connection import OUTAGE

@@ -11,8 +11,8 @@ import pytest
 from cryptography import x509
 
 from anabranch.commands.doctor import examine
-from anabranch.commands.invitations import install_roles, invite, role_lines
-from anabranch.commands.operate import command, status
+from anabranch.commands.remote.invitations import install_roles, invite, role_lines
+from anabranch.commands.remote.operate import command, status
 from anabranch.errors import CommandRefused, ServerUnreachable
 from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.url import RunUrl

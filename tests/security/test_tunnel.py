@@ -12,8 +12,8 @@ import aiohttp
 import psutil
 import pytest
 
-from anabranch.commands.invitations import revoke
-from anabranch.commands.publishing import parse_public_url
+from anabranch.commands.remote.invitations import revoke
+from anabranch.commands.services.publishing import parse_public_url
 from anabranch.commands.up import bring_up
 from anabranch.errors import InvitationOver, UrlError, UsageError, WrongCertificate
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions

@@ -11,7 +11,7 @@ import pytest
 
 from anabranch._util.recordings import segments
 from anabranch.errors import UnusablePayload
-from anabranch.merge.agreement import Course
+from anabranch.merge.agreement import RecentDirection
 from anabranch.merge.average import MergeRules
 from anabranch.merge.fragments import Fragment, TensorSpec
 from anabranch.merge.merger import Merger, inspect
@@ -336,7 +336,7 @@ def test_all_of_it_is_decided_again_from_the_journal(tmp_path: Path) -> None:
 
 def test_cosines_tell_honest_work_from_turned_noise_and_repeated() -> None:
     fragment = Fragment(0, (TensorSpec("a", (128, 128)), TensorSpec("b", (64, 512)), TensorSpec("c", (9,))))
-    course, drawn = Course(fragment, 7), np.random.default_rng(7)
+    course, drawn = RecentDirection(fragment, 7), np.random.default_rng(7)
     common = drawn.standard_normal(fragment.size, np.float32)
     senders = ("honest", "other", "third", "turned", "noise", "old")
     old, found = common + 3 * drawn.standard_normal(fragment.size, np.float32), dict[str, list[float]]()
@@ -357,7 +357,7 @@ def test_cosines_tell_honest_work_from_turned_noise_and_repeated() -> None:
 
 def test_a_sample_says_nothing_of_few_weights() -> None:
     few = Fragment(0, (TensorSpec("w", (20,)),))
-    assert Course(few, 1).sample(np.ones(20, np.float32)) is None
+    assert RecentDirection(few, 1).sample(np.ones(20, np.float32)) is None
 
 
 # --- live ---------------------------------------------------------------------------------------------------

@@ -44,9 +44,9 @@ TRAINS = {
     "torch.distributed.run",
     "worker",
 }
-LIGHT = "anabranch.commands.operate anabranch.commands.up"  # for synchronizers and operators' commands: without torch
+LIGHT = "anabranch.commands.remote.operate anabranch.commands.up"  # for programs without torch
 HEAVY = "torch._dynamo anabranch.workers.evaluator anabranch.workers.process.run anabranch.workers.export.sample"
-TRAINERS = "transformers.trainer pytorch_lightning anabranch.workers.launch.attach"
+TRAINERS = "transformers.trainer pytorch_lightning anabranch.workers.integrations.attach"
 
 
 # --- in the test's process ------------------------------------------------------------------------------------

@@ -15,8 +15,8 @@ from anabranch.workers import evaluator as evaluator_module
 from anabranch.workers import joining
 from anabranch.workers.launch.options import VARIABLE, LaunchOptions
 from anabranch.workers.member.registration import Identity
-from anabranch.workers.participation import Companion
 from anabranch.workers.session import Session
+from anabranch.workers.session.participation import Companion
 
 MODEL = torch.nn.Linear(2, 2)
 

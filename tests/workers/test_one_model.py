@@ -10,7 +10,7 @@ from torch import nn
 
 import anabranch
 from anabranch.errors import LayoutMismatch
-from anabranch.workers.member.initial_model import InitialUpload
+from anabranch.workers.member.versions.initial_model import InitialUpload
 from anabranch.workers.model import selection
 from anabranch.workers.session import Session
 from tests.support.harness import bench

@@ -21,8 +21,8 @@ from anabranch._util.loops import end_tasks
 from anabranch.commands.children import Child, end, start
 from anabranch.commands.demo.adapter import ASKED, adapter_task, question, write_questions
 from anabranch.commands.demo.display import DemoState
-from anabranch.commands.operate import command
-from anabranch.commands.safekeeping import check_final_checkpoint
+from anabranch.commands.remote.operate import command
+from anabranch.commands.services.safekeeping import check_final_checkpoint
 from anabranch.commands.up import Up, bring_up
 from anabranch.errors import AnabranchError
 from anabranch.orchestrator.core.status.view import LEDGER

@@ -15,7 +15,7 @@ from typing import Any
 
 from anabranch.commands.gpu_check.runs import Runs
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.workers.member.shapes import FEWEST
+from anabranch.workers.member.steps.shapes import FEWEST
 
 SCRIPT = "anabranch.commands.gpu_check.script"
 KINDS = {"trainer": "Trainer script", "share": "loop with anabranch.share"}

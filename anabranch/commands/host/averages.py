@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from anabranch.commands.run_directory import RunDirectory
+from anabranch.commands.run_setup.run_directory import RunDirectory
 from anabranch.errors import BlobMissing, MalformedMessage, PayloadError
 from anabranch.orchestrator.core.state import State
 from anabranch.queue.payloads.blobs import RedisBlobs

@@ -21,7 +21,7 @@ from anabranch.commands.host.assignment import Decision, Phase, Situation, decid
 from anabranch.commands.host.earlier import EarlierJob
 from anabranch.commands.host.records import JobRecord
 from anabranch.commands.host.visitors import JOIN_S, Visitor, Visitors
-from anabranch.commands.remembered import Remembered
+from anabranch.commands.run_setup.remembered import Remembered
 from anabranch.errors import AnabranchError, CheckpointError, MalformedMessage, UsageError
 from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.synchronizer import Synchronizer

@@ -19,8 +19,8 @@ from pydantic import BaseModel, ValidationError
 
 from anabranch.checkpoints import lookup
 from anabranch.checkpoints.location import FOLDER, below, open_place
-from anabranch.commands.remembered import Remembered
-from anabranch.commands.run_directory import RunDirectory
+from anabranch.commands.run_setup.remembered import Remembered
+from anabranch.commands.run_setup.run_directory import RunDirectory
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.orchestrator.replay import archive, journal
 from anabranch.orchestrator.reporting import tape

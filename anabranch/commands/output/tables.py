@@ -8,8 +8,8 @@ from rich.table import Table
 from rich.text import Text
 
 from anabranch._util.values import duration_text
-from anabranch.commands.operate import LEFT_OVER
 from anabranch.commands.output.wording import loss_text, quantity, share_text
+from anabranch.commands.remote.operate import LEFT_OVER
 from anabranch.orchestrator.core.status.findings import OVER
 from anabranch.orchestrator.core.status.view import LEDGER, needs_attention
 

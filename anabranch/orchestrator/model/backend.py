@@ -14,7 +14,7 @@ from typing import NamedTuple, Protocol
 from anabranch._util.faults import fail_at
 from anabranch._util.loops import off_loop
 from anabranch.errors import BlobMissing, PayloadError, UnusablePayload
-from anabranch.merge.agreement import Course
+from anabranch.merge.agreement import RecentDirection
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.fragments import Fragment
 from anabranch.merge.merger import inspect, norm, total_norm
@@ -73,7 +73,7 @@ class Verified(NamedTuple):
     delta: Update  # [size]
     norms: tuple[float, ...] = ()  # per tensor
     data: bytes | memoryview = b""  # the encoded payload, kept only for the archive
-    sample: Float32 | None = None  # from `Course.sample`
+    sample: Float32 | None = None  # from `RecentDirection.sample`
 
 
 class LocalBackend(MergeBackend):
@@ -81,7 +81,7 @@ class LocalBackend(MergeBackend):
         self.spec, self.archive = spec, archive
         self.payloads: Payloads | None = None  # set if contributions use a separate server
         self.buffered: dict[tuple[str, bytes], Verified] = {}  # by sender and entry
-        self._courses: dict[int, Course] = {}
+        self._courses: dict[int, RecentDirection] = {}
         self._duplicates: defaultdict[int, Duplicates] = defaultdict(Duplicates)  # by fragment
         self._histories: defaultdict[int, BufferHistory] = defaultdict(BufferHistory)  # by fragment
         self._seed = secrets.randbits(64)  # Workers must not know which elements are sampled.
@@ -121,9 +121,9 @@ class LocalBackend(MergeBackend):
         twin = self._duplicates[fragment.index].twin(offer.sender)
         return Fetched(offer.message.incarnation, offer.sender, offer.entry, whole, agreement, twin)
 
-    def _course(self, fragment: Fragment) -> Course:
+    def _course(self, fragment: Fragment) -> RecentDirection:
         if (course := self._courses.get(fragment.index)) is None:  # Racing threads create equal objects.
-            course = self._courses.setdefault(fragment.index, Course(fragment, self._seed))
+            course = self._courses.setdefault(fragment.index, RecentDirection(fragment, self._seed))
         return course
 
     def drop(self, sender: str, entry: bytes) -> None:

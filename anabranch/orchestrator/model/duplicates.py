@@ -49,7 +49,7 @@ class Duplicates:
         return max(alike, key=lambda other: self._senders[other].last_merge, default="")
 
     def merged(self, samples: Iterable[tuple[str, Float32 | None]]) -> None:
-        """Compare the updates of one merge, given as the sender's name and `Course.sample`."""
+        """Compare the updates of one merge, given as the sender's name and `RecentDirection.sample`."""
         self._merges += 1
         self._forget_absent()
         residuals = {}

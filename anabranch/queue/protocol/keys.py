@@ -17,7 +17,7 @@ one slot of a Redis Cluster), s is the shard. Type and content of each:
 | `control` | stream | operators | `m` (envelope) |
 | `contributions:<worker>` | stream | that worker | `m` (envelope) |
 | `progress:<worker>` | stream, trimmed | that worker | `m` (envelope) |
-| `mergers` | stream, trimmed, TTL | mergers | see `orchestrator/model/remote/calls.py` |
+| `mergers` | stream, trimmed, TTL | mergers | see `orchestrator/model/remote/protocol.py` |
 | `merger:<name>` | stream, trimmed, TTL | leader | requests to that merger |
 | `knock` | pub/sub channel | joiners | the name of a member with a pending registration |
 | `checkpoints` | pub/sub channel | the owner | a request (`checkpoint_transfer.py`) |

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from anabranch._util.shuffle import Indices, shuffled
 from anabranch._util.values import folder
 from anabranch.errors import UsageError
-from anabranch.workers.arguments import whole
+from anabranch.workers.common.arguments import whole
 from anabranch.workers.data.corpus import ByteCorpus, load_corpus, windows
 
 

@@ -28,15 +28,15 @@ from anabranch.errors import IslandBroken, MemberRefused, PayloadError, UsageErr
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.url import RunUrl
 from anabranch.spec import MergeSpec
-from anabranch.workers.arguments import STEP_TOKENS, one_value, whole
-from anabranch.workers.controls import Controls
+from anabranch.workers.common.arguments import STEP_TOKENS, one_value, whole
+from anabranch.workers.common.notice import Notice
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.distributed.ranks import Ranks
 from anabranch.workers.distributed.sharded_state import ShardedState
 from anabranch.workers.distributed.sharded_store import ShardedStore
-from anabranch.workers.member.adoption import ParameterStore
-from anabranch.workers.member.final_model import report_local_model
-from anabranch.workers.member.warm_start import Part, StateStore
+from anabranch.workers.member.versions.adoption import ParameterStore
+from anabranch.workers.member.versions.final_model import report_local_model
+from anabranch.workers.member.versions.warm_start import Part, StateStore
 from anabranch.workers.model.optimizer_copies import Adopter, OnAdopt, Optimizers, adopter_for, as_one, optimizers_of
 from anabranch.workers.model.optimizer_state import OptimizerState, reset_non_finite
 from anabranch.workers.model.packed_store import PackedStore
@@ -44,9 +44,9 @@ from anabranch.workers.model.selection import AlsoSync, follow, select
 from anabranch.workers.model.store_choice import can_pack
 from anabranch.workers.model.tensors import Buffer, buffers_of, is_sharded, names_in, shapes, trainable
 from anabranch.workers.model.torch_store import TorchStore
-from anabranch.workers.notice import Notice
-from anabranch.workers.participation import Companion, Participation
 from anabranch.workers.session import Session
+from anabranch.workers.session.controls import Controls
+from anabranch.workers.session.participation import Companion, Participation
 
 log = logging.getLogger("anabranch.worker")
 

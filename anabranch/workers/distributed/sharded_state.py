@@ -17,8 +17,8 @@ from anabranch.errors import IslandBroken, StateUnusable
 from anabranch.merge.fragments import Layout
 from anabranch.workers.distributed.ranks import Ranks
 from anabranch.workers.distributed.sharded_store import ShardedStore
-from anabranch.workers.member.warm_start import Part, Parts
-from anabranch.workers.model.optimizer_state import OptimizerState, Shares, State, pack, parameter_of, unpacked
+from anabranch.workers.member.versions.warm_start import Part, Parts
+from anabranch.workers.model.optimizer_state import OptimizerState, State, StateShards, pack, parameter_of, unpacked
 
 T = TypeVar("T")
 
@@ -36,7 +36,7 @@ class ShardedState:
         self._store, self._ranks, self._make_own = store, ranks, make_own
         self._made: OptimizerState | None = None
         self._asking = threading.Lock()
-        self._copied: deque[Shares] = deque()  # rank 0's shards of the current snapshot
+        self._copied: deque[StateShards] = deque()  # rank 0's shards of the current snapshot
         self._giving: threading.Thread | None = None  # on ranks other than 0
         store.asked = self._do
 
@@ -48,7 +48,7 @@ class ShardedState:
             copied = self._copied = self._together(self._own.shares)
         return (self._whole(copied) for _ in range(len(copied)))
 
-    def _whole(self, copied: deque[Shares]) -> memoryview:
+    def _whole(self, copied: deque[StateShards]) -> memoryview:
         """Gather the next fragment."""
         with self._asking:
             if copied is not self._copied:
@@ -139,7 +139,7 @@ class ShardedState:
                 case _Asked.DROP:
                     self._own.drop()
 
-    def _begin_to_give(self, copied: deque[Shares]) -> None:
+    def _begin_to_give(self, copied: deque[StateShards]) -> None:
         if self._giving is not None:
             self._giving.join()  # rank 0 has consumed or released the previous snapshot
         if self._ranks.rank in self._store.givers:
@@ -147,7 +147,7 @@ class ShardedState:
             self._giving = threading.Thread(target=self._give, args=(copied,), name="anabranch state", daemon=True)
             self._giving.start()
 
-    def _give(self, copied: deque[Shares]) -> None:
+    def _give(self, copied: deque[StateShards]) -> None:
         """Send one fragment for each request from rank 0."""
         with suppress(IslandBroken):  # the training thread will find out
             while copied and self._ranks.receive(0, self._store.beside):

@@ -29,9 +29,9 @@ from anabranch.merge.codecs import SHARING
 from anabranch.merge.fragments import Fragment, Layout
 from anabranch.workers.distributed.ranks import Ranks, group_beside
 from anabranch.workers.distributed.shares import Form, Shares
-from anabranch.workers.member.adoption import ComingDelta, Float32
-from anabranch.workers.member.outgoing import ComingBytes, EncodedDelta
-from anabranch.workers.member.packed import PackedParameters, PackedVersion
+from anabranch.workers.member.updates.outgoing import ComingBytes, EncodedDelta
+from anabranch.workers.member.updates.packed import PackedParameters, PackedVersion
+from anabranch.workers.member.versions.adoption import ComingDelta, Float32
 from anabranch.workers.model.covers import Bytes, Place
 from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.tensors import is_sharded, plain_name, reshard, share_in, trainable, unwrapped

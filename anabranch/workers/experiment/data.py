@@ -23,12 +23,12 @@ from blake3 import blake3
 from numpy.typing import NDArray
 from torch.utils.data import Subset, TensorDataset
 
+from anabranch.workers.common.library_types import is_a
 from anabranch.workers.experiment.held import Held, attributes
 from anabranch.workers.experiment.machine import is_path, short_digest
 from anabranch.workers.experiment.undo import can_be_undone, same_draws, undone
-from anabranch.workers.job.examples import digest, exact_values, float_summary
-from anabranch.workers.job.order import seeded
-from anabranch.workers.library_types import is_a
+from anabranch.workers.sampling.examples import digest, exact_values, float_summary
+from anabranch.workers.sampling.order import seeded
 
 log = logging.getLogger("anabranch.worker")
 

@@ -28,9 +28,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from anabranch.workers.common.library_types import library_types
 from anabranch.workers.experiment.machine import NAMES, portable, short_digest
 from anabranch.workers.experiment.source import file_of, is_project
-from anabranch.workers.library_types import library_types
 from anabranch.workers.model.fingerprint import is_readable, sample
 
 log = logging.getLogger("anabranch.worker")

@@ -17,6 +17,7 @@ import torch
 from torch.utils.data import Subset
 
 from anabranch.queue.protocol.host import OUTLINE_REVISION, Input, Outline
+from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.experiment.configuration import (
     configuration_of,
     group_settings,
@@ -28,15 +29,14 @@ from anabranch.workers.experiment.held import Held
 from anabranch.workers.experiment.inputs import inputs_of
 from anabranch.workers.experiment.machine import short_digest
 from anabranch.workers.experiment.probe import probed_loss
+from anabranch.workers.experiment.script import Script
 from anabranch.workers.experiment.source import Source
-from anabranch.workers.job.examples import digest
-from anabranch.workers.job.notes import rank_and_size
-from anabranch.workers.job.order import BatchOrder, is_stream, plain_loader
-from anabranch.workers.job.script import Script
 from anabranch.workers.launch.options import with_launch_options
 from anabranch.workers.model.description import described
 from anabranch.workers.model.fingerprint import fingerprint, frozen_tensors, is_readable
 from anabranch.workers.model.tensors import plain_name, unwrapped
+from anabranch.workers.sampling.examples import digest
+from anabranch.workers.sampling.order import BatchOrder, is_stream, plain_loader
 
 log = logging.getLogger("anabranch.worker")
 

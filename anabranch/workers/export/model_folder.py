@@ -43,7 +43,7 @@ from anabranch.workers.export.origin import base_names, folder_of, from_hub, has
 from anabranch.workers.export.rebuilt_adapter import rebuild, write_rebuilt
 from anabranch.workers.export.settings_files import BESIDE_CONFIG, write_settings
 from anabranch.workers.export.stop_token import add_stop_token
-from anabranch.workers.tasks.revision import pinned_revision
+from anabranch.workers.model.revision import pinned_revision
 
 log = logging.getLogger("anabranch.export")
 

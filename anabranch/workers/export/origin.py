@@ -8,7 +8,7 @@ from pathlib import Path
 
 from anabranch._util import values
 from anabranch.checkpoints.reading import Restored
-from anabranch.workers.tasks.revision import pinned_revision
+from anabranch.workers.model.revision import pinned_revision
 
 CONFIG = "config.json"
 

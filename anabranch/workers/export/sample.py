@@ -15,12 +15,12 @@ from anabranch.checkpoints.reading import read_checkpoint
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.model import Float32, unflatten
 from anabranch.spec import parse_spec
+from anabranch.workers.model.revision import with_revision
 from anabranch.workers.model.selection import follow
 from anabranch.workers.model.tensors import Buffer, Selection, buffers_of, trainable
 from anabranch.workers.model.unsynchronized import warn_of_staying
 from anabranch.workers.tasks.base import Task
 from anabranch.workers.tasks.named import BUILT_IN, load_task
-from anabranch.workers.tasks.revision import with_revision
 
 
 def load_checkpoint_model(

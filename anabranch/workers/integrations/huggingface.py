@@ -14,16 +14,16 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 
 from anabranch.errors import UsageError
 from anabranch.workers import data_order
-from anabranch.workers.arguments import whole
+from anabranch.workers.common.arguments import whole
+from anabranch.workers.common.notes import show
+from anabranch.workers.common.patching import wrap
 from anabranch.workers.integrations import huggingface_job
 from anabranch.workers.integrations.group_rates import rate_factors
 from anabranch.workers.integrations.membership import Membership
-from anabranch.workers.integrations.patching import wrap
 from anabranch.workers.integrations.predictions import IGNORED as IGNORED  # was released under this module's name
 from anabranch.workers.integrations.predictions import Count, is_countable_on_host, predictions
 from anabranch.workers.integrations.problem_type import predicted_problem_type
-from anabranch.workers.job.notes import show
-from anabranch.workers.participation import Participation
+from anabranch.workers.session.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
 

@@ -19,9 +19,9 @@ from weakref import WeakSet
 from filelock import FileLock, Timeout
 
 from anabranch.errors import CheckpointError
-from anabranch.workers.integrations.patching import wrap, wrap_class
-from anabranch.workers.job.notes import is_rank_0, show
-from anabranch.workers.job.share import Share
+from anabranch.workers.common.notes import is_rank_0, show
+from anabranch.workers.common.patching import wrap, wrap_class
+from anabranch.workers.job.worker import JobWorker
 
 log = logging.getLogger("anabranch.worker")
 
@@ -94,8 +94,8 @@ def _complete(folder: Path) -> dict[int, int]:
 
 
 class Checkpoints:
-    def __init__(self, trainer: Any, share: Share, step: Callable[[], int], stack: ExitStack) -> None:
-        self._trainer, self._share, self._step = trainer, share, step
+    def __init__(self, trainer: Any, worker: JobWorker, step: Callable[[], int], stack: ExitStack) -> None:
+        self._trainer, self._worker, self._step = trainer, worker, step
         self._folder = Path(trainer.args.output_dir)
         self._before = _complete(self._folder)  # Earlier runs' checkpoints are overwritten, as they are alone.
         self.has_trained = False  # since the last checkpoint
@@ -108,18 +108,18 @@ class Checkpoints:
         wrap(stack, trainer, "_save_checkpoint", self._save)
 
     def _save(self, original: Callable[..., None], *args: Any, **named: Any) -> None:
-        state, share = self._trainer.state, self._share
+        state, worker = self._trainer.state, self._worker
         if state.best_global_step == state.global_step:
             self._best = state.global_step
-        self.has_saved, is_due, self.has_trained = False, self.has_trained or share.finished, False
+        self.has_saved, is_due, self.has_trained = False, self.has_trained or worker.finished, False
         if not is_due:  # A worker that catches up would save the same weights under many steps.
             return
-        with share.paused(), _locked(self._folder, waits=share.finished) as is_held:
-            self.has_saved = share.on_rank_0(lambda: is_held and not self._was_saved_by_another(state.global_step))
+        with worker.paused(), _locked(self._folder, waits=worker.finished) as is_held:
+            self.has_saved = worker.on_rank_0(lambda: is_held and not self._was_saved_by_another(state.global_step))
             # The Trainer protects this checkpoint when it deletes old ones.
             state.best_model_checkpoint = self._best_folder()
             if self.has_saved:
-                share.note_checkpoint(self._step())
+                worker.note_checkpoint(self._step())
                 original(*args, **named)
 
     def _was_saved_by_another(self, step: int) -> bool:
@@ -136,15 +136,15 @@ class Checkpoints:
 
     def settle_best(self, has_missed_some: bool) -> None:
         """Write the run's best weights into the best checkpoint, and keep them with `load_best_model_at_end`."""
-        trainer, share, keeps = self._trainer, self._share, self._trainer.args.load_best_model_at_end
+        trainer, worker, keeps = self._trainer, self._worker, self._trainer.args.load_best_model_at_end
         if self._best is None and not (keeps and has_missed_some):
             return
         trainer.state.best_model_checkpoint = folder = self._best_folder()
-        is_last = self._best == trainer.state.global_step == share.total_steps
-        if self._best is not None and self._best <= min(share.first_step, share.script.start):
+        is_last = self._best == trainer.state.global_step == worker.total_steps
+        if self._best is not None and self._best <= min(worker.first_step, worker.script.start):
             missing = "it was saved before the job began"
         else:
-            missing = "" if is_last else share.load_best()
+            missing = "" if is_last else worker.load_best()
         if folder is not None:
             with _locked(self._folder):
                 self._settle_files(folder, missing)
@@ -153,13 +153,13 @@ class Checkpoints:
         if not missing and keeps:
             show("the model has the weights of the run's best checkpoint")
         elif not missing and not is_last:
-            share.reload_final()
+            worker.reload_final()
 
     def _settle_files(self, folder: str, missing: str) -> None:
         trainer, args = self._trainer, self._trainer.args
         if not missing:
             trainer.save_model(folder, _internal_call=True)
-        elif self._share.on_rank_0(Path(folder).is_dir):
+        elif self._worker.on_rank_0(Path(folder).is_dir):
             log.warning("the run has no best checkpoint to give (%s), so this worker uses its own", missing)
             if args.load_best_model_at_end:
                 trainer._load_best_model()

@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
-from anabranch.workers.integrations.patching import wrap
+from anabranch.workers.common.patching import wrap
 from anabranch.workers.job.metrics import shareable
-from anabranch.workers.job.share import Share
+from anabranch.workers.job.worker import JobWorker
 
 _ARGUMENT = {"on_log": "logs", "on_evaluate": "metrics"}  # of the events that carry results
 
@@ -21,14 +21,14 @@ class Evaluations:
     def __init__(
         self,
         trainer: Any,
-        share: Share,
+        worker: JobWorker,
         step: Callable[[], int],
         stop_if_asked: Callable[[Any], None],
         stack: ExitStack,
     ) -> None:
-        self._trainer, self._share, self._step, self._stop_if_asked = trainer, share, step, stop_if_asked
+        self._trainer, self._worker, self._step, self._stop_if_asked = trainer, worker, step, stop_if_asked
         self.has_trained = False  # since the last evaluation
-        self.has_missed_some = share.first_step > share.script.start
+        self.has_missed_some = worker.first_step > worker.script.start
         self._events: list[tuple[str, dict[str, Any]]] | None = None  # while they are held back
         self._is_evaluating = False
         name = trainer.args.metric_for_best_model
@@ -48,7 +48,7 @@ class Evaluations:
         try:
             with ExitStack() as stack:
                 if args or named.keys() - {"ignore_keys"}:  # A callback evaluates other data for itself.
-                    stack.enter_context(self._share.paused())
+                    stack.enter_context(self._worker.paused())
                     return original(*args, **named)
                 metrics = self._evaluate_for_the_job(lambda: original(**named), stack)
         finally:
@@ -57,24 +57,24 @@ class Evaluations:
         return metrics
 
     def _evaluate_for_the_job(self, evaluate: Callable[[], Any], stack: ExitStack) -> dict[str, Any]:
-        share, step, control = self._share, self._step(), self._trainer.control
-        key, own_data = f"evaluation at {share.point(step)}", share.script.own_data
+        worker, step, control = self._worker, self._step(), self._trainer.control
+        key, own_data = f"evaluation at {worker.point(step)}", worker.script.own_data
         # The Trainer ranks neither `eval_on_start`, nor a model that it does not save.
         is_ranked = control.should_evaluate and (control.should_save or self._saves_after_every_evaluation())
-        results, own = share.known(key), None
+        results, own = worker.known(key), None
         if results is None or (own_data and self.has_trained):
-            share.begin_evaluation(step, ranked=is_ranked)
-            stack.enter_context(share.paused())
+            worker.begin_evaluation(step, ranked=is_ranked)
+            stack.enter_context(worker.paused())
             own = self._measure(evaluate)
             ours = [(event, shareable(values, self._metric, len(own))) for event, values in own]
             if own_data and not self._metric:  # Nothing depends on the result, so each site keeps its own.
-                share.propose(key, results := ours)
+                worker.propose(key, results := ours)
             else:
-                results = share.agree(key, ours, comparable_only=True)
+                results = worker.agree(key, ours, comparable_only=True)
         self.has_trained = False
         metrics = self._announce(results, own)
         if self._metric and self._metric not in results[-1][1] and self._metric in metrics:  # A callback added it.
-            metrics |= share.agree(f"{key}, by callbacks", shareable(metrics, self._metric))
+            metrics |= worker.agree(f"{key}, by callbacks", shareable(metrics, self._metric))
         if is_ranked:
             self._rank(step, metrics)
         return metrics
@@ -102,7 +102,7 @@ class Evaluations:
         events = [(event, dict(values)) for event, values in results]
         if own is not None and [event for event, _ in own] == [event for event, _ in events]:
             # Values that could not be shared stay, and so do the logs of a site's own held-out data.
-            keeps = {"on_log"} if self._share.script.own_data else set()
+            keeps = {"on_log"} if self._worker.script.own_data else set()
             events = [
                 (e, mine if e in keeps else mine | its) for (e, mine), (_, its) in zip(own, events, strict=True)
             ]
@@ -123,4 +123,4 @@ class Evaluations:
             losses = (
                 metrics[name] for name in ("eval_loss", self._metric) if name in metrics and name.endswith("loss")
             )
-            self._share.report(step, next(losses, None), score)
+            self._worker.report(step, next(losses, None), score)

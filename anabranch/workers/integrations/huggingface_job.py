@@ -23,16 +23,16 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.workers import data_order
+from anabranch.workers.common.library_types import is_a
+from anabranch.workers.common.patching import replace, wrap, wrap_class
+from anabranch.workers.experiment.script import Script
 from anabranch.workers.integrations.huggingface_checkpoints import Checkpoints, resuming, save_in_turn
 from anabranch.workers.integrations.huggingface_evaluation import Evaluations
 from anabranch.workers.integrations.huggingface_script import script_of
 from anabranch.workers.integrations.huggingface_totals import Totals
 from anabranch.workers.integrations.membership import Membership
-from anabranch.workers.integrations.patching import replace, wrap, wrap_class
 from anabranch.workers.integrations.supported import check_version
-from anabranch.workers.job.script import Script
-from anabranch.workers.job.share import Share
-from anabranch.workers.library_types import is_a
+from anabranch.workers.job.worker import JobWorker
 
 log = logging.getLogger("anabranch.worker")
 
@@ -46,10 +46,10 @@ def install() -> None:
     """Let every Trainer that has a callback with `share_job` share the job. Other Trainers are unaffected."""
     from transformers.trainer import Trainer
 
-    wrap_class(Trainer, "train", share)
+    wrap_class(Trainer, "train", share_training)
 
 
-def share(train: partial[Any], trainer: Any) -> Any:
+def share_training(train: partial[Any], trainer: Any) -> Any:
     """Call the trainer's `train`, within the job if a callback asks for that."""
     import transformers
 
@@ -87,7 +87,7 @@ class _Early:
 
 
 class _SharedLoop:
-    _share: Share
+    _worker: JobWorker
     _evaluations: Evaluations
     _checkpoints: Checkpoints
     _totals: Totals
@@ -107,7 +107,7 @@ class _SharedLoop:
             return self._on_train_begin(emit)
         if not self._is_training:
             return emit()
-        if self._share.must_leave and event != "on_optimizer_step":  # A step that was made is counted first.
+        if self._worker.must_leave and event != "on_optimizer_step":  # A step that was made is counted first.
             self._leave()
         if self._evaluations.defers(event, named):
             return self._trainer.control
@@ -143,10 +143,10 @@ class _SharedLoop:
         stack.enter_context(callback.session.notice.watching())
         if callback.reseed:
             stack.enter_context(data_order.own_seeds(callback.session.data_seed))
-        self._share = Share(callback.session, script, stack)
+        self._worker = JobWorker(callback.session, script, stack)
         self._step = script.start  # the job's steps that the Trainer has passed
-        self._evaluations = Evaluations(trainer, self._share, lambda: self._step, self._stop_if_asked, stack)
-        self._checkpoints = Checkpoints(trainer, self._share, lambda: self._step, stack)
+        self._evaluations = Evaluations(trainer, self._worker, lambda: self._step, self._stop_if_asked, stack)
+        self._checkpoints = Checkpoints(trainer, self._worker, lambda: self._step, stack)
         self._totals = Totals(trainer)
         self._batches: list[Any] = []  # this worker's own in the current step
         self._empty: _Padding | None = None
@@ -164,45 +164,45 @@ class _SharedLoop:
         wrap(stack, trainer, "training_step", self._training_step)
         wrap(stack, trainer.accelerator, "clip_grad_norm_", self._clip_grad_norm)
         self._is_training = True
-        if self._share.must_leave:
+        if self._worker.must_leave:
             self._leave()
         return control
 
     def _on_epoch_begin(self, emit: Emit) -> Any:
         control = emit()
         self._epoch_is_over = self._has_only_skipped = self._has_own_step = False
-        self._share.begin_epoch()
+        self._worker.begin_epoch()
         return control
 
     # --- a step -------------------------------------------------------------------------------------------
 
     def _get_batch_samples(self, original: Callable[..., Any], _: Any, count: int, *more: Any) -> Any:
-        share = self._share
-        if self._epoch_is_over or self._step >= share.total_steps:  # The Trainer then ends a stream's epoch.
+        worker = self._worker
+        if self._epoch_is_over or self._step >= worker.total_steps:  # The Trainer then ends a stream's epoch.
             return [], None
         self._batches, items = [], None
         self._totals.begin_step()
-        if share.has_turn(self._step, count):
-            batches = share.take()
+        if worker.has_turn(self._step, count):
+            batches = worker.take()
             self._batches, items = original(self._on_device(batches), len(batches), *more)
             self._empty = _emptied(self._batches[0])
-        elif share.must_leave:
+        elif worker.must_leave:
             self._leave()
         else:
-            if not share.has_trained and not self._early and _has_own_step_hooks(self._trainer):
+            if not worker.has_trained and not self._early and _has_own_step_hooks(self._trainer):
                 self._compute_early()
-            self._skipping.enter_context(share.optimizer_step.held([self._trainer.optimizer]))
+            self._skipping.enter_context(worker.optimizer_step.held([self._trainer.optimizer]))
         self._has_own_step |= bool(self._batches)
         self._has_only_skipped = not self._has_own_step
         if self._empty is None:
-            self._empty = _emptied(share.sample())
+            self._empty = _emptied(worker.sample())
         self._padding = count - len(self._batches)
         return [*[self._empty] * self._padding, *self._batches], items
 
     def _on_device(self, batches: list[Any]) -> Iterator[Any]:
         """Begin a step, and move its micro-batches as Accelerate's loader does when the script runs alone."""
         self._callback.begin_step(batches)
-        self._done, loader = 0, self._share.script.loader
+        self._done, loader = 0, self._worker.script.loader
         if not hasattr(loader, "base_dataloader") or (device := getattr(loader, "device", None)) is None:
             return iter(batches)
         send = import_module("accelerate.utils").send_to_device
@@ -213,7 +213,7 @@ class _SharedLoop:
 
         The script's callbacks expect that a batch has run before any `on_step_end`, and this costs no extra batch.
         """
-        if batches := self._share.peek():
+        if batches := self._worker.peek():
             # A loss may remove the labels from its batch, which the Trainer counts again later.
             losses = self._accumulate([copy.copy(batch) for batch in batches])
             gradients = [(one, one.grad) for one in self._trainer.model.parameters() if one.grad is not None]
@@ -239,7 +239,7 @@ class _SharedLoop:
         try:
             return step(inputs, *more)
         except Exception as error:
-            if not (batches := self._share.recover(error, self._batches)):
+            if not (batches := self._worker.recover(error, self._batches)):
                 raise
         done = self._done
         self._trainer.model_wrapped.zero_grad()
@@ -260,30 +260,30 @@ class _SharedLoop:
         return emit() if self._batches else self._trainer.control
 
     def _on_optimizer_step(self, emit: Emit) -> Any:
-        trainer, share = self._trainer, self._share
+        trainer, worker = self._trainer, self._worker
         self._skipping.close()
         control = emit() if self._batches else trainer.control
-        self._totals.end_step(share.part if self._batches else 0.0)
+        self._totals.end_step(worker.part if self._batches else 0.0)
         if self._batches:
-            share.compare_rates(self._step)
+            worker.compare_rates(self._step)
             self._note_own_step()
             self._last_loss, self._unknown_losses = self._loss, 0
-        elif not share.has_trained:
+        elif not worker.has_trained:
             self._unknown_losses += 1
-        self._epoch_is_over = share.place(self._step).is_last
+        self._epoch_is_over = worker.place(self._step).is_last
         self._step += 1
         self._train_until(self._step)
         self._loss = torch.zeros_like(self._loss)
         return control
 
     def _note_own_step(self) -> None:
-        self._callback.count_step(self._trainer.optimizer, self._share.rank_items)
+        self._callback.count_step(self._trainer.optimizer, self._worker.rank_items)
         self._has_loss = self._evaluations.has_trained = self._checkpoints.has_trained = True
 
     def _train_until(self, step: int) -> None:
         """Make optimizer steps without the Trainer's loop, until the job has done `step` steps."""
         trainer, accelerator, model = self._trainer, self._trainer.accelerator, self._trainer.model_wrapped
-        for batches in self._share.extra_steps(step):
+        for batches in self._worker.extra_steps(step):
             self._accumulate(batches)
             if (trainer.args.max_grad_norm or 0) > 0:
                 accelerator.clip_grad_norm_(model.parameters(), trainer.args.max_grad_norm)
@@ -291,7 +291,7 @@ class _SharedLoop:
             trainer.optimizer.step()
             self._emit("on_optimizer_step", trainer.args, trainer.state, trainer.control)
             self._note_own_step()
-        if self._share.must_leave:
+        if self._worker.must_leave:
             self._leave()
 
     def _accumulate(self, batches: list[Any]) -> list[torch.Tensor]:
@@ -315,25 +315,25 @@ class _SharedLoop:
     def _decide(self, control: Any) -> Any:
         """Adjust what the callbacks have asked for after a step or an epoch."""
         control.should_log &= self._has_loss
-        control.should_evaluate &= self._step > self._share.first_step
+        control.should_evaluate &= self._step > self._worker.first_step
         self._has_loss &= not control.should_log
         self._stop_if_asked(control)
         return control
 
     def _stop_if_asked(self, control: Any) -> None:
-        share = self._share
-        if control.should_training_stop and not share.finished and not share.is_signalled:
-            share.stop(self._step, "a callback asked for it")
-        control.should_training_stop |= share.finished
+        worker = self._worker
+        if control.should_training_stop and not worker.finished and not worker.is_signalled:
+            worker.stop(self._step, "a callback asked for it")
+        control.should_training_stop |= worker.finished
 
     # --- the end of an epoch, and of the job --------------------------------------------------------------
 
     def _on_epoch_end(self, emit: Emit) -> Any:
-        control, share = self._trainer.control, self._share
+        control, worker = self._trainer.control, self._worker
         self._skipping.close()
-        if self._step >= share.total_steps:  # The script may have resumed from its last checkpoint.
-            self._train_until(share.total_steps)
-        if control.should_training_stop and not share.finished and share.is_signalled:
+        if self._step >= worker.total_steps:  # The script may have resumed from its last checkpoint.
+            self._train_until(worker.total_steps)
+        if control.should_training_stop and not worker.finished and worker.is_signalled:
             self._leave()
         if control.should_epoch_stop and not self._epoch_is_over and not control.should_training_stop:
             self._skip_rest_of_epoch()
@@ -343,14 +343,14 @@ class _SharedLoop:
         return control
 
     def _skip_rest_of_epoch(self) -> None:
-        share = self._share
-        if not share.epoch_steps or self._trainer.args.max_steps > 0 or share.total_steps % share.epoch_steps:
+        worker = self._worker
+        if not worker.epoch_steps or self._trainer.args.max_steps > 0 or worker.total_steps % worker.epoch_steps:
             raise UsageError(
                 "a callback set should_epoch_stop, which a job can follow only if its length is in whole epochs: "
                 "set num_train_epochs instead of max_steps"
             )
-        cut, self._step = self._step, self._step + share.epoch_steps - share.place(self._step).index
-        share.skip(cut, self._step)
+        cut, self._step = self._step, self._step + worker.epoch_steps - worker.place(self._step).index
+        worker.skip(cut, self._step)
         self._train_until(self._step)
 
     def _on_save(self, emit: Emit) -> Any:
@@ -361,24 +361,24 @@ class _SharedLoop:
         return control
 
     def _on_train_end(self, emit: Emit) -> Any:
-        share, control = self._share, self._trainer.control
-        if self._step >= share.total_steps:  # The script has resumed from its last checkpoint.
-            self._train_until(share.total_steps)
+        worker, control = self._worker, self._trainer.control
+        if self._step >= worker.total_steps:  # The script has resumed from its last checkpoint.
+            self._train_until(worker.total_steps)
         control.should_training_stop = True
         self._stop_if_asked(control)
-        if not share.finished:
+        if not worker.finished:
             self._leave()
-        share.announce_end(self._trainer.state.global_step)
+        worker.announce_end(self._trainer.state.global_step)
         self._checkpoints.settle_best(self._evaluations.has_missed_some)
         self._is_training = False
         self._training.close()
-        with self._callback.ending(share):
+        with self._callback.ending(worker):
             return emit()
 
     def _leave(self) -> None:
         self._is_training = False
         self._training.close()
-        self._callback.leave_job(self._share)
+        self._callback.leave_job(self._worker)
 
 
 def _has_own_step_hooks(trainer: Any) -> bool:

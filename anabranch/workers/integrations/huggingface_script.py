@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
+from anabranch.workers.common.patching import replace
 from anabranch.workers.experiment.configuration import configuration_of
+from anabranch.workers.experiment.script import Script
 from anabranch.workers.integrations.independence import has_independent_examples
-from anabranch.workers.integrations.patching import replace
-from anabranch.workers.job.script import Script
 from anabranch.workers.launch.options import with_launch_options
 
 # The outline has these under other names, which do not depend on the release of transformers.

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from anabranch.workers.integrations.predictions import predictions
-from anabranch.workers.job.order import plain_loader, seeded
+from anabranch.workers.sampling.order import plain_loader, seeded
 
 log = logging.getLogger("anabranch.worker")
 

@@ -12,14 +12,14 @@ from pytorch_lightning import Callback  # the package `lightning` has it, too
 from anabranch.errors import UsageError
 from anabranch.spec import is_running
 from anabranch.workers import data_order
-from anabranch.workers.arguments import whole
+from anabranch.workers.common.arguments import whole
+from anabranch.workers.common.library_types import is_a
+from anabranch.workers.common.patching import replace
 from anabranch.workers.integrations.lightning_checks import callbacks_of_kind
 from anabranch.workers.integrations.lightning_job import SharedLoop
 from anabranch.workers.integrations.lightning_script import script_of
 from anabranch.workers.integrations.membership import Membership
-from anabranch.workers.integrations.patching import replace
 from anabranch.workers.integrations.predictions import Count, is_countable_on_host, predictions
-from anabranch.workers.library_types import is_a
 from anabranch.workers.model.selection import AlsoSync, declared_names, trained_child
 from anabranch.workers.model.tensors import plain_name
 
@@ -130,7 +130,7 @@ class AnabranchCallback(Membership, Callback):
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, torch.Tensor):
             loss = loss * trainer.accumulate_grad_batches  # Lightning has divided it by that
-        examples = 1 if self.loop is None else self.loop.share.rank_items  # if the batches show no tokens
+        examples = 1 if self.loop is None else self.loop.worker.rank_items  # if the batches show no tokens
         self.session.step(tokens or examples, loss if isinstance(loss, torch.Tensor) else None)
         if self.session.stopped and self.loop is None:
             self._stop(trainer)
@@ -153,7 +153,7 @@ class AnabranchCallback(Membership, Callback):
         """Lightning answers SIGTERM with an exception between two batches, and would then exit with status 0."""
         if self.loop is not None and is_a(exception, "lightning.utilities.exceptions.SIGTERMException"):
             try:
-                self.leave_job(self.loop.share)
+                self.leave_job(self.loop.worker)
             except SystemExit as leaving:
                 cast("SystemExit", exception).code = leaving.code
 

@@ -6,8 +6,8 @@ import sys
 from typing import Any
 
 from anabranch.errors import UsageError
+from anabranch.workers.common.library_types import is_a
 from anabranch.workers.integrations.supported import check_version
-from anabranch.workers.library_types import is_a
 
 _REFUSED_CALLBACKS = {
     "GradientAccumulationScheduler": "changes the batch, but a job has one batch size: set accumulate_grad_batches",

@@ -25,12 +25,12 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.workers import data_order
+from anabranch.workers.common.patching import replace, wrap
+from anabranch.workers.experiment.script import Script
 from anabranch.workers.integrations.lightning_checks import callbacks_of_kind
 from anabranch.workers.integrations.lightning_monitors import Monitors
 from anabranch.workers.integrations.lightning_script import optimizer_steps, steps_done
-from anabranch.workers.integrations.patching import replace, wrap
-from anabranch.workers.job.script import Script
-from anabranch.workers.job.share import Place, Share
+from anabranch.workers.job.worker import JobWorker, Place
 
 LATE_STEPS = 2  # by which the job may be further when a worker still trains an epoch's last step
 
@@ -63,8 +63,8 @@ class SharedLoop:
         stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
         if callback.reseed:
             stack.enter_context(data_order.own_seeds(session.data_seed))
-        self.share = share = Share(session, script, stack)
-        self._monitors = Monitors(trainer, share, lambda: self._step, stack)
+        self.worker = worker = JobWorker(session, script, stack)
+        self._monitors = Monitors(trainer, worker, lambda: self._step, stack)
         self._leave_if_necessary()
         if self._step:
             self._resume()
@@ -73,7 +73,7 @@ class SharedLoop:
 
     def _resume(self) -> None:
         """Continue with the step after the checkpoint's, in whichever hook that was saved."""
-        fit_loop, place = self._trainer.fit_loop, self.share.place(self._step)
+        fit_loop, place = self._trainer.fit_loop, self.worker.place(self._step)
         if not (place.index and fit_loop.restarted_mid_epoch):
             for tracker in (fit_loop.epoch_progress.current, fit_loop.epoch_progress.total):
                 tracker.ready = tracker.started = tracker.processed = tracker.completed = place.epoch
@@ -81,7 +81,7 @@ class SharedLoop:
         for loop in (self._loop, self._loop.val_loop):
             loop.on_iteration_done()
         total, accumulated = self._loop.batch_progress.total, self._loop.batch_progress.current.ready
-        unfinished = accumulated % self.share.script.accumulation if place.index else 0
+        unfinished = accumulated % self.worker.script.accumulation if place.index else 0
         total.ready = total.started = total.processed = total.completed = total.ready - unfinished
         self._loop._batches_that_stepped = self._step
         self._monitors.catch_up_plateaus()
@@ -89,22 +89,22 @@ class SharedLoop:
     # --- an epoch -----------------------------------------------------------------------------------------
 
     def _run(self, original: Callable[[Any], None], fetcher: Any) -> None:
-        trainer, loop, share = self._trainer, self._loop, self.share
-        if share.finished:  # The epoch in which an average gets its BatchNorm statistics.
+        trainer, loop, worker = self._trainer, self._loop, self.worker
+        if worker.finished:  # The epoch in which an average gets its BatchNorm statistics.
             self._monitors.is_for_job = False
             return original(fetcher)
-        if trainer.accumulate_grad_batches != share.script.accumulation:
+        if trainer.accumulate_grad_batches != worker.script.accumulation:
             raise UsageError(
-                f"accumulate_grad_batches has changed from {share.script.accumulation} to "
+                f"accumulate_grad_batches has changed from {worker.script.accumulation} to "
                 f"{trainer.accumulate_grad_batches}, but a job has one batch size: keep it constant"
             )
         loop.reset()
-        share.begin_epoch()
-        self._has_batch, place = False, share.place(self._step)
-        self._set_batch(place.index * share.script.accumulation)
+        worker.begin_epoch()
+        self._has_batch, place = False, worker.place(self._step)
+        self._set_batch(place.index * worker.script.accumulation)
         try:
             while not self._stops():
-                self._pass_step(place := share.place(self._step), fetcher)
+                self._pass_step(place := worker.place(self._step), fetcher)
                 if place.is_last:
                     break
         except StopIteration:  # `on_train_batch_start` has returned -1.
@@ -116,42 +116,42 @@ class SharedLoop:
         tracker.ready = tracker.started = tracker.processed = tracker.completed = index
 
     def _skip_rest_of_epoch(self, place: Place) -> None:
-        share = self.share
+        worker = self.worker
         if self._trainer.max_steps > 0:
             raise UsageError(
                 "on_train_batch_start returned -1, which a job can follow only if its length is in epochs: set "
                 "max_epochs instead of max_steps"
             )
-        if share.agree(f"end of epoch {place.epoch}", share.point(self._step)) != share.point(self._step):
+        if worker.agree(f"end of epoch {place.epoch}", worker.point(self._step)) != worker.point(self._step):
             self._compares_rates = False
-        cut, self._step = self._step, (place.epoch + 1) * share.epoch_steps
-        share.skip(cut, self._step)
-        for batches in share.extra_steps(self._step):
+        cut, self._step = self._step, (place.epoch + 1) * worker.epoch_steps
+        worker.skip(cut, self._step)
+        for batches in worker.extra_steps(self._step):
             self._train_extra(batches, None)
         self._leave_if_necessary()
 
     def _stops(self) -> bool:
         """End the job if the script asks for that, and the script if the job has ended."""
-        trainer, share = self._trainer, self.share
+        trainer, worker = self._trainer, self.worker
         asks = trainer.should_stop and trainer.fit_loop._can_stop_early
-        if asks and not share.finished and self._own_reason_to_stop() is None:
-            share.stop(self._step, "a callback asked for it")
+        if asks and not worker.finished and self._own_reason_to_stop() is None:
+            worker.stop(self._step, "a callback asked for it")
         self._leave_if_necessary()
-        if share.finished and self._step < share.total_steps:
+        if worker.finished and self._step < worker.total_steps:
             trainer.should_stop, trainer.fit_loop.min_epochs, self._loop.min_steps = True, None, None
-        return bool(asks or share.finished)
+        return bool(asks or worker.finished)
 
     def _own_reason_to_stop(self) -> str | None:
         """Return why only this machine stops, if that is so."""
         remaining = [timer.time_remaining() for timer in callbacks_of_kind(self._trainer, "Timer")]
-        if self.share.on_rank_0(lambda: any(seconds is not None and seconds <= 0 for seconds in remaining)):
+        if self.worker.on_rank_0(lambda: any(seconds is not None and seconds <= 0 for seconds in remaining)):
             return "this machine has reached its max_time"
-        return "a signal" if self.share.is_signalled else None
+        return "a signal" if self.worker.is_signalled else None
 
     # --- a step -------------------------------------------------------------------------------------------
 
     def _pass_step(self, place: Place, fetcher: Any) -> None:
-        trainer, loop, share = self._trainer, self._loop, self.share
+        trainer, loop, worker = self._trainer, self._loop, self.worker
         batches, is_rehearsal = self._batches_of(place)
         others, before, optimized = place.size - len(batches), self._counters(), trainer.global_step
         self._monitors.index = self._step
@@ -169,30 +169,30 @@ class SharedLoop:
             for saver in trainer.checkpoint_callbacks:
                 saver.on_train_batch_end(trainer, self._module, None, None, loop.batch_idx)
             stops = trainer.should_stop and trainer.fit_loop._can_stop_early
-            self._monitors.is_for_job = share.finished or not stops
+            self._monitors.is_for_job = worker.finished or not stops
             loop.on_advance_end(fetcher)
 
     def _batches_of(self, place: Place) -> tuple[list[Any], bool]:
         """Return this worker's batches of the step, and whether they are a rehearsal."""
-        share = self.share
-        cut = share.known(f"end of epoch {place.epoch}")
-        if cut is not None and share.point(self._step) >= cut:  # Another worker's hook has returned -1 here.
+        worker = self.worker
+        cut = worker.known(f"end of epoch {place.epoch}")
+        if cut is not None and worker.point(self._step) >= cut:  # Another worker's hook has returned -1 here.
             self._loop.batch_progress.is_last_batch = True
             self._loop.update_lr_schedulers("step", update_plateau_schedulers=False)
             self._loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
             raise StopIteration
-        if share.has_turn(self._step, place.size, late=LATE_STEPS * place.is_last):
-            return share.take(), False
+        if worker.has_turn(self._step, place.size, late=LATE_STEPS * place.is_last):
+            return worker.take(), False
         self._leave_if_necessary()
-        ends = place.is_last or cut is not None or (share.complete and self._step + 1 >= share.step)
+        ends = place.is_last or cut is not None or (worker.complete and self._step + 1 >= worker.step)
         steps_schedulers = self._is_manual and self._trainer.lr_scheduler_configs
         is_irregular = steps_schedulers and (place.is_last or len(self._scheduler_steps) != 1)
         if (ends and not self._has_batch) or is_irregular:
-            return [share.sample()], True
+            return [worker.sample()], True
         return [], False
 
     def _end_step(self, before: Any, optimized: int, *, is_own: bool) -> None:
-        share = self.share
+        worker = self.worker
         if optimized != self._per_step and self._trainer.max_steps > 0:
             raise UsageError(
                 f"max_steps counts optimizer steps, and a batch made {optimized} instead of {self._per_step}, "
@@ -200,9 +200,9 @@ class SharedLoop:
             )
         self._per_step = optimized or self._per_step
         if is_own and self._compares_rates:
-            share.compare_rates(self._step)
+            worker.compare_rates(self._step)
         self._step += 1
-        for batches in share.extra_steps(self._step):
+        for batches in worker.extra_steps(self._step):
             self._train_extra(batches, before)
         self._stops()
 
@@ -231,13 +231,13 @@ class SharedLoop:
 
     def scale_gradients(self) -> None:
         """Lightning has divided the losses as if this worker had all batches of the step."""
-        self.share.optimizer_step.scale_gradients(self._gradient_factor)
+        self.worker.optimizer_step.scale_gradients(self._gradient_factor)
 
     @contextmanager
     def _rehearsal(self) -> Iterator[None]:
         """Let the optimizers only run their closures, and restore the buffers, such as BatchNorm's statistics."""
         buffers = [(buffer, buffer.clone()) for buffer in self._module.buffers()]
-        with self.share.optimizer_step.held(self._trainer.optimizers):
+        with self.worker.optimizer_step.held(self._trainer.optimizers):
             yield
         with torch.no_grad():
             for buffer, value in buffers:
@@ -250,7 +250,7 @@ class SharedLoop:
         loop.batch_progress.increment_by(1, is_last_batch=is_last)
         if not ends_step:
             return
-        with self.share.optimizer_step.held(self._trainer.optimizers):
+        with self.worker.optimizer_step.held(self._trainer.optimizers):
             if self._is_manual:
                 loop.manual_optimization.optim_step_progress.increment_by(self._per_step)
                 counts = next(iter(self._scheduler_steps), ())
@@ -314,7 +314,7 @@ class SharedLoop:
     # --- the end ------------------------------------------------------------------------------------------
 
     def _leave_if_necessary(self) -> None:
-        if self.share.must_leave:
+        if self.worker.must_leave:
             self._leave(None)
 
     def _leave(self, reason: str | None) -> None:
@@ -322,17 +322,17 @@ class SharedLoop:
         if self._trainer.received_sigterm:  # Lightning's callbacks know this exception.
             package = type(self._loop).__module__.partition(".loops")[0]
             exit_with = import_module(f"{package}.utilities.exceptions").SIGTERMException
-        self._callback.leave_job(self.share, reason, exit_with)
+        self._callback.leave_job(self.worker, reason, exit_with)
 
     def _end(self, original: Callable[[], None]) -> None:
-        share = self.share
-        if not share.finished:
+        worker = self.worker
+        if not worker.finished:
             if reason := self._own_reason_to_stop():
                 self._leave(reason)
-            share.stop(self._step, "the script's last epoch has ended")
+            worker.stop(self._step, "the script's last epoch has ended")
         self._leave_if_necessary()
-        share.announce_end(self._step)
-        share.share_average()
+        worker.announce_end(self._step)
+        worker.share_average()
         self._monitors.settle_checkpoints()
-        with self._callback.ending(share):
+        with self._callback.ending(worker):
             original()

@@ -18,10 +18,10 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from anabranch.workers.common.patching import replace, wrap, wrap_class
 from anabranch.workers.integrations.lightning_checks import callbacks_of_kind
-from anabranch.workers.integrations.patching import replace, wrap, wrap_class
 from anabranch.workers.job.metrics import shareable
-from anabranch.workers.job.share import Share
+from anabranch.workers.job.worker import JobWorker
 
 log = logging.getLogger("anabranch.worker")
 
@@ -40,8 +40,8 @@ def _step_on_plateau(step: partial[None], scheduler: Any) -> None:
 
 
 class Monitors:
-    def __init__(self, trainer: Any, share: Share, step: Callable[[], int], stack: ExitStack) -> None:
-        self._trainer, self._share, self._step = trainer, share, step
+    def __init__(self, trainer: Any, worker: JobWorker, step: Callable[[], int], stack: ExitStack) -> None:
+        self._trainer, self._worker, self._step = trainer, worker, step
         self._loop = trainer.fit_loop.epoch_loop
         self.index = step()  # of the step that is being passed, or was passed last
         self.has_trained = False  # since the last checkpoint
@@ -71,24 +71,24 @@ class Monitors:
     @property
     def _is_before_the_job(self) -> bool:
         """Whether the step precedes the checkpoint with which the job began, so that nobody has its metrics."""
-        return self.index < self._share.first_step
+        return self.index < self._worker.first_step
 
     # --- validation ---------------------------------------------------------------------------------------
 
     def _validate(self, original: Callable[[], Any]) -> Any:
-        share, loop, step = self._share, self._loop, self._step()
-        within = 0 if step > self.index else loop.batch_progress.current.ready % share.script.accumulation
-        self._key = f"evaluation at {share.point(step)}" + f" + {within} batches" * bool(within)
-        is_known = self.is_for_job and share.known(self._key) is not None
+        worker, loop, step = self._worker, self._loop, self._step()
+        within = 0 if step > self.index else loop.batch_progress.current.ready % worker.script.accumulation
+        self._key = f"evaluation at {worker.point(step)}" + f" + {within} batches" * bool(within)
+        is_known = self.is_for_job and worker.known(self._key) is not None
         with ExitStack() as stack:
-            if self._is_before_the_job or (is_known and not (share.script.own_data and self.has_trained)):
+            if self._is_before_the_job or (is_known and not (worker.script.own_data and self.has_trained)):
                 loop.val_loop.setup_data()
                 replace(
                     stack, loop.val_loop, "_max_batches", [min(n, FEW_BATCHES) for n in loop.val_loop._max_batches]
                 )
             elif self.is_for_job:
-                share.begin_evaluation(step, ranked=self._is_ranked())
-            stack.enter_context(share.paused())
+                worker.begin_evaluation(step, ranked=self._is_ranked())
+            stack.enter_context(worker.paused())
             return original()
 
     def _is_ranked(self) -> bool:
@@ -101,7 +101,7 @@ class Monitors:
 
     def _share_validation(self, original: Callable[[], None]) -> None:
         original()
-        share, saver = self._share, self._savers[0] if self._savers else None
+        worker, saver = self._worker, self._savers[0] if self._savers else None
         if not self.is_for_job or self._is_before_the_job:
             return
         logged = {result.meta.name for result in self._loop.val_loop._results.values()}
@@ -110,16 +110,16 @@ class Monitors:
         monitor = getattr(saver, "monitor", None) or ""
         metrics = shareable({**validated, **self._monitored_metrics()}, monitor)
         if (
-            share.script.own_data and not self._monitored
+            worker.script.own_data and not self._monitored
         ):  # Nothing depends on the result, so each site keeps its own.
-            share.propose(self._key, metrics)
+            worker.propose(self._key, metrics)
         else:
-            self._replace_metrics(metrics := share.agree(self._key, metrics, comparable_only=True))
+            self._replace_metrics(metrics := worker.agree(self._key, metrics, comparable_only=True))
         if self._is_ranked():
             score = metrics.get(monitor) if monitor in validated else None
             self._ranks_saver |= score is not None
             losses = (metrics.get(name) for name in validated if name.startswith("val") and name.endswith("loss"))
-            share.report(
+            worker.report(
                 self._step(), next(losses, None), -score if score and saver and saver.mode == "max" else score
             )
 
@@ -144,7 +144,7 @@ class Monitors:
         """A monitored metric may come from the training batches, which differ by worker."""
         if self.is_for_job and not self._is_before_the_job:
             key = f"metrics of epoch {self._trainer.current_epoch}"
-            self._replace_metrics(self._share.agree(key, shareable(self._monitored_metrics())))
+            self._replace_metrics(self._worker.agree(key, shareable(self._monitored_metrics())))
         self._monitor(original, *args)
 
     # --- plateau schedulers -------------------------------------------------------------------------------
@@ -157,12 +157,14 @@ class Monitors:
             return None
         if not self.is_for_job:
             return float(value)
-        return float(self._share.agree(self._plateau_key(number), [self._share.point(self._step()), float(value)])[1])
+        return float(
+            self._worker.agree(self._plateau_key(number), [self._worker.point(self._step()), float(value)])[1]
+        )
 
     def catch_up_plateaus(self) -> None:
         """Lightning saves a checkpoint before it steps the plateau schedulers for the same epoch."""
         for number, scheduler in enumerate(self._schedulers):
-            while (call := self._share.known(self._plateau_key(number))) and call[0] <= self._share.point(
+            while (call := self._worker.known(self._plateau_key(number))) and call[0] <= self._worker.point(
                 self._step()
             ):
                 scheduler.step(call[1])
@@ -171,15 +173,15 @@ class Monitors:
 
     def _save(self, original: Callable[..., None], path: Any, *args: Any, **named: Any) -> None:
         """Skip the checkpoint callbacks' saves while catching up, which would all have the same weights."""
-        step, share = self._step(), self._share
-        if self.has_trained or share.finished:
+        step, worker = self._step(), self._worker
+        if self.has_trained or worker.finished:
             self._saved_at, self.has_trained = step, False
         folders = tuple(str(saver.dirpath) for saver in self._savers)
         self._saved[str(path)] = step
-        (self._provisional.discard if share.finished else self._provisional.add)(str(path))
-        if step == self._saved_at or not str(path).startswith(folders) or share.must_leave:
-            share.note_checkpoint(step)
-            with share.paused():
+        (self._provisional.discard if worker.finished else self._provisional.add)(str(path))
+        if step == self._saved_at or not str(path).startswith(folders) or worker.must_leave:
+            worker.note_checkpoint(step)
+            with worker.paused():
                 original(path, *args, **named)
 
     def settle_checkpoints(self) -> None:
@@ -203,17 +205,17 @@ class Monitors:
                 saver.best_model_path = ""
 
     def _settle_best(self, saver: Any) -> None:
-        share, path = self._share, saver.best_model_path
-        if not path or self._saved.get(path, share.script.start) <= share.first_step:
+        worker, path = self._worker, saver.best_model_path
+        if not path or self._saved.get(path, worker.script.start) <= worker.first_step:
             return
-        if self._saved.get(path) == share.total_steps:
+        if self._saved.get(path) == worker.total_steps:
             if not saver.file_exists(path, self._trainer):
                 self._write_weights(saver, path)
-        elif missing := share.load_best():
+        elif missing := worker.load_best():
             log.warning("the run has no best checkpoint to give (%s), so this worker keeps its own", missing)
         else:
             self._write_weights(saver, path)
-            share.reload_final()
+            worker.reload_final()
 
     def _write_weights(self, saver: Any, path: str) -> None:
         """Save the current weights, and keep the step and the optimizer state of an existing file."""

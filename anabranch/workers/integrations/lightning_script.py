@@ -12,10 +12,10 @@ from typing import Any
 import torch
 
 from anabranch.errors import UsageError
+from anabranch.workers.common.patching import replace
 from anabranch.workers.experiment.configuration import configuration_of
+from anabranch.workers.experiment.script import Script
 from anabranch.workers.integrations.lightning_checks import callbacks_of_kind, check_trainer
-from anabranch.workers.integrations.patching import replace
-from anabranch.workers.job.script import Script
 from anabranch.workers.launch.options import with_launch_options
 
 _COMPARED = ("gradient_clip_algorithm", "min_epochs", "min_steps", "overfit_batches", "check_val_every_n_epoch")

@@ -15,16 +15,16 @@ import torch
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import DATASET_SIZE
-from anabranch.workers.arguments import real
+from anabranch.workers.common.arguments import real
+from anabranch.workers.common.notes import is_rank_0, show
+from anabranch.workers.experiment.script import Script
 from anabranch.workers.job.choice import join_job
-from anabranch.workers.job.notes import is_rank_0, show
-from anabranch.workers.job.script import Script
-from anabranch.workers.job.share import Share
+from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.joining import join
-from anabranch.workers.member.final_model import FINAL_S
+from anabranch.workers.member.versions.final_model import FINAL_S
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
 from anabranch.workers.model.selection import AlsoSync
-from anabranch.workers.participation import Participation
+from anabranch.workers.session.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
 
@@ -132,21 +132,21 @@ class Membership:
             session.__exit__(kind, error, trace)
 
     def leave_job(
-        self, share: Share, reason: str | None = None, exit_with: type[SystemExit] = SystemExit
+        self, worker: JobWorker, reason: str | None = None, exit_with: type[SystemExit] = SystemExit
     ) -> NoReturn:
         """Leave an unfinished job with a last contribution, and end the script."""
         self._let_go()
-        share.leave(reason, exit_with)
+        worker.leave(reason, exit_with)
 
     @contextmanager
-    def ending(self, share: Share) -> Iterator[None]:
+    def ending(self, worker: JobWorker) -> Iterator[None]:
         """Leave a finished job after the script's last hooks, which may replace the weights by an average."""
         session = self.session
         assert session is not None
         yield
-        share.share_average(is_last_chance=True)
+        worker.share_average(is_last_chance=True)
         if session.notice.reason is not None:  # A signal must still end the script.
-            self.leave_job(share)
+            self.leave_job(worker)
         self._end()
 
     def _end(self) -> None:

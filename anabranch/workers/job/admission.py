@@ -9,24 +9,24 @@ from typing import Any
 from anabranch.errors import DatasetMismatch, UsageError
 from anabranch.queue.protocol.messages import JobStatus, Recipe
 from anabranch.spec import RunSpec
-from anabranch.workers.controls import Controls
+from anabranch.workers.common.notes import rank_and_size, show
+from anabranch.workers.experiment.script import Script
 from anabranch.workers.job.choice import choice_of
 from anabranch.workers.job.facts import JobFacts
-from anabranch.workers.job.fixed_scaling import can_boost
 from anabranch.workers.job.link import JobLink
-from anabranch.workers.job.notes import rank_and_size, show
-from anabranch.workers.job.optimizer_response import Response, response_of
-from anabranch.workers.job.order import BatchOrder, is_stream, plain_loader
-from anabranch.workers.job.rates import RateComparison
-from anabranch.workers.job.scaling import Scaling
-from anabranch.workers.job.script import Script
-from anabranch.workers.job.sources import DatasetSource, Source
+from anabranch.workers.job.optimizer.fixed_scaling import can_boost
+from anabranch.workers.job.optimizer.rates import RateComparison
+from anabranch.workers.job.optimizer.response import Response, response_of
+from anabranch.workers.job.optimizer.scaling import Scaling
 from anabranch.workers.job.splitting import Splitting, choose
-from anabranch.workers.job.streams import StreamSource
 from anabranch.workers.job.verification import check_joined
 from anabranch.workers.launch.options import launched
 from anabranch.workers.model.optimizer_copies import inner
-from anabranch.workers.participation import Participation
+from anabranch.workers.sampling.order import BatchOrder, is_stream, plain_loader
+from anabranch.workers.sampling.sources import DatasetSource, Source
+from anabranch.workers.sampling.streams import StreamSource
+from anabranch.workers.session.controls import Controls
+from anabranch.workers.session.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
 
@@ -106,7 +106,7 @@ class Admission:
         may_average = settings.measures_rates and not own_data and _schema(controls) >= AVERAGING_SCHEMA
         recipe = self._own.model_copy(update={"averaged": may_average and bool(responses) and all(responses)})
         self.link = JobLink(controls, recipe, sizes, source.size, source.fingerprint(), own_data=own_data)
-        self.link.share.boosts = (
+        self.link.planner.boosts = (
             settings.job.rate_boost
             and not own_data  # Larger steps on different data would drift further apart.
             and controls.store is not None

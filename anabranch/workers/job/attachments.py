@@ -11,7 +11,7 @@ from typing import Any
 from anabranch.errors import ServerError
 from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, pack, read_claims
 from anabranch.workers.member.connection import RunConnection
-from anabranch.workers.member.final_model import in_thread
+from anabranch.workers.member.versions.final_model import in_thread
 
 TRANSFER_S = 1800.0
 

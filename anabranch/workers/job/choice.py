@@ -25,19 +25,19 @@ from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.queue.client.visits import Visitor, read_notice
 from anabranch.queue.protocol.host import REPEAT_S, Answer, Outline, Request, Visit
 from anabranch.queue.protocol.keys import Keys
+from anabranch.workers.common.notes import is_rank_0, rank_and_size, show
 from anabranch.workers.distributed.ranks import Ranks
 from anabranch.workers.experiment.outline import outline_of
+from anabranch.workers.experiment.script import Script
 from anabranch.workers.job.history import NO_HOST, History
-from anabranch.workers.job.notes import is_rank_0, rank_and_size, show
-from anabranch.workers.job.order import is_stream, plain_loader
-from anabranch.workers.job.script import Script
-from anabranch.workers.job.streams import StreamSource
 from anabranch.workers.joining import start_session
 from anabranch.workers.launch.options import LaunchOptions, launched, member_name
 from anabranch.workers.member.registration import name_for
 from anabranch.workers.model.comparison import allowed
 from anabranch.workers.model.optimizer_copies import Optimizers, optimizers_of
-from anabranch.workers.participation import Participation
+from anabranch.workers.sampling.order import is_stream, plain_loader
+from anabranch.workers.sampling.streams import StreamSource
+from anabranch.workers.session.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
 

@@ -8,7 +8,7 @@ import threading
 from contextlib import suppress
 from typing import NoReturn
 
-from anabranch.workers.job.notes import show
+from anabranch.workers.common.notes import show
 
 UNFINISHED = 75  # EX_TEMPFAIL: the same command may succeed later
 

@@ -33,8 +33,8 @@ from functools import partial
 from typing import Any
 
 from anabranch.queue.protocol import messages
-from anabranch.workers.controls import Controls
 from anabranch.workers.job.attachments import Attachments
+from anabranch.workers.session.controls import Controls
 
 SCHEMA = 6  # the first message schema with facts
 POLL_S = 0.002

@@ -12,14 +12,14 @@ from functools import partial
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.workers.arguments import real, whole
+from anabranch.workers.common.arguments import real, whole
+from anabranch.workers.common.notes import is_rank_0, show
 from anabranch.workers.experiment.held import project_code
-from anabranch.workers.job.notes import is_rank_0, show
-from anabranch.workers.job.order import plain_loader
-from anabranch.workers.job.script import Script
-from anabranch.workers.job.share import Share
+from anabranch.workers.experiment.script import Script
+from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.launch.options import launched, with_launch_options
-from anabranch.workers.participation import Participation
+from anabranch.workers.sampling.order import plain_loader
+from anabranch.workers.session.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
 
@@ -83,10 +83,10 @@ class Job:
         self._hooks = ExitStack()
         holds = {"the loop": project_code()}
         script = replace(script, steps=self.total_steps, start=self.step, holds=holds)
-        self._share = Share(session, script, self._hooks)
+        self._worker = JobWorker(session, script, self._hooks)
         session._has_job = True
-        if self._share.complete:
-            self._share.finish()
+        if self._worker.complete:
+            self._worker.finish()
         self._follow()
 
     def __iter__(self) -> Iterator[Any]:
@@ -99,27 +99,27 @@ class Job:
 
         Their number varies with the fleet, so divide each loss by the length of the list.
         """
-        share = self._share
+        worker = self._worker
         with self._session.notice.heeded():
-            while share.reserve():
+            while worker.reserve():
                 self._follow()
-                yield share.take()
-                share.compare_rates(self.step)
+                yield worker.take()
+                worker.compare_rates(self.step)
         self._end()
 
     def _end(self) -> None:
         self._hooks.close()
-        if self._share.complete:
-            self._share.finish()
+        if self._worker.complete:
+            self._worker.finish()
         elif launched() is not None:  # The script does not expect to go on with a partial model.
-            self._share.leave()
+            self._worker.leave()
         self._follow()
 
     def _follow(self) -> None:
         """Follow the job's progress. The last step is reached only with the final model."""
-        step, final = max(self.step, self._share.step), self._share.finished
+        step, final = max(self.step, self._worker.step), self._worker.finished
         if final and not self.finished:
-            self._share.announce_end(step)
+            self._worker.announce_end(step)
         if self._scheduler is not None:
             with warnings.catch_warnings():  # A late joiner catches up before its optimizer's first step.
                 warnings.filterwarnings("ignore", ".*lr_scheduler.step|.*optimizer.step")
@@ -139,9 +139,9 @@ class Job:
         Args:
             step: The step for which the evaluation was scheduled, which is the same on all workers.
         """
-        self._share.begin_evaluation(whole("step", step, 0))
-        with self._share.paused():
-            yield partial(self._share.report, step)
+        self._worker.begin_evaluation(whole("step", step, 0))
+        with self._worker.paused():
+            yield partial(self._worker.report, step)
 
     def stop(self, reason: str = "early stopping") -> None:
         """Stop the job for all workers, and load the final model. Call it between steps.
@@ -150,7 +150,7 @@ class Job:
             reason: The reason, shown in the event log.
         """
         if not self.finished:
-            self._share.stop(self.step, reason)
+            self._worker.stop(self.step, reason)
             self._end()
 
     def load_best(self) -> bool:
@@ -159,7 +159,7 @@ class Job:
         Returns:
             Whether it was loaded. Otherwise the reason is logged.
         """
-        missing = self._share.load_best()
+        missing = self._worker.load_best()
         if missing and is_rank_0():
             log.warning("the run's best checkpoint was not loaded (%s): use `anabranch export --best`", missing)
         elif not missing:

@@ -12,14 +12,14 @@ from typing import Any
 from anabranch.errors import AnabranchError, ServerError, UsageError
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import JobStatus, Recipe
-from anabranch.workers.controls import Controls
-from anabranch.workers.job.scaling import Factors, Scaling
+from anabranch.workers.job.optimizer.scaling import Factors, Scaling
 from anabranch.workers.job.spares import SpareNotice
 from anabranch.workers.job.step_clock import StepClock
-from anabranch.workers.member.data_ranges import DataFeed, Items, JobRequest
-from anabranch.workers.member.final_model import publish_fragments
-from anabranch.workers.member.job_share import JobShare
-from anabranch.workers.member.step_sizes import StepSizes
+from anabranch.workers.member.steps.data_ranges import DataFeed, Items, JobRequest
+from anabranch.workers.member.steps.planner import StepPlanner
+from anabranch.workers.member.steps.step_sizes import StepSizes
+from anabranch.workers.member.versions.final_model import publish_fragments
+from anabranch.workers.session.controls import Controls
 
 SCHEMA = 5  # the first message schema with jobs
 POLL_S = 0.02
@@ -57,7 +57,7 @@ class JobLink:
         wake = partial(client.range_requests.wake_through, background.call_soon)
         request = JobRequest(recipe, sizes.capacity, own_data)
         feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake, request)
-        self.share = JobShare(feed, sizes, lambda: client.job, lambda: client.incarnation)
+        self.planner = StepPlanner(feed, sizes, lambda: client.job, lambda: client.incarnation)
         self.scalings: list[Scaling] = []  # for each optimizer, if the job's updates are averaged
         self._reserved: deque[Items] = deque()
         self._current: Items | None = None
@@ -68,64 +68,64 @@ class JobLink:
 
     def admission(self) -> JobStatus | None:
         """Wait for a part of the batch, or return None if the worker must stop. Raises `DatasetMismatch`."""
-        while not self.share.is_admitted:
-            self.share.feed.next(0, POLL_S)
+        while not self.planner.is_admitted:
+            self.planner.feed.next(0, POLL_S)
             if not self._wait(idle=False):
                 return None
-        return self.share.status
+        return self.planner.status
 
     def turn(self, ahead: int = 0, *, timed: bool = True, with_held: bool = False) -> Turn:
         """End the previous step, which says nothing about the speed unless it was `timed`, and wait for the next."""
-        share, reserved = self.share, []
+        planner, reserved = self.planner, []
         if not timed:
             self._clock.discard()
         self._end_step()
         while not self._controls.stopped():
-            self._spares.update(share.status, self._controls.client.incarnation)
-            if not share.is_training:
+            self._spares.update(planner.status, self._controls.client.incarnation)
+            if not planner.is_training:
                 self._reserved.clear()
-            while len(self._reserved) <= ahead and (items := share.reserve(0 if self._reserved else POLL_S)):
+            while len(self._reserved) <= ahead and (items := planner.reserve(0 if self._reserved else POLL_S)):
                 self._reserved.append(items)
                 reserved.append(items)
             if self._reserved and not self._has_weights:
                 time.sleep(POLL_S)
             elif self._reserved:
                 size, boost = self._begin_step()
-                factors = [scaling.next(size, *share.stride(size)) for scaling in self.scalings]
-                return Turn(reserved, size, share.done, share.feed.held if with_held else [], boost, factors)
-            if self.is_trained or not self._wait(idle=share.idle):
+                factors = [scaling.next(size, *planner.stride(size)) for scaling in self.scalings]
+                return Turn(reserved, size, planner.done, planner.feed.held if with_held else [], boost, factors)
+            if self.is_trained or not self._wait(idle=planner.idle):
                 break
-        return Turn([], 0, share.done, [])
+        return Turn([], 0, planner.done, [])
 
     @property
     def _has_weights(self) -> bool:
         """A worker that joins again may get examples before the run's weights, which would overwrite its steps."""
-        ledger = self.share.feed.ledger
+        ledger = self.planner.feed.ledger
         return all(ledger.version(fragment) >= 0 for fragment in range(len(ledger)))
 
     def _begin_step(self) -> tuple[int, float]:
         self._current = items = self._reserved.popleft()
         self._vitals.idle = self._vitals.waiting_for_data = False
-        boost = self.share.begin(items)
-        self._clock.begin(is_compared=self.share.sizes.is_comparing)
+        boost = self.planner.begin(items)
+        self._clock.begin(is_compared=self.planner.sizes.is_comparing)
         return items.indices.size, boost
 
     def _end_step(self) -> None:
         if self._current is not None:
             self._clock.end(self._current.indices.size)
             for size, seconds in self._clock.read():
-                self.share.sizes.record(size, seconds)
-            self.share.end(self._current, None)
-            self._vitals.capacity, self._current = self.share.sizes.capacity, None
+                self.planner.sizes.record(size, seconds)
+            self.planner.end(self._current, None)
+            self._vitals.capacity, self._current = self.planner.sizes.capacity, None
 
     def _wait(self, *, idle: bool) -> bool:
         self._controls.background.check()
-        self.share.feed.pass_over()
+        self.planner.feed.pass_over()
         return not self._controls.stopped() and self._controls.await_data(idle)
 
     @property
     def is_trained(self) -> bool:
-        return (status := self.share.status) is not None and status.stage == "trained"
+        return (status := self.planner.status) is not None and status.stage == "trained"
 
     # --- evaluation and the end ---------------------------------------------------------------------------
 
@@ -169,7 +169,7 @@ class JobLink:
         self._current, ask_at = None, 0.0
         self._reserved.clear()
         while not self.is_trained and self._wait(idle=True):
-            if self.share.is_training and time.monotonic() >= ask_at:
+            if self.planner.is_training and time.monotonic() >= ask_at:
                 self.report("stop", reason=reason[: messages.REASON_LIMIT // 2])
                 ask_at = time.monotonic() + ASK_AGAIN_S
             time.sleep(POLL_S)
@@ -206,7 +206,7 @@ class JobLink:
     def load_best(self) -> str:
         """Load the run's best checkpoint. Returns "", or why that is not possible."""
         deadline, ask_at = time.monotonic() + RESULT_S, 0.0
-        while (status := self.share.status) is None or not (status.best or status.no_best):
+        while (status := self.planner.status) is None or not (status.best or status.no_best):
             if (stopped := self._controls.stopped()) or time.monotonic() > deadline:
                 return stopped or "the run does not answer"
             if time.monotonic() >= ask_at:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from anabranch.queue.protocol.messages import JobStatus
-from anabranch.workers.job.notes import show
+from anabranch.workers.common.notes import show
 
 
 class SpareNotice:

@@ -9,9 +9,9 @@ import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from anabranch.queue.protocol.messages import Recipe
-from anabranch.workers.job.notes import rank_and_size
-from anabranch.workers.job.sources import Source
-from anabranch.workers.member.step_sizes import StepSizes
+from anabranch.workers.common.notes import rank_and_size
+from anabranch.workers.member.steps.step_sizes import StepSizes
+from anabranch.workers.sampling.sources import Source
 
 BATCH_NORM_LEAST = 16  # examples per rank. Statistics of fewer are too noisy (Wu and He 2018, Group Normalization).
 

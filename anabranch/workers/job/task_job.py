@@ -9,8 +9,8 @@ from typing import Any
 from anabranch.queue.protocol.messages import Recipe
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.job.link import JobLink
-from anabranch.workers.member.step_sizes import StepSizes
-from anabranch.workers.participation import Participation
+from anabranch.workers.member.steps.step_sizes import StepSizes
+from anabranch.workers.session.participation import Participation
 
 
 class TaskJob:
@@ -24,7 +24,7 @@ class TaskJob:
     @property
     def epochs(self) -> float:
         """The epochs that the whole run has trained, whether or not they are merged yet."""
-        return self._link.share.done / len(self._shards)
+        return self._link.planner.done / len(self._shards)
 
     def batches(self) -> Iterator[Any]:
         with self._session.notice.heeded():

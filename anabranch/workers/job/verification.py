@@ -14,16 +14,16 @@ from typing import Any
 from anabranch.errors import DatasetMismatch, MalformedMessage, UsageError
 from anabranch.queue.protocol.host import VISIT_BYTES, Outline
 from anabranch.queue.protocol.messages import FACT_LIMIT, JobStatus, Recipe
+from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.experiment.comparison import Difference, decisive, differences, named, remedy
 from anabranch.workers.experiment.configuration import optimizer_settings
 from anabranch.workers.experiment.machine import short_digest
 from anabranch.workers.experiment.outline import outline_of
+from anabranch.workers.experiment.script import Script
 from anabranch.workers.job.choice import Choice
 from anabranch.workers.job.facts import JobFacts
-from anabranch.workers.job.notes import rank_and_size
-from anabranch.workers.job.script import Script
 from anabranch.workers.launch.options import launched
-from anabranch.workers.participation import Participation
+from anabranch.workers.session.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
 

@@ -8,12 +8,12 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import FACT_LIMIT, pack
-from anabranch.workers.job.share import Share
+from anabranch.workers.job.worker import JobWorker
 
 
 class Decisions:
-    def __init__(self, share: Share) -> None:
-        self._share, self._point = share, "the start"
+    def __init__(self, worker: JobWorker) -> None:
+        self._worker, self._point = worker, "the start"
         self._calls: Counter[str] = Counter()
 
     def move_to(self, point: str) -> None:
@@ -23,7 +23,7 @@ class Decisions:
     def agree(self, name: str, value: Any) -> Any:
         self._calls[name] += 1
         key = f"{name} at {self._point}, call {self._calls[name]}"
-        return self._share.agree(key, [storable(name, value)], comparable_only=True)[0]
+        return self._worker.agree(key, [storable(name, value)], comparable_only=True)[0]
 
 
 def storable(name: str, value: Any) -> Any:

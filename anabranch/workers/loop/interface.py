@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 from anabranch.errors import UsageError
-from anabranch.workers.arguments import one_value
-from anabranch.workers.job.notes import show
+from anabranch.workers.common.arguments import one_value
+from anabranch.workers.common.notes import show
 from anabranch.workers.loop.plan import Plan
 
 T = TypeVar("T")

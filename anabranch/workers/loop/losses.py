@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from anabranch.workers.integrations.patching import replace
+from anabranch.workers.common.patching import replace
 
 
 class Losses:

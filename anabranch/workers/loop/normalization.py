@@ -18,8 +18,8 @@ from typing import Any
 
 import torch
 
-from anabranch.workers.job.notes import show
-from anabranch.workers.job.share import Share
+from anabranch.workers.common.notes import show
+from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.loop.step import Step
 
 FACT = "fewer micro-batches"
@@ -31,8 +31,8 @@ CONSTANT, DOUBLED = (0.65, 1.2), (1.3, 2.3)
 
 
 class Normalization:
-    def __init__(self, share: Share) -> None:
-        self._share = share
+    def __init__(self, worker: JobWorker) -> None:
+        self._worker = worker
         self._answer: str | None = None
         self._seen: dict[int, tuple[float, bool, bool]] = {}  # the norm, a cleared gradient, a changed rate
         self._planted: tuple[torch.Tensor, torch.Tensor] | None = None  # a parameter, and the gradient that it got
@@ -44,7 +44,7 @@ class Normalization:
 
     def probes(self, step: Step, *, may_rehearse: bool) -> Iterator[Step]:
         """Yield the rehearsals that should precede a step with fewer micro-batches."""
-        self._answer = self._answer or self._share.known(FACT)
+        self._answer = self._answer or self._worker.known(FACT)
         self._chances += may_rehearse
         # After an unclear result, as with a gradient scaler's overflow, the attempts come at growing intervals.
         if self._answer is None and may_rehearse and self._chances.bit_count() == 1:
@@ -53,8 +53,8 @@ class Normalization:
                 self._plant()
                 yield replace(step, advances=False, is_rehearsal=True, micro_batches=count, probe_factor=factor)
             self._clear()
-            if (answer := self._share.on_rank_0(self._conclude)) is not None:
-                self._answer = self._share.agree(FACT, answer)
+            if (answer := self._worker.on_rank_0(self._conclude)) is not None:
+                self._answer = self._worker.agree(FACT, answer)
         self._filled += self.treatment == "fill"
         if self._filled == PATIENCE and self.treatment == "fill":
             show(
@@ -64,12 +64,12 @@ class Normalization:
 
     def _clear(self) -> None:
         self._planted = None
-        for parameter in self._share.optimizer_step.parameters():
+        for parameter in self._worker.optimizer_step.parameters():
             parameter.grad = None
 
     def _plant(self) -> None:
         self._clear()
-        trained = (one for one in self._share.optimizer_step.parameters() if one.requires_grad)
+        trained = (one for one in self._worker.optimizer_step.parameters() if one.requires_grad)
         parameter = min(trained, key=torch.numel)
         parameter.grad = torch.zeros_like(parameter)
         self._planted = parameter, parameter.grad

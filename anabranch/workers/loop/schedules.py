@@ -22,9 +22,9 @@ from typing import Any
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from anabranch.errors import UsageError
-from anabranch.workers.integrations.patching import replace
-from anabranch.workers.job.notes import rank_and_size
-from anabranch.workers.job.share import Share
+from anabranch.workers.common.notes import rank_and_size
+from anabranch.workers.common.patching import replace
+from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.loop.decisions import Decisions
 from anabranch.workers.loop.guards.settings import Settings
 from anabranch.workers.loop.plan import Plan
@@ -68,10 +68,12 @@ class _Scheduler:
 
 
 class Schedules:
-    def __init__(self, plan: Plan, share: Share, decisions: Decisions, settings: Settings, stack: ExitStack) -> None:
+    def __init__(
+        self, plan: Plan, worker: JobWorker, decisions: Decisions, settings: Settings, stack: ExitStack
+    ) -> None:
         self._given = [_Scheduler.of(one, plan.start) for one in plan.schedulers]
         self._schedulers = list(self._given)  # followed by those that were found
-        self._share, self._decisions, self._settings, self._stack = share, decisions, settings, stack
+        self._worker, self._decisions, self._settings, self._stack = worker, decisions, settings, stack
         self._patched: set[type] = set()
         self._in_step: list[Any] = []  # the calls to replay
         self._in_epoch: list[Any] = []
@@ -81,7 +83,7 @@ class Schedules:
 
     def find(self, found: Found, start: int) -> None:
         """Follow the script's other schedulers from this step on, until `end_epoch`."""
-        ours, others = self._share.optimizer_step.optimizers, dict[int, Any]()
+        ours, others = self._worker.optimizer_step.optimizers, dict[int, Any]()
         given = {id(one) for path, one in found.items() if path[0] == "scheduler"}
         for path, one in found.items():
             if issubclass(type(one), LRScheduler) and id(one) not in given:
@@ -152,7 +154,7 @@ class Schedules:
     @property
     def are_known(self) -> bool:
         """Whether some worker has seen a step, and so which schedulers count steps."""
-        if self._given and self._given[0].per_step is None and (known := self._share.known(PER_STEP)) is not None:
+        if self._given and self._given[0].per_step is None and (known := self._worker.known(PER_STEP)) is not None:
             self._learn(known)
         return all(one.per_step is not None for one in self._schedulers)
 
@@ -175,7 +177,7 @@ class Schedules:
     def check(self, step: Step) -> None:
         """Call this after a step in which no optimizer was skipped."""
         if self._given and self._given[0].per_step is None:
-            self._learn(self._share.agree(PER_STEP, [one.calls > 0 for one in self._given]))
+            self._learn(self._worker.agree(PER_STEP, [one.calls > 0 for one in self._given]))
         for scheduler in self._schedulers:
             if scheduler.per_step is None:
                 scheduler.per_step = scheduler.calls > 0

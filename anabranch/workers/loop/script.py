@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from anabranch.workers.experiment.held import project_code
-from anabranch.workers.job.script import Script
+from anabranch.workers.experiment.script import Script
 from anabranch.workers.launch.options import with_launch_options
 from anabranch.workers.loop.plan import Plan
 from anabranch.workers.model.tensors import is_sharded

@@ -26,13 +26,13 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunRecord, no_such_run, read_view
 from anabranch.serving.readings import Source
-from anabranch.workers.member.adoption import ParameterStore
 from anabranch.workers.member.connection import RunConnection
-from anabranch.workers.member.data_ranges import DataFeed
 from anabranch.workers.member.heartbeat import Heartbeats, Vitals, resident_bytes
 from anabranch.workers.member.incarnation import Incarnation, Over, Process
 from anabranch.workers.member.log_lines import EVERY_S, MemberLog, Waiting
 from anabranch.workers.member.registration import REPEAT_S, Admission, Identity, Registration, is_beside
+from anabranch.workers.member.steps.data_ranges import DataFeed
+from anabranch.workers.member.versions.adoption import ParameterStore
 
 log = logging.getLogger("anabranch.worker")
 

@@ -17,7 +17,7 @@ from anabranch.queue.protocol.messages import Capacity, Load, Progress
 from anabranch.queue.protocol.records import no_such_run
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.learner import Learner
-from anabranch.workers.member.outgoing import finite
+from anabranch.workers.member.updates.outgoing import finite
 
 log = logging.getLogger("anabranch.worker")
 

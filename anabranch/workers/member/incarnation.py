@@ -21,19 +21,19 @@ from anabranch.merge.fragments import Layout
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import FragmentRecord, RunRecord, RunView, read_view
 from anabranch.spec import JOB
-from anabranch.workers.member.adoption import ParameterStore, adoption_of
 from anabranch.workers.member.connection import RunConnection
-from anabranch.workers.member.data_ranges import RangeRequests
-from anabranch.workers.member.downloads import Fetcher
-from anabranch.workers.member.initial_model import InitialUpload, OwnWeights
 from anabranch.workers.member.learner import Learner, NewVersion
-from anabranch.workers.member.ledger import Ledger
-from anabranch.workers.member.leftovers import Leftovers
-from anabranch.workers.member.outbox import Outbox
-from anabranch.workers.member.packed import PackedVersion
 from anabranch.workers.member.registration import Admission, refusal
-from anabranch.workers.member.transfers import Transfers
-from anabranch.workers.member.warm_start import WarmStart
+from anabranch.workers.member.steps.data_ranges import RangeRequests
+from anabranch.workers.member.updates.ledger import Ledger
+from anabranch.workers.member.updates.outbox import Outbox
+from anabranch.workers.member.updates.packed import PackedVersion
+from anabranch.workers.member.updates.transfers import Transfers
+from anabranch.workers.member.versions.adoption import ParameterStore, adoption_of
+from anabranch.workers.member.versions.downloads import Fetcher
+from anabranch.workers.member.versions.initial_model import InitialUpload, OwnWeights
+from anabranch.workers.member.versions.leftovers import Leftovers
+from anabranch.workers.member.versions.warm_start import WarmStart
 
 log = logging.getLogger("anabranch.worker")
 

@@ -15,11 +15,11 @@ from threading import Lock
 
 from anabranch.merge.codecs import Codec
 from anabranch.queue.protocol import messages, records
-from anabranch.workers.member.adoption import Adoption, Float32, ParameterStore, Rebase
-from anabranch.workers.member.call_forecast import CallForecast
-from anabranch.workers.member.ledger import Ledger, UnmergedWork
-from anabranch.workers.member.outgoing import DeclinedCall, EncodedDelta, Outgoing, work_of
-from anabranch.workers.member.packed import PackedParameters, PackedVersion
+from anabranch.workers.member.updates.call_forecast import CallForecast
+from anabranch.workers.member.updates.ledger import Ledger, UnmergedWork
+from anabranch.workers.member.updates.outgoing import DeclinedCall, EncodedDelta, Outgoing, work_of
+from anabranch.workers.member.updates.packed import PackedParameters, PackedVersion
+from anabranch.workers.member.versions.adoption import Adoption, Float32, ParameterStore, Rebase
 
 ANSWERS_KEPT = 4  # answers kept per base, since a merge may include any of them and rounds may keep failing
 

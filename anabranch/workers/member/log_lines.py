@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 
 from anabranch.workers.member.heartbeat import Vitals
-from anabranch.workers.member.ledger import Ledger
+from anabranch.workers.member.updates.ledger import Ledger
 
 log = logging.getLogger("anabranch.worker")
 

@@ -23,9 +23,9 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.serving.readings import Source
 from anabranch.spec import SYNTHETIC, RunSpec
 from anabranch.workers.member.client import LEAVE_S, Client
-from anabranch.workers.member.data_ranges import DataFeed
 from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.member.registration import Identity
+from anabranch.workers.member.steps.data_ranges import DataFeed
 
 IDLE_S = 0.005  # polling interval while there is nothing to train
 UNREADY_S = 0.25  # longer before the model arrives: that wakes the worker anyway, and hundreds may be waiting

@@ -15,8 +15,8 @@ from typing import Any
 
 from anabranch.errors import LayoutMismatch, UsageError
 from anabranch.workers.model.fingerprint import beyond_quantization, distances, other_tokens
+from anabranch.workers.model.revision import pinned_revision
 from anabranch.workers.model.tensors import Selection, persistent_buffers, plain_name, unwrapped
-from anabranch.workers.tasks.revision import pinned_revision
 
 log = logging.getLogger("anabranch.worker")
 

@@ -19,7 +19,7 @@ import torch
 from safetensors.torch import load, save
 
 from anabranch.errors import StateUnusable
-from anabranch.workers.member.warm_start import Part, Parts, StateStore, WarmStart
+from anabranch.workers.member.versions.warm_start import Part, Parts, StateStore, WarmStart
 from anabranch.workers.model.optimizer_copies import Optimizers, in_training, inner, optimizers_of
 from anabranch.workers.model.tensors import is_sharded, local, share_in, trainable
 
@@ -36,7 +36,7 @@ Moments = dict[torch.Tensor, dict[str, Any]]
 
 
 @dataclass(frozen=True)
-class Share:
+class StateShard:
     """A process's shard of a state tensor, on the host, with its position in the full tensor."""
 
     values: torch.Tensor
@@ -44,14 +44,14 @@ class Share:
     place: tuple[slice, ...]
 
 
-Shares = dict[str, Share]
+StateShards = dict[str, StateShard]
 """By "parameter/key", as in `State`."""
 
 
-def copy_state(model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) -> Shares:
+def copy_state(model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) -> StateShards:
     """Snapshot the local state at a step boundary. Raises `StateUnusable` if there is none."""
     optimizer = _required(optimizer)
-    copied: Shares = {}
+    copied: StateShards = {}
     for name, parameter in trainable(model):
         state = optimizer.state.get(parameter, {})
         if not _is_warm(state):
@@ -61,7 +61,7 @@ def copy_state(model: torch.nn.Module, optimizer: torch.optim.Optimizer | None) 
                 if value.ndim and is_sharded(parameter) != is_sharded(value):
                     raise StateUnusable(f"{_kind(optimizer)} keeps {key!r} of {name!r} with unsupported sharding")
                 values = local(value).detach().to("cpu", copy=True).contiguous()
-                copied[f"{name}/{key}"] = Share(values, value.shape, share_in(value))
+                copied[f"{name}/{key}"] = StateShard(values, value.shape, share_in(value))
             elif isinstance(value, (int, float)):
                 copied[f"{name}/{key}"] = _whole(torch.tensor(value, dtype=torch.float64))
             elif value is not None:
@@ -78,7 +78,7 @@ def parameter_of(path: str) -> str:
     return path.rpartition("/")[0]
 
 
-def pack(shares: Sequence[Shares]) -> memoryview:
+def pack(shares: Sequence[StateShards]) -> memoryview:
     """Assemble and serialize the shards. CPU-bound. Raises `StateUnusable` if one is missing."""
     if len(shares) == 1:
         return memoryview(save({path: share.values for path, share in shares[0].items()}))
@@ -122,7 +122,7 @@ class OptimizerState:
         copied = self.shares()
         return (pack([copied.popleft()]) for _ in range(len(copied)))
 
-    def shares(self) -> deque[Shares]:
+    def shares(self) -> deque[StateShards]:
         """Snapshot the local state, split by fragment."""
         copied = copy_state(self._model, self._optimizer)
         return deque({path: copied[path] for path in copied if parameter_of(path) in of} for of in self._fragments)
@@ -290,8 +290,8 @@ def _unusable(error: Exception) -> StateUnusable:
     return StateUnusable(f"the peer's state cannot be used: {type(error).__name__}: {error}")
 
 
-def _whole(value: torch.Tensor) -> Share:
-    return Share(value, value.shape, share_in(value))
+def _whole(value: torch.Tensor) -> StateShard:
+    return StateShard(value, value.shape, share_in(value))
 
 
 def _checked(model: torch.nn.Module, optimizer: torch.optim.Optimizer, part: State) -> Moments:

@@ -19,9 +19,9 @@ import torch
 from anabranch.merge._blocks import BLOCK
 from anabranch.merge.codecs import SHARING, encode, encoded_bytes
 from anabranch.merge.fragments import Layout
-from anabranch.workers.member.adoption import Float32
-from anabranch.workers.member.outgoing import ComingBytes, EncodedDelta
-from anabranch.workers.member.packed import PackedParameters, PackedVersion
+from anabranch.workers.member.updates.outgoing import ComingBytes, EncodedDelta
+from anabranch.workers.member.updates.packed import PackedParameters, PackedVersion
+from anabranch.workers.member.versions.adoption import Float32
 from anabranch.workers.model.covers import Cover
 from anabranch.workers.model.devices import deferred_download, upload
 from anabranch.workers.model.int4 import Int4

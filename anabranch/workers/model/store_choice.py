@@ -12,7 +12,7 @@ from anabranch.merge.fragments import Layout
 from anabranch.merge.kernels import COMPILED_FROM, kernels_for
 from anabranch.merge.version_parts import follow
 from anabranch.spec import RunSpec, WorkersSpec
-from anabranch.workers.member.packed import PackedVersion
+from anabranch.workers.member.updates.packed import PackedVersion
 from anabranch.workers.model.covers import run_of
 from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.tensors import layout_of, share_in, trainable

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from anabranch.merge.fragments import Fragment, Layout, TensorSpec
 from anabranch.workers.launch.options import launched
-from anabranch.workers.member.adoption import Float32
+from anabranch.workers.member.versions.adoption import Float32
 from anabranch.workers.model.buffers import FragmentBuffers
 from anabranch.workers.model.devices import accelerators, forked_rng
 from anabranch.workers.model.optimizer_copies import Adopter

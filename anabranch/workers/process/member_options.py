@@ -9,7 +9,7 @@ from typing import Any
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec
-from anabranch.workers.tasks.revision import with_revision
+from anabranch.workers.model.revision import with_revision
 
 _PLACES = ("model", "data", "column")
 _PER_WORKER = ("revision", "dtype", "load_in_4bit", "gradient_checkpointing", "micro_batch_tokens")

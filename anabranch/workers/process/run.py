@@ -15,21 +15,21 @@ from anabranch.errors import DatasetMismatch, MemberRefused, UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import DATASET_SIZE
 from anabranch.spec import SYNTHETIC, RunSpec
+from anabranch.workers.data.trace import Diary, Noted
 from anabranch.workers.member.client import read_run_record
 from anabranch.workers.member.metrics import exposed
 from anabranch.workers.member.registration import Identity, name_for
 from anabranch.workers.process.member_options import MemberOptions, another_task, pin_revision
 from anabranch.workers.process.prerequisites import prepare, uses_standard_library
 from anabranch.workers.process.shutdown import Ending
-from anabranch.workers.replay.trace import Diary, Noted
 from anabranch.workers.tasks.named import BUILT_IN, load_task
 
 if TYPE_CHECKING:
     import torch
 
     from anabranch.workers.job.task_job import TaskJob
-    from anabranch.workers.participation import Participation
     from anabranch.workers.session import Session
+    from anabranch.workers.session.participation import Participation
     from anabranch.workers.tasks.base import Task
 
 log = logging.getLogger("anabranch.worker")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from anabranch.workers.member.client import LEAVE_S, farewell_s
 
 if TYPE_CHECKING:
-    from anabranch.workers.participation import Participation
+    from anabranch.workers.session.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
 

@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 from anabranch._util.loops import run_async
 from anabranch.checkpoints.listing import best_checkpoint
 from anabranch.cli import app
-from anabranch.commands.launch import await_run
-from anabranch.commands.presence import present
+from anabranch.commands.launcher.launch import await_run
+from anabranch.commands.launcher.presence import present
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.launch.options import LaunchOptions
 from tests.support.wait import wait_until_sync

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 import redis
 
-from anabranch.commands.presence import Activity
+from anabranch.commands.launcher.presence import Activity
 from anabranch.queue.client.url import RunUrl
 from tests.commands.host.machines import LIMIT_S, SETTINGS, Machine, command, exported, from_page, jobs_in, states
 from tests.support.up import up

@@ -8,7 +8,7 @@ import pytest
 from anabranch.checkpoints.lookup import location_of
 from anabranch.commands.host import records, succession
 from anabranch.commands.host.records import JobRecord
-from anabranch.commands.remembered import Remembered
+from anabranch.commands.run_setup.remembered import Remembered
 from anabranch.errors import UsageError
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import RunUrl

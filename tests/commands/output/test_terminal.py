@@ -12,12 +12,12 @@ import pytest
 
 from anabranch.commands.demo import display
 from anabranch.commands.demo.display import DemoDisplay, DemoState, print_summary
-from anabranch.commands.operate import LEFT_OVER
 from anabranch.commands.output import terminal, wording
 from anabranch.commands.output.status_screen import gone_lines, print_status, status_screen
 from anabranch.commands.output.tables import runs_table, serving_lines
 from anabranch.commands.output.terminal import plain_console
 from anabranch.commands.output.wording import quantity, summary_line
+from anabranch.commands.remote.operate import LEFT_OVER
 from anabranch.orchestrator.core.status.view import LEDGER, ledger_rows, needs_attention, view
 from tests.support.core.bench import Bench, make_spec
 from tests.support.wait import wait_until_sync

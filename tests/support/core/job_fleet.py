@@ -6,7 +6,7 @@ import torch
 
 from anabranch.queue.protocol.messages import Recipe
 from anabranch.spec import parse_spec
-from anabranch.workers.member.step_sizes import StepSizes
+from anabranch.workers.member.steps.step_sizes import StepSizes
 from anabranch.workers.model.tensors import layout_of
 from anabranch.workers.model.torch_store import TorchStore
 from benchmarks.quality.job_world import JobWorld
@@ -23,7 +23,7 @@ class Script:
         self.boosts = []
 
     def train(self, positions, done, boost):
-        stride = self.share.stride(positions.size)[0] if self.share.status.recipe.averaged else 1
+        stride = self.planner.stride(positions.size)[0] if self.planner.status.recipe.averaged else 1
         with torch.no_grad():
             for parameter in self.model.parameters():
                 parameter += 0.01 * boost * stride

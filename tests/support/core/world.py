@@ -21,7 +21,7 @@ from anabranch.orchestrator.core.status.view import LEDGER, member_ledger
 from anabranch.orchestrator.core.stored_state import core_record, member_record
 from anabranch.queue.protocol import messages as msg
 from anabranch.simulate.engine import Engine
-from anabranch.workers.member.ledger import Ledger
+from anabranch.workers.member.updates.ledger import Ledger
 from tests.support.core.bench import BEAT_S, NONCE, Adoption, claim, digest, make_spec, only, restored
 
 TICK_S = 1 / 64

@@ -35,8 +35,8 @@ from anabranch.queue.protocol.keys import Keys
 from anabranch.spec import RunSpec
 from anabranch.workers.member.client import Client
 from anabranch.workers.member.incarnation import Incarnation
-from anabranch.workers.member.outgoing import DeclinedCall
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticOptions, SyntheticWorker
+from anabranch.workers.member.updates.outgoing import DeclinedCall
 from tests.support.harness import (
     Bench,
     PlainMembers,

@@ -10,7 +10,7 @@ from typing import Any
 
 from redis.asyncio import Redis
 
-from anabranch.commands.invitations import invite
+from anabranch.commands.remote.invitations import invite
 from anabranch.commands.up import Up, bring_up
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
 from anabranch.queue.client.connection import connect

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from anabranch.workers.member.warm_start import Part
+from anabranch.workers.member.versions.warm_start import Part
 from anabranch.workers.model.optimizer_state import (
     OptimizerState,
     Shares,

@@ -13,7 +13,7 @@ from anabranch.merge.version_parts import differ, split
 from anabranch.spec import parse_spec
 from anabranch.workers.distributed.ranks import Ranks
 from anabranch.workers.distributed.sharded_store import ShardedStore
-from anabranch.workers.member.packed import PackedVersion
+from anabranch.workers.member.updates.packed import PackedVersion
 from anabranch.workers.model.optimizer_copies import Adopter
 from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.store_choice import store_class

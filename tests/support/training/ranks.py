@@ -38,14 +38,14 @@ from anabranch.workers.distributed.ranks import Ranks as Group
 from anabranch.workers.distributed.sharded_state import ShardedState
 from anabranch.workers.distributed.sharded_store import ShardedStore
 from anabranch.workers.distributed.shares import Shares
-from anabranch.workers.member.adoption import ComingDelta
-from anabranch.workers.member.data_ranges import DataFeed
-from anabranch.workers.member.warm_start import Part
+from anabranch.workers.member.steps.data_ranges import DataFeed
+from anabranch.workers.member.versions.adoption import ComingDelta
+from anabranch.workers.member.versions.warm_start import Part
 from anabranch.workers.model.optimizer_state import OptimizerState
 from anabranch.workers.model.tensors import is_sharded, layout_of, local, names_in, reshard, trainable
 from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.muon import Muon
-from anabranch.workers.participation import Participation
+from anabranch.workers.session.participation import Participation
 from tests.support.harness import make_spec
 from tests.support.training.packed_ranks import choose_store, count_transfers, packed_shares, packing
 from tests.support.zygote import Forked

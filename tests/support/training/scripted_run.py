@@ -1,4 +1,4 @@
-"""A run whose progress a test dictates, in place of the session and the `Share` of one worker."""
+"""A run whose progress a test dictates, in place of the session and the `JobWorker` of one worker."""
 
 import secrets
 from contextlib import nullcontext
@@ -9,9 +9,9 @@ from torch.utils.data import DataLoader
 
 from anabranch.errors import BlobMissing
 from anabranch.queue.protocol.messages import pack, unpack
-from anabranch.workers.job.optimizer_step import OptimizerStep
-from anabranch.workers.job.share import Place
-from anabranch.workers.notice import Notice
+from anabranch.workers.common.notice import Notice
+from anabranch.workers.job.optimizer.step import OptimizerStep
+from anabranch.workers.job.worker import Place
 
 FINAL = 7.0  # every weight of the final model
 

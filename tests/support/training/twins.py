@@ -7,10 +7,10 @@ from anabranch.merge.codecs import decode
 from anabranch.merge.version_parts import differ, split
 from anabranch.queue.protocol.messages import Call, Verdict
 from anabranch.spec import parse_spec
-from anabranch.workers.member.adoption import adoption_of
 from anabranch.workers.member.learner import Learner, NewVersion
-from anabranch.workers.member.ledger import Ledger
-from anabranch.workers.member.packed import PackedVersion
+from anabranch.workers.member.updates.ledger import Ledger
+from anabranch.workers.member.updates.packed import PackedVersion
+from anabranch.workers.member.versions.adoption import adoption_of
 from anabranch.workers.model.optimizer_copies import Adopter, Copies
 from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.tensors import buffers_of, layout_of

@@ -8,7 +8,7 @@ import torch
 
 from anabranch.merge.codecs import encode
 from anabranch.workers.job.step_clock import StepClock
-from anabranch.workers.member.packed import PackedVersion
+from anabranch.workers.member.updates.packed import PackedVersion
 from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.placement import FIRST_STEPS, Placement
 from anabranch.workers.model.tensors import layout_of

@@ -9,7 +9,7 @@ import sys
 import pytorch_lightning.trainer.trainer
 import transformers.trainer
 
-from anabranch.workers.launch.attach import attach
+from anabranch.workers.integrations.attach import attach
 
 if __name__ == "__main__":
     attach(transformers.trainer)

@@ -23,8 +23,8 @@ from anabranch.spec import RunSpec
 from anabranch.workers.distributed.island import Island, _Others, share_of
 from anabranch.workers.model.tensors import shapes
 from anabranch.workers.muon import Muon
-from anabranch.workers.participation import Participation
 from anabranch.workers.session import Session
+from anabranch.workers.session.participation import Participation
 from tests.support.harness import Bench, bench, make_spec
 from tests.support.training.ranks import Ranks, digest, kept, started, tiny
 from tests.support.training.sessions import joined, run_model, train_step, train_until

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytorch_lightning.trainer.trainer
 import transformers.trainer
 
+from anabranch.workers.integrations.attach import attach
 from anabranch.workers.job import choice
-from anabranch.workers.launch.attach import attach
 from anabranch.workers.launch.startup.sitecustomize import FilesSeen
 
 

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 from anabranch.workers.experiment.comparison import differences
 from anabranch.workers.experiment.outline import outline_of
-from anabranch.workers.job.script import Script
+from anabranch.workers.experiment.script import Script
 
 ROWS = [(torch.full((3,), float(number)), number) for number in range(200)]
 

@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from anabranch.queue.protocol.messages import Recipe
-from anabranch.workers.job.streams import StreamSource
+from anabranch.workers.sampling.streams import StreamSource
 from tests.workers.experiment.outlines import ROWS, outline
 
 SEEN = {"batches": 0}

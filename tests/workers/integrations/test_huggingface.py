@@ -18,11 +18,11 @@ from safetensors.numpy import load_file
 
 from anabranch.errors import LayoutMismatch, UsageError
 from anabranch.spec import RunSpec
+from anabranch.workers.common.notice import Notice
 from anabranch.workers.integrations import membership
 from anabranch.workers.integrations.huggingface import AnabranchCallback, _Counter
 from anabranch.workers.integrations.predictions import predictions
 from anabranch.workers.muon import Muon
-from anabranch.workers.notice import Notice
 from tests.support.harness import Bench, bench, make_spec
 from tests.support.training.sessions import run_model
 from tests.support.wait import wait_until

@@ -11,10 +11,10 @@ import pytorch_lightning as lightning
 import torch
 
 from anabranch.errors import UsageError
+from anabranch.workers.common.notice import Notice
 from anabranch.workers.integrations import membership
 from anabranch.workers.integrations.lightning import AnabranchCallback, _by_name, _model_of
-from anabranch.workers.job.share import Share
-from anabranch.workers.notice import Notice
+from anabranch.workers.job.worker import JobWorker
 from tests.support.harness import bench, make_spec
 from tests.support.training.sessions import give_every_worker, measure_pure_noise, run_model
 from tests.support.wait import wait_until
@@ -238,12 +238,12 @@ async def test_a_worker_that_left_an_epoch_later_than_the_job_is_not_stopped_for
         def on_train_batch_start(self, batch, index):
             return -1 if (self.current_epoch, index) == (0, 3) else None
 
-    def agree(share, key, value, original=Share.agree, **named):
+    def agree(share, key, value, original=JobWorker.agree, **named):
         return original(share, key, others_left_at if key == "end of epoch 0" else value, **named)
 
     steps, data = [], torch.utils.data.DataLoader([torch.ones(2)] * 6)
-    monkeypatch.setattr(Share, "agree", agree)
-    monkeypatch.setattr(Share, "compare_rates", lambda _, step: steps.append(step))
+    monkeypatch.setattr(JobWorker, "agree", agree)
+    monkeypatch.setattr(JobWorker, "compare_rates", lambda _, step: steps.append(step))
     async with bench(run_url, spec_of(run_name)) as run:
         with AnabranchCallback(run.url, share_job=True) as callback:
             await asyncio.to_thread(trainer_of(tmp_path, callback, max_epochs=2).fit, Skipping(), data)

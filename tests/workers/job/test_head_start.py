@@ -15,9 +15,9 @@ from anabranch.merge.codecs import decode
 from anabranch.orchestrator.core.members import initial_model as core
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.joining import start_session
-from anabranch.workers.member import initial_model
-from anabranch.workers.member.job_share import JobShare
 from anabranch.workers.member.registration import is_beside
+from anabranch.workers.member.steps.planner import StepPlanner
+from anabranch.workers.member.versions import initial_model
 from tests.support.downloads import count_downloads
 from tests.support.harness import bench
 from tests.support.training.sessions import equal, parameters, run_model, spec_of, tiny
@@ -134,16 +134,16 @@ async def test_the_steps_count_only_if_a_faster_upload_has_the_same_weights(
 async def test_a_worker_that_joins_again_makes_no_step_before_it_has_the_runs_weights(
     run_url, run_name, uploads, monkeypatch
 ):
-    def reserve(share, timeout_s):
+    def reserve(planner, timeout_s):
         """The new incarnation's examples arrive while the training thread waits for some."""
-        if share.feed.ledger.steps == STEPS and not waited:
+        if planner.feed.ledger.steps == STEPS and not waited:
             waited.append(True)
-            wait_until_sync(lambda: share.feed.held, "it has examples again")
-        return usual(share, timeout_s)
+            wait_until_sync(lambda: planner.feed.held, "it has examples again")
+        return usual(planner, timeout_s)
 
-    model, usual, waited = tiny(0), JobShare.reserve, []
+    model, usual, waited = tiny(0), StepPlanner.reserve, []
     monkeypatch.setattr(core, "ASK_ANOTHER_S", 0.0)
-    monkeypatch.setattr(JobShare, "reserve", reserve)
+    monkeypatch.setattr(StepPlanner, "reserve", reserve)
     async with bench(run_url, spec_of(run_name, **EXACT)) as run:
         await overtaken(run, uploads, model, tiny(1))
         assert run.state.tokens == STEPS

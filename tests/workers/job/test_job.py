@@ -69,7 +69,7 @@ async def test_the_options_of_launch_reach_a_custom_loop(run_url, run_name, tmp_
         monkeypatch.setenv(VARIABLE, options.environment(run.url)[VARIABLE])
         _, job, _ = await asyncio.to_thread(train, run.url, DataLoader(rows(8), 4), name="scripted", epochs=1)
         assert (await run.parted("typed"))["processed"] == 8
-    assert job._share.script.own_data
+    assert job._worker.script.own_data
     assert (tmp_path / "started").exists()
 
 

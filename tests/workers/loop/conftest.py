@@ -2,7 +2,7 @@ import pytest
 import torch
 
 from anabranch.workers.launch.options import VARIABLE, LaunchOptions
-from anabranch.workers.loop import shared
+from anabranch.workers.loop import launched
 from tests.support.training.scripted_run import ScriptedRun
 
 
@@ -14,8 +14,8 @@ def scripted(monkeypatch, tmp_path):
     def start(*args, **named):
         run = ScriptedRun(*args, **named)
         monkeypatch.setenv(VARIABLE, LaunchOptions(str(tmp_path / "started")).environment("")[VARIABLE])
-        monkeypatch.setattr(shared, "join_job", run.join_job)
-        monkeypatch.setattr(shared, "Share", run.share)
+        monkeypatch.setattr(launched, "join_job", run.join_job)
+        monkeypatch.setattr(launched, "JobWorker", run.share)
         return run
 
     return start

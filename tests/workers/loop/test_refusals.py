@@ -108,14 +108,14 @@ def test_the_script_stops_without_ending_the_job(scripted, script, remedy):
     assert "done" not in run.closed
 
 
-def test_every_front_end_uses_only_the_public_members_of_a_share():
+def test_every_front_end_uses_only_the_public_members_of_its_worker():
     workers = Path(anabranch.__file__).parent / "workers"
     files = [*workers.glob("integrations/*.py"), *workers.glob("loop/*.py"), workers / "job" / "job.py"]
     members = {
         (path.name, node.attr)
         for path in files
         for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.Attribute) and ast.unparse(node.value).endswith(("share", "job"))
+        if isinstance(node, ast.Attribute) and ast.unparse(node.value).endswith(("worker", "job"))
     }
-    assert {"huggingface_job.py", "lightning_job.py", "shared.py", "job.py"} <= {name for name, _ in members}
+    assert {"huggingface_job.py", "lightning_job.py", "launched.py", "job.py"} <= {name for name, _ in members}
     assert [member for member in members if member[1].startswith("_")] == []

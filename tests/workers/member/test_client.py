@@ -30,9 +30,9 @@ from anabranch.queue.protocol.records import RunRecord, read_run
 from anabranch.workers.member.client import Client
 from anabranch.workers.member.heartbeat import FASTEST_S, resident_bytes
 from anabranch.workers.member.incarnation import Over
-from anabranch.workers.member.ledger import Ledger
 from anabranch.workers.member.registration import Identity, default_name
 from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticOptions, SyntheticWorker
+from anabranch.workers.member.updates.ledger import Ledger
 from tests.conftest import ServerFactory
 from tests.support.harness import Bench, ScriptedStore, bench, change_line, life_of, make_spec, stored_claims
 from tests.support.wait import wait_until

@@ -16,11 +16,11 @@ from anabranch.model import Float32
 from anabranch.queue.protocol.messages import Call, Claim, Decline, Figures, Head, Own, Verdict
 from anabranch.queue.protocol.records import FragmentRecord, RunView
 from anabranch.spec import WorkersSpec
-from anabranch.workers.member.adoption import POLICIES, Adoption, Rebase, adoption_of
 from anabranch.workers.member.learner import Learner, NewVersion
-from anabranch.workers.member.ledger import Ledger, UnmergedWork
-from anabranch.workers.member.outgoing import DeclinedCall, Outgoing
 from anabranch.workers.member.synthetic import NumpyStore
+from anabranch.workers.member.updates.ledger import Ledger, UnmergedWork
+from anabranch.workers.member.updates.outgoing import DeclinedCall, Outgoing
+from anabranch.workers.member.versions.adoption import POLICIES, Adoption, Rebase, adoption_of
 
 LAYOUT = plan_layout([TensorSpec("a", (3,)), TensorSpec("b", (3,))], 2)
 

@@ -17,9 +17,9 @@ from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.queue.protocol.messages import Verdict
 from anabranch.workers.member import log_lines
 from anabranch.workers.member.heartbeat import Vitals
-from anabranch.workers.member.ledger import Ledger
 from anabranch.workers.member.log_lines import MemberLog, Waiting, part_of
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
+from anabranch.workers.member.updates.ledger import Ledger
 from tests.support.harness import bench, make_spec
 from tests.support.wait import wait_until, wait_until_sync
 

@@ -9,10 +9,10 @@ from anabranch.merge.pushed_buffers import BufferHistory
 from anabranch.model import merger_for, unflatten
 from anabranch.queue.protocol.messages import Call, Verdict
 from anabranch.spec import parse_spec
-from anabranch.workers.member.adoption import Rebase
 from anabranch.workers.member.learner import Learner, NewVersion
-from anabranch.workers.member.ledger import Ledger
-from anabranch.workers.member.packed import PackedVersion
+from anabranch.workers.member.updates.ledger import Ledger
+from anabranch.workers.member.updates.packed import PackedVersion
+from anabranch.workers.member.versions.adoption import Rebase
 from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.tensors import buffers_of, layout_of
 from anabranch.workers.model.torch_store import TorchStore

@@ -12,11 +12,11 @@ import torch
 from safetensors.torch import load, save
 
 from anabranch.errors import StateUnusable
-from anabranch.workers.member.warm_start import Part
+from anabranch.workers.member.versions.warm_start import Part
 from anabranch.workers.model.optimizer_state import (
     ABOUT,
     OptimizerState,
-    Share,
+    StateShard,
     copy_state,
     exchange,
     reset_non_finite,
@@ -206,8 +206,8 @@ def test_shares_of_several_processes_become_the_whole():
     whole, step = torch.arange(12, dtype=torch.float64).reshape(4, 3), torch.tensor(7.0)
 
     def share(start, stop):
-        part = Share(whole[start:stop], whole.shape, (slice(start, stop), slice(None)))
-        return {"w/mean": part, "w/step": Share(step, step.shape, ())}
+        part = StateShard(whole[start:stop], whole.shape, (slice(start, stop), slice(None)))
+        return {"w/mean": part, "w/step": StateShard(step, step.shape, ())}
 
     packed = load(bytes(pack_shares([share(0, 3), share(3, 4)])))
     assert packed.keys() == {"w/mean", "w/step"}

@@ -7,7 +7,7 @@ import torch
 from anabranch.merge.codecs import encode
 from anabranch.merge.kernels import COMPILED_FROM
 from anabranch.spec import parse_spec
-from anabranch.workers.member.packed import PackedVersion
+from anabranch.workers.member.updates.packed import PackedVersion
 from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.store_choice import store_class
 from anabranch.workers.model.tensors import buffers_of, layout_of

@@ -28,6 +28,7 @@ from anabranch.queue.protocol.records import RunRecord
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec, TaskSpec, parse_spec
 from anabranch.workers.data.corpus import ByteCorpus
+from anabranch.workers.data.trace import read_diary
 from anabranch.workers.member.client import farewell_s
 from anabranch.workers.member.synthetic import SyntheticWorker
 from anabranch.workers.process import shutdown as ending_module
@@ -45,7 +46,6 @@ from anabranch.workers.process.run import (
     run_worker,
 )
 from anabranch.workers.process.shutdown import Ending
-from anabranch.workers.replay.trace import read_diary
 from anabranch.workers.session import Session
 from anabranch.workers.tasks.gpt import GPTTask
 from anabranch.workers.tasks.named import load_task
@@ -300,7 +300,7 @@ async def test_a_worker_and_an_evaluator_take_part_until_the_run_stops(
             await wait_until(lambda: len(run.state.heldout) >= 2, "it is measured")
             roles = {m.name: m.role for m in run.state.members.values()}
             assert roles == {"w": "worker", "e": "evaluator"}
-            from anabranch.commands.operate import command
+            from anabranch.commands.remote.operate import command
 
             await command(RunUrl.parse(run_url), "stop")
             await _ends_with(worker, 0)

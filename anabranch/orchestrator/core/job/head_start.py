@@ -1,4 +1,4 @@
-"""Lets the worker that uploads the initial model train its job meanwhile (`workers/member/initial_model.py`).
+"""Lets the worker that uploads the initial model train its job meanwhile (`member/versions/initial_model.py`).
 
 Until the model has arrived, this worker is the job's only one, and nothing is merged or settled. If it leaves before
 that, the job is forgotten, since the next worker's model may belong to another step.

@@ -88,7 +88,7 @@ class _Loader:
             return
         if not is_installed:
             raise SystemExit(f"anabranch launch: {sys.executable} cannot import anabranch: install it there")
-        importlib.import_module("anabranch.workers.launch.attach").attach(module)
+        importlib.import_module("anabranch.workers.integrations.attach").attach(module)
 
 
 def _run_the_hidden_sitecustomize() -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from anabranch.workers.job.share import Share
+from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.loop.guards.refusal import refuse, script_line
 from anabranch.workers.loop.step import Step
 from anabranch.workers.model.tensors import plain_name, reshard, unwrapped
@@ -18,12 +18,12 @@ from anabranch.workers.model.tensors import plain_name, reshard, unwrapped
 
 class Optimizers:
     def __init__(
-        self, model: torch.nn.Module, share: Share, step: Callable[[], Step | None], stack: ExitStack
+        self, model: torch.nn.Module, worker: JobWorker, step: Callable[[], Step | None], stack: ExitStack
     ) -> None:
         """`step` returns the step whose body is running."""
-        self._model, self._ours, self._step = unwrapped(model), share.optimizer_step, step
+        self._model, self._ours, self._step = unwrapped(model), worker.optimizer_step, step
         reshard(model)
-        named, names = self._model.named_parameters(), share.synchronized()
+        named, names = self._model.named_parameters(), worker.synchronized()
         synchronized: list[Any] = [one for name, one in named if one.requires_grad or plain_name(name) in names]
         synchronized += [one for one in self._ours.parameters() if one.requires_grad]
         self._synchronized = {id(one): one for one in synchronized}

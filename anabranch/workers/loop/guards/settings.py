@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from operator import is_not
 from typing import Any
 
-from anabranch.workers.job.notes import is_rank_0
-from anabranch.workers.job.share import Share
+from anabranch.workers.common.notes import is_rank_0
+from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.loop.guards.refusal import refuse
 from anabranch.workers.loop.plan import Plan
 from anabranch.workers.loop.state.values import decoded, encoded
@@ -39,8 +39,8 @@ class Settings:
         wants_probe: Whether the last step should be rehearsed once more.
     """
 
-    def __init__(self, plan: Plan, share: Share) -> None:
-        self._share, self._optimizers = share, share.optimizer_step.optimizers
+    def __init__(self, plan: Plan, worker: JobWorker) -> None:
+        self._worker, self._optimizers = worker, worker.optimizer_step.optimizers
         self._parameters = list(plan.model.parameters())
         self.own: set[str] = set()
         self.wants_probe = False
@@ -175,11 +175,11 @@ class Settings:
     def _publish(self, number: int, values: list[Any], trained: list[bool]) -> None:
         self._published += 1
         if is_rank_0() and self._published <= MOST_PUBLISHED:
-            self._share.facts.append(LASTING, [self._share.point(number), values, trained], within_s=1.0)
+            self._worker.facts.append(LASTING, [self._worker.point(number), values, trained], within_s=1.0)
 
     def published(self) -> list[Any]:
         """Return the steps that have left settings behind, each with the arguments of `apply`."""
-        return self._share.on_rank_0(lambda: self._share.facts.series(LASTING))
+        return self._worker.on_rank_0(lambda: self._worker.facts.series(LASTING))
 
     def apply(self, values: list[Any], trained: list[bool]) -> None:
         for place, name, value in values:

@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
-from anabranch.workers.integrations.patching import replace
-from anabranch.workers.job.optimizer_step import OptimizerStep
+from anabranch.workers.common.patching import replace
+from anabranch.workers.job.optimizer.step import OptimizerStep
 from anabranch.workers.loop.guards.refusal import refuse, script_line
 from anabranch.workers.loop.samples import distance, is_dense, on_host, spread, view
 from anabranch.workers.model.tensors import is_sharded

@@ -13,7 +13,7 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import pack, unpack
-from anabranch.workers.job.notes import is_rank_0
+from anabranch.workers.common.notes import is_rank_0
 from anabranch.workers.loop.plan import Plan
 from anabranch.workers.loop.samples import is_dense, on_host, overwrite, sample, spread
 from anabranch.workers.loop.state.variables import Found, Path, Variables, shown

@@ -15,9 +15,9 @@ from typing import Any
 
 import torch
 
-from anabranch.workers.integrations.patching import replace
-from anabranch.workers.job.notes import is_rank_0, show
-from anabranch.workers.job.share import Share
+from anabranch.workers.common.notes import is_rank_0, show
+from anabranch.workers.common.patching import replace
+from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.loop.guards.refusal import refuse, script_line
 
 TAIL_BYTES = 2**16  # The end of an archive has the checksums of its parts.
@@ -27,8 +27,8 @@ MOST_FILES = 16  # that are followed between two records
 class Files:
     """While the worker `is_late`, it passes a point of the job with the weights of a later one."""
 
-    def __init__(self, share: Share, step: Callable[[], int], stack: ExitStack) -> None:
-        self._share, self._step = share, step
+    def __init__(self, worker: JobWorker, step: Callable[[], int], stack: ExitStack) -> None:
+        self._worker, self._step = worker, step
         self._saved: dict[str, int] = {}  # the step of each file since the last record
         self._lacking: dict[str, int] = {}
         self._guards_loads = self.is_late = False
@@ -46,19 +46,19 @@ class Files:
             if self.is_late and self._step_of(path) >= step:
                 return show(f"{path} stays as the worker that trained step {step:,} has saved it")
             if not self.is_late:
-                self._share.note_checkpoint(step)
+                self._worker.note_checkpoint(step)
             original(obj, f, *args, **named)
             if not self.is_late and (path.name in self._saved or len(self._saved) < MOST_FILES):
                 self._saved[path.name] = step
                 self._lacking.pop(path.name, None)
-                self._share.propose(_key(path), step)
+                self._worker.propose(_key(path), step)
             return None
 
         return save
 
     def _step_of(self, path: Path) -> int:
         """Return the step at which a worker of this job has saved the file's content, or -1."""
-        step: int | None = self._share.facts.known(_key(path)) if path.is_file() else None
+        step: int | None = self._worker.facts.known(_key(path)) if path.is_file() else None
         return -1 if step is None else step
 
     def take(self) -> list[tuple[str, int]]:

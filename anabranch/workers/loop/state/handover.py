@@ -14,9 +14,9 @@ from threading import Thread
 from typing import Any
 
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.workers.job.notes import is_rank_0, show
+from anabranch.workers.common.notes import is_rank_0, show
 from anabranch.workers.job.result import AVERAGE_S, MISSED
-from anabranch.workers.job.share import Share
+from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.loop.guards.refusal import refuse
 from anabranch.workers.loop.samples import overwrite
 from anabranch.workers.loop.state.inventory import Entry, Inventory
@@ -37,8 +37,8 @@ Parcel = tuple[Path, bytes, bool]  # a holder's path and data, and whether it is
 class Handover:
     """`recorded` is the step of the last point that this worker has passed or replayed."""
 
-    def __init__(self, share: Share, inventory: Inventory, variables: Variables, steps: int) -> None:
-        self._share, self._inventory, self._variables, self._steps = share, inventory, variables, steps
+    def __init__(self, worker: JobWorker, inventory: Inventory, variables: Variables, steps: int) -> None:
+        self._worker, self._inventory, self._variables, self._steps = worker, inventory, variables, steps
         self._entries, self._name = inventory.entries, secrets.token_hex(8)
         self._gap = max(GAP_STEPS, int(GAP_SHARE * steps))
         self.recorded = 0
@@ -57,7 +57,7 @@ class Handover:
         """All ranks call this when the worker has skipped these steps."""
         if stop - first <= self._gap:
             return
-        for path in self._share.on_rank_0(lambda: self._share.facts.series(MOVING)):
+        for path in self._worker.on_rank_0(lambda: self._worker.facts.series(MOVING)):
             entry, self._is_waiting = self._inventory.set_moving(tuple(path)), True
             entry.lacks, entry.missed = stop - self._gap, max(entry.missed, stop - first)
 
@@ -72,12 +72,12 @@ class Handover:
     def receive(self) -> None:
         """All ranks call this between steps. It asks for what is lacking, and does not wait for the answer."""
         if self._is_waiting:
-            parcels, self._is_waiting = self._share.on_rank_0(self._fetch)
+            parcels, self._is_waiting = self._worker.on_rank_0(self._fetch)
             for path in self._install(parcels):
                 show(f"this worker has received `{shown(path)}` from another worker")
 
     def _fetch(self) -> tuple[list[Parcel], bool]:
-        facts, parcels = self._share.facts, list[Parcel]()
+        facts, parcels = self._worker.facts, list[Parcel]()
         for number, (listed, step, missed, reference) in reversed(list(enumerate(facts.series(OFFER)))):
             entry = self._entries.get(path := tuple(listed))
             if entry is None or entry.lacks is None or (number, entry.lacks) in self._tried:
@@ -87,7 +87,7 @@ class Handover:
                 parcels.append((path, data, entry.is_moving))
                 entry.lacks, entry.missed, entry.has_gap = None, missed, False
         lacking = {(path, entry.lacks) for path, entry in self._entries.items() if entry.lacks is not None}
-        for path, step in () if self._share.complete else lacking - self._asked:
+        for path, step in () if self._worker.complete else lacking - self._asked:
             facts.append(REQUEST, [path, step, self._entries[path].missed, self._name])
             show(f"`{shown(path)}` has changed while this worker was absent, so it asks the other workers for it")
         self._asked |= lacking
@@ -95,7 +95,7 @@ class Handover:
 
     def _download(self, path: Path, reference: Any) -> bytes | None:
         try:
-            return self._share.facts.attachments.download(reference)
+            return self._worker.facts.attachments.download(reference)
         except AnabranchError as error:
             log.warning("another worker's `%s` cannot be read: %s", shown(path), error)
             return None
@@ -119,7 +119,7 @@ class Handover:
         """Answer the other workers between steps. The first worker to claim a request uploads in the background."""
         if not self._entries or not is_rank_0():
             return
-        facts = self._share.facts
+        facts = self._worker.facts
         self._announce()
         for number, (listed, needed, missed, asker) in enumerate(facts.series(REQUEST)):
             if number in self._closed or asker == self._name or (entry := self._entries.get(tuple(listed))) is None:
@@ -141,21 +141,21 @@ class Handover:
     def _announce(self) -> None:
         for path in {path for path, entry in self._entries.items() if entry.is_moving} - self._announced:
             self._announced.add(path)
-            self._share.facts.append(MOVING, path)
+            self._worker.facts.append(MOVING, path)
 
     def _as_of(self, entry: Entry, step: int) -> int:
         return step if entry.is_moving else self.recorded if entry.lacks is None else -1
 
     def leave(self, step: int) -> None:
         """Leave everything to the next worker."""
-        if self._entries and is_rank_0() and self._share.has_trained:
+        if self._entries and is_rank_0() and self._worker.has_trained:
             self._announce()
             paths = sorted(self._entries, key=lambda path: self._entries[path].is_moving)
             self._offering(paths, step, LEAVING_TTL_S, LEAVING_S)()
 
     def _offering(self, paths: list[Path], step: int, ttl_s: float, within_s: float) -> Callable[[], None]:
         """Copy the holders now, and return a function that uploads them."""
-        facts, until = self._share.facts, time.monotonic() + within_s
+        facts, until = self._worker.facts, time.monotonic() + within_s
         offers = [
             (path, as_of, self._entries[path].missed, data)
             for path in paths
@@ -197,7 +197,7 @@ class Handover:
             paths.sort(key=lambda path: self._entries[path].lacks is not None)
             return [(path, data, moving) for path in paths if (data := self._final(path))]
 
-        self._install(self._share.on_rank_0(choose))
+        self._install(self._worker.on_rank_0(choose))
         self.place()
         for path in () if moving else self._unplaced:
             refuse(f"another worker's `{shown(path)}` has no place in this script: create it before the loop")
@@ -207,18 +207,18 @@ class Handover:
 
     def _load_older_averages(self) -> None:
         """Release 0.7 stored each `ema` as a set of the model's weights, so it has to pass through the model."""
-        share, inventory = self._share, self._inventory
+        worker, inventory = self._worker, self._inventory
 
         def stored() -> list[tuple[Path, Any]]:
             paths = [path for path in self._entries if path[0] == "ema"]
             keys = [(path, f"{name} {path[1]}") for path in paths for name in ("average", "average of epochs")]
-            return list({path: fact for path, key in keys if (fact := share.facts.known(key))}.items())
+            return list({path: fact for path, key in keys if (fact := worker.facts.known(key))}.items())
 
-        for path, (reference, counters) in share.on_rank_0(stored):
+        for path, (reference, counters) in worker.on_rank_0(stored):
             holder = inventory.holders()[path]
-            share.load_published(reference)
+            worker.load_published(reference)
             overwrite(inventory.copies.pairs(holder))
-            share.reload_final()
+            worker.reload_final()
             for name, value in counters.items():
                 if name in holder.tensors:
                     holder.tensors[name].fill_(value)
@@ -229,7 +229,7 @@ class Handover:
 
     def _final(self, path: Path) -> bytes | None:
         """Return the job's final value of a holder, unless this worker has it."""
-        facts, entry = self._share.facts, self._entries[path]
+        facts, entry = self._worker.facts, self._entries[path]
         if entry.is_final:
             return None
         key = f"average or copy {shown(path)[-100:]}"  # The host keeps the blobs of keys that begin like this.
@@ -244,7 +244,7 @@ class Handover:
 
     def _check_complete(self, path: Path, entry: Entry) -> None:
         name, holder = shown(path), self._inventory.holders().get(path)
-        if not self._share.has_trained and (entry.lacks is not None or not self._share.facts.are_shared):
+        if not self._worker.has_trained and (entry.lacks is not None or not self._worker.facts.are_shared):
             raise UsageError(
                 f"the job is finished, but the run does not have its moving average or kept weights `{name}`: take "
                 "them from a worker that has trained. `anabranch export` gives the final weights without them"

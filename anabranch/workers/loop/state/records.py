@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from anabranch.queue.protocol.messages import FACT_LIMIT, pack, unpack
-from anabranch.workers.job.notes import show
-from anabranch.workers.job.share import Share
+from anabranch.workers.common.notes import show
+from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.loop.decisions import storable
 from anabranch.workers.loop.guards.settings import Settings
 from anabranch.workers.loop.plan import Plan
@@ -43,16 +43,16 @@ class Records:
     def __init__(
         self,
         plan: Plan,
-        share: Share,
+        worker: JobWorker,
         schedules: Schedules,
         settings: Settings,
         variables: Variables,
         inventory: Inventory,
         files: Files,
     ) -> None:
-        self._plan, self._share, self._schedules, self._settings = plan, share, schedules, settings
+        self._plan, self._worker, self._schedules, self._settings = plan, worker, schedules, settings
         self._variables, self._inventory, self.files = variables, inventory, files
-        self.handover = Handover(share, inventory, variables, plan.steps)
+        self.handover = Handover(worker, inventory, variables, plan.steps)
         self._taken: dict[str, None] = {}  # the variables that replays have set since the last message
         self._late: set[str] = set()  # the points that this worker is passing with later weights
         self._passes = 0  # through steps, since the values were noted
@@ -61,17 +61,17 @@ class Records:
 
     def begin(self) -> int:
         """Call this when the loop begins. Returns the step of the checkpoint from which the job began, or our own."""
-        found, start, share = self._variables.find(), self._plan.start, self._share
+        found, start, worker = self._variables.find(), self._plan.start, self._worker
         self._values = Values(self._variables, found)
-        self._inventory.begin(found, is_late=share.step > start)
+        self._inventory.begin(found, is_late=worker.step > start)
         self._shape = self._settings.shape()
-        if start == share.start > 0:
+        if start == worker.start > 0:
             effects = {"values": complete(found, ("optimizer", "scheduler")), "trained": self._shape[1]}
-            share.propose(RESUMED, self._record([], effects, self._inventory.copies.holders(found)))
-        elif start < share.start:
-            record = share.on_rank_0(lambda: share.facts.awaited(RESUMED, RESUMED_S))
+            worker.propose(RESUMED, self._record([], effects, self._inventory.copies.holders(found)))
+        elif start < worker.start:
+            record = worker.on_rank_0(lambda: worker.facts.awaited(RESUMED, RESUMED_S))
             if record is not None and "built" not in _effects(record):
-                self._schedules.restart_at(start := share.start)
+                self._schedules.restart_at(start := worker.start)
                 self._apply(record, start)
         return start
 
@@ -95,7 +95,7 @@ class Records:
     def has_counted_to(self, number: int) -> bool:
         """Whether a variable has reached this number by counting the worker's own steps."""
         first = number - self._passes
-        return self._share.on_rank_0(lambda: self._values.has_counted(self._variables.find(), first, number))
+        return self._worker.on_rank_0(lambda: self._values.has_counted(self._variables.find(), first, number))
 
     def leave(self, point: str, step: int, calls: list[Any]) -> None:
         """Record what the script has changed since the last point."""
@@ -117,13 +117,13 @@ class Records:
             effects["built"] = shown(built) if built else "a parameter group"
         self.handover.recorded, self._passes = step, 0
         if point in self._late:  # The first worker's results replace those from this worker's later weights.
-            self._apply([[], *self._share.known(f"passed {point}")[1:]], step)
+            self._apply([[], *self._worker.known(f"passed {point}")[1:]], step)
             self._late.remove(point)
             self.files.is_late = bool(self._late)
             self.handover.place()
             self._note_replays()
-        elif not self._share.handles_a_signal:  # The script's flag for that signal must not stop another worker.
-            self._share.propose(f"passed {point}", self._record(calls, effects, holders))
+        elif not self._worker.handles_a_signal:  # The script's flag for that signal must not stop another worker.
+            self._worker.propose(f"passed {point}", self._record(calls, effects, holders))
 
     def _record(self, calls: list[Any], effects: dict[str, Any], holders: Iterable[Path]) -> list[Any]:
         record = [calls, plain_state(self._plan, holders), zlib.compress(pack(effects))]
@@ -133,26 +133,26 @@ class Records:
 
     def agree_on_state(self) -> None:
         own = plain_state(self._plan, self._inventory.holders())
-        common = self._share.agree("final state", own)
+        common = self._worker.agree("final state", own)
         self._plan.state.update({key: value for key, value in common.items() if own.get(key) != value})
 
     # --- a worker that skips it ---------------------------------------------------------------------------
 
     def can_skip(self, point: str) -> bool | None:
         """Returns False if the script builds an object there, and None if no worker has left a record."""
-        record = self._share.known(f"passed {point}")
+        record = self._worker.known(f"passed {point}")
         return None if record is None else "built" not in _effects(record)
 
     def pass_late(self, point: str) -> None:
         if point not in self._late:
-            reason = _effects(self._share.known(f"passed {point}")).get("built", "an object")
+            reason = _effects(self._worker.known(f"passed {point}")).get("built", "an object")
             show(f"this worker passes through {point} after the others, because the script creates {reason} there")
         self._late.add(point)
         self.files.is_late = True
 
     def replay(self, point: str, step: int, stop: int) -> None:
         """The point's scheduler calls come after `step` steps, and its end after `stop`."""
-        if (record := self._share.known(f"passed {point}")) is not None:
+        if (record := self._worker.known(f"passed {point}")) is not None:
             self._schedules.catch_up(step)
             self._apply(record, stop)
 

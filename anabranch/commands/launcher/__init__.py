@@ -1,0 +1,1 @@
+"""`anabranch launch`: starts a training program and supervises its processes."""

@@ -1,0 +1,1 @@
+"""Commands that act on a run through its server, from any machine."""

@@ -1,0 +1,67 @@
+"""Gives the trainers of a launched program the callback that shares the job.
+
+This module is imported while the trainer's library still is, so it imports the callbacks only when training begins.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Callable
+from functools import cache, partial
+from importlib import import_module
+from types import ModuleType, TracebackType
+from typing import Any
+
+from anabranch.errors import AnabranchError
+from anabranch.workers.common.patching import wrap_class
+from anabranch.workers.launch.options import launched, note_start
+
+
+def attach(module: ModuleType) -> None:
+    if launched() is None:
+        return
+    _shorten_tracebacks()
+    if module.__name__.startswith("transformers"):
+        wrap_class(module.Trainer, "train", _train)
+    else:
+        wrap_class(module.Trainer, "fit", _fit)
+
+
+@cache
+def _shorten_tracebacks() -> None:
+    """Show Anabranch's own errors in one line. They name a remedy, which the trainer's frames would bury."""
+    usual = sys.excepthook
+
+    def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if isinstance(error, AnabranchError):
+            sys.stderr.write("".join(traceback.format_exception_only(error)))
+        else:
+            usual(kind, error, trace)
+
+    sys.excepthook = show
+
+
+def _train(train: partial[Any], trainer: Any) -> Any:
+    from anabranch.workers.integrations.huggingface_job import share_training
+
+    _add_callback(trainer.callback_handler.callbacks, "huggingface")
+    return share_training(train, trainer)
+
+
+def _fit(fit: Callable[[], Any], trainer: Any) -> Any:
+    with _add_callback(trainer.callbacks, "lightning"):
+        return fit()
+
+
+def _add_callback(callbacks: list[Any], integration: str) -> Any:
+    """Return the callback. One that the script has already keeps its arguments, so that the worker joins once."""
+    from anabranch.workers.integrations.membership import Membership
+
+    note_start()
+    callback = next((one for one in callbacks if isinstance(one, Membership)), None)
+    if callback is None:
+        callback = import_module(f"anabranch.workers.integrations.{integration}").AnabranchCallback(None)
+        callbacks.insert(0, callback)
+    callback.url, callback.share_job = None, True
+    return callback

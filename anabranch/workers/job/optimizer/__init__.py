@@ -1,0 +1,1 @@
+"""What a job does to the script's optimizer step: its rates, clipping and gradient scale."""

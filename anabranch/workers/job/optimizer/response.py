@@ -1,0 +1,85 @@
+"""Finds out how an optimizer's step depends on the gradient's size, by trying a new instance on a small matrix."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+from contextlib import nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from anabranch.workers.common.notes import rank_and_size
+from anabranch.workers.model.devices import forked_rng
+from anabranch.workers.model.optimizer_copies import has_hooks
+
+log = logging.getLogger("anabranch.worker")
+
+STEPS = 8  # RAdam adapts only from its sixth step.
+RATE, GRADIENT = 1e-2, 1e-3
+
+
+@dataclass(frozen=True)
+class Response:
+    normalization: float = 0.0  # 0 if the step grows with the gradient, as SGD's; 1 if it does not, as Adam's
+    decays_with_rate: bool = False  # whether weight decay bypasses that normalization, as in AdamW
+    memory: float = 0.0  # the decay per step of its average of squared gradients
+
+
+def response_of(optimizer: Any) -> Response | None:
+    """Return None if the optimizer cannot be tried, or if its step is not proportional to its rate."""
+    groups = [group for group in optimizer.param_groups if group["params"]]
+    if not has_hooks(optimizer) or not groups or any(group.get("lr") is None for group in groups):
+        return None
+    group = max(groups, key=lambda one: sum(parameter.numel() for parameter in one["params"]))
+    isolated: Any = _WithoutOtherRanks if rank_and_size()[1] > 1 else nullcontext
+    try:
+        with forked_rng(group["params"][:1]), isolated():
+            return _try(optimizer, group)
+    except Exception as error:  # Other libraries' optimizers may need anything.
+        log.debug("cannot try %s: %r", type(optimizer).__name__, error)
+        return None
+
+
+def _try(optimizer: Any, group: dict[str, Any]) -> Response | None:
+    def length(gradient: float = GRADIENT, rate: float = RATE, decay: float = 0.0) -> float:
+        return _last_step(optimizer, group | {"lr": rate, "weight_decay": decay}, gradient)
+
+    usual = length()
+    if not 1.8 * usual < length(rate=2 * RATE) < 2.2 * usual:
+        return None
+    normalization = round(min(1.0, max(0.0, 1 - math.log2(length(2 * GRADIENT) / usual))), 1)
+    memory = group["betas"][1] if "betas" in group else group.get("alpha", 0.0)
+    return Response(normalization, length(0, decay=0.2) > 1.5 * length(0, decay=0.1), min(1.0, float(memory)))
+
+
+def _last_step(optimizer: Any, group: dict[str, Any], gradient: float) -> float:
+    # A script's subclass of one of torch's optimizers may count or log its steps.
+    kind = next(one for one in type(optimizer).__mro__ if one.__module__.startswith("torch.optim."))
+    device, plain = torch.device("cpu"), {"fused": None, "foreach": None, "capturable": False}
+    if kind is torch.optim.Optimizer:
+        kind, device, plain = type(optimizer), group["params"][0].device, {}
+    random = torch.Generator().manual_seed(0)
+    values = torch.randn(STEPS + 1, 16, 16, generator=random, dtype=torch.float32, device="cpu").to(device)
+    weight = torch.nn.Parameter(0.05 * values[0])
+    own = {key: value for key, value in group.items() if key != "param_names"} | plain | {"params": [weight]}
+    accepted = inspect.signature(kind).parameters.keys() & optimizer.defaults.keys()
+    trial = kind([own], **{key: own[key] for key in accepted})
+    # The script's global hooks must not see these steps.
+    step = inspect.unwrap(type(trial).step, stop=lambda one: not hasattr(one, "hooked"))
+    for noise in values[1:]:
+        before, weight.grad = weight.detach().clone(), gradient * noise
+        step(trial)
+    return float((weight.detach() - before).norm())
+
+
+class _WithoutOtherRanks(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """Only rank 0 tries the optimizer, so a collective operation would wait forever."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if "c10d" in func.namespace:
+            raise RuntimeError("the optimizer communicates with other ranks")
+        return func(*args, **(kwargs or {}))

@@ -1,0 +1,159 @@
+"""A worker's share of the run's job: the items of its next step, and the progress of the whole job.
+
+The run announces its progress twice a second at most. In between, the worker extrapolates from its own steps, and
+during an outage it counts only those. A worker that trains alone counts exactly the recipe's steps, however late
+the announcements are.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+
+from anabranch.queue.protocol.messages import JOB_RESOLUTION, JobStatus
+from anabranch.workers.member.steps.data_ranges import DataFeed, Items
+from anabranch.workers.member.steps.step_sizes import StepSizes
+
+LAG_S = 0.25  # by which an announcement may trail the training
+UNCONFIRMED = 3  # such lags of the other workers' work count without an announcement
+BOOST_POWER, MOST_BOOST = 0.25, 2.0  # measured on up to eight workers
+UNEVEN = 1.3  # by which rounded parts may lengthen a worker's stride
+
+
+class StepPlanner:
+    """Used by the training thread only."""
+
+    def __init__(
+        self, feed: DataFeed, sizes: StepSizes, status: Callable[[], JobStatus | None], incarnation: Callable[[], int]
+    ) -> None:
+        self.feed, self.sizes = feed, sizes
+        self._status, self._incarnation = status, incarnation
+        self.boosts = False  # whether the optimizer's steps will follow `boost`
+        self.is_ragged: Callable[[int], bool] = lambda _: False  # whether the micro-batch at a position is short
+        self._seen: JobStatus | None = None
+        self._part: int | None = None
+        self._gain = 1.0
+        self._done = 0.0
+        self._since = 0.0  # the fleet's estimated work since the last announcement
+        self._step = 0.0  # and during this worker's last step
+        self._own_since = 0.0  # this worker's own work since the last announcement
+        self._certain = 0.0  # announced work plus this worker's own since then, which no delay puts in doubt
+
+    @property
+    def status(self) -> JobStatus | None:
+        if (status := self._status()) is not None and status is not self._seen:
+            self._done = max(self._done, status.done if self._seen is None else 0.0)
+            before_step = status.done - self._step
+            self._certain = max(self._certain, before_step) if self._continues_alone(status) else before_step
+            self._seen, self._since, self._own_since = status, 0.0, 0.0
+            if (incarnation := self._incarnation()) in status.incarnations:
+                place = status.incarnations.index(incarnation)
+                self._part, self._gain = status.batches[place], status.gains[place]
+                self.sizes.shapes.workers = len(status.incarnations)
+        return self._seen
+
+    def _continues_alone(self, status: JobStatus) -> bool:
+        """Whether only this worker has trained since the last announcement, and no work was taken back."""
+        if (seen := self._seen) is None or status.done < seen.done:
+            return False
+        return {*seen.incarnations, *status.incarnations} <= {self._incarnation()}
+
+    @property
+    def is_admitted(self) -> bool:
+        """Whether the run has assigned this worker a part of the batch."""
+        return self.status is not None and self._part is not None
+
+    @property
+    def has_company(self) -> bool:
+        """Whether the job has other workers, or had them when it ended."""
+        return (status := self.status) is not None and any(one != self._incarnation() for one in status.incarnations)
+
+    @property
+    def boost(self) -> float:
+        """The factor on the learning rate of the next step. Updates are divided by it before they are sent.
+
+        A radial merge lengthens the common part of M noisy updates up to √M times, which overshoots where the loss is
+        curved. Larger local steps meet that curvature themselves. A job with averaged updates needs no boost.
+        """
+        if not self.boosts or not self.has_company or (status := self.status) is None or self._part is None:
+            return 1.0
+        if status.recipe.averaged:
+            return 1.0
+        return float(min(MOST_BOOST, max(1.0, status.recipe.batch / self._part) ** BOOST_POWER))
+
+    def stride(self, items: int) -> tuple[float, float]:
+        """Return the steps of the recipe that a step with these items stands for, and the fleet's items in its time.
+
+        A worker that makes far fewer steps than the others does not make up for them, because that would be unstable.
+        """
+        assert self._seen is not None
+        batch = self._seen.recipe.batch
+        fleet = [(gain, part) for gain, part in zip(self._seen.gains, self._seen.batches, strict=True) if gain]
+        if len(fleet) < 2 or not self._gain:
+            return min(1.0, items / batch), items
+        discount = 1 / sum(1 / gain for gain, _ in fleet)
+        oversize = min(gain * part for gain, part in fleet) / discount / batch
+        work = self._gain * items
+        return min(work / batch, UNEVEN * math.sqrt(max(1.0, oversize))), work / discount
+
+    @property
+    def is_training(self) -> bool:
+        return (status := self.status) is None or status.stage == "training"
+
+    @property
+    def idle(self) -> bool:
+        return self.feed.idle or not self.is_training
+
+    @property
+    def done(self) -> float:
+        """The job's trained work in items. It never falls, although the run takes back a dead worker's work."""
+        if (status := self.status) is not None:  # Announcements include the steps that are under way.
+            self._done = max(self._done, status.done - (self._step if status.stage == "training" else 0.0))
+        return self._done
+
+    def reserve(self, timeout_s: float) -> Items | None:
+        """Take the items of a later step, or None if there are none yet. Raises `DatasetMismatch`."""
+        position = self.feed.next_position(timeout_s)
+        size = self._size_at(position) if position is not None and self.is_admitted and self.is_training else 0
+        items = self.feed.next(size, 0, reserve=True)
+        return items and replace(items, shape=self.sizes.shapes.holding(items.indices.size))
+
+    def _size_at(self, position: int) -> int:
+        assert self._seen is not None
+        recipe, micro, part = self._seen.recipe, self.sizes.micro, self._part or 0
+        if not recipe.steps or recipe.batch % micro:  # The job's batches are not made of this worker's.
+            return self.sizes.next(part)
+        size = self.sizes.next(part, room := micro - position % micro)
+        # An epoch's short last batch stays whole, because each of its pieces could be another shape.
+        return micro if size < room == micro and self.is_ragged(position) else size
+
+    def begin(self, items: Items) -> float:
+        """Begin a step, and return its `boost`."""
+        self._step = self._gain * items.indices.size
+        self.feed.deliver(items)
+        self.feed.ledger.boost(boost := self.boost)
+        return boost
+
+    def end(self, items: Items, seconds: float | None) -> None:
+        """Count a step. `seconds` is None for a step that says nothing about the worker's speed."""
+        if seconds is not None:
+            self.sizes.record(items.indices.size, seconds)
+        announced = status.done if (status := self.status) is not None else 0.0
+        self._step = self._gain * items.indices.size
+        self._since += self._step
+        own = min(self._step, items.indices.size)
+        self._own_since += own
+        self._certain += own
+        lag = LAG_S * self._gain * self.sizes.items_per_s
+        # The others may have stalled. A slow worker must not then pass evaluations that nobody has trained for.
+        credible = self._own_since + UNCONFIRMED * lag + _unannounced(status)
+        ahead = min(self._since + max(self._step, lag), credible)
+        self._done = max(self._done, self._certain, min(self._done + self._step, announced + ahead))
+
+
+def _unannounced(status: JobStatus | None) -> float:
+    """Return the work that the run may not announce yet: a step, and its resolution. A task's length is unknown."""
+    if status is None or not status.recipe.steps:
+        return math.inf
+    return status.recipe.batch * (1 + status.recipe.steps / JOB_RESOLUTION)

@@ -1,0 +1,135 @@
+"""Measures a worker's speed, and the smallest part of a micro-batch that is still worth training.
+
+A GPU hardly gets faster below some batch size. The run discounts an oversized batch by its square root
+(`orchestrator/core/job/division.py`), so doubling a step pays whenever it takes less than √2 times as long. Trials
+alternate two sizes to find out, and are repeated ever more rarely.
+
+Step times are noisy, and a size that is wrongly too large costs quality, while one that is too small costs only time.
+So a trial is a sequential sign test on pairs of neighboring steps, and the larger size has to prove itself.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from statistics import median
+
+from anabranch.queue.protocol.messages import Capacity
+from anabranch.workers.member.steps.shapes import Shapes
+
+LARGE_LEAD, SMALL_LEAD = 5, 3  # pairs by which a size must be ahead of the other to win a trial
+MOST_PAIRS = 20  # An undecided trial keeps the smaller size.
+FLAT = 0.35  # The larger size wins if the time grows by less than this power of the size. 0.5 would be a tie.
+UNTESTED = 0.8  # A part below this share of the smallest size so far begins a trial.
+REPEAT_STEPS, REPEAT_FACTOR = 64, 4
+WIDEST = 4  # ratio of a trial's sizes. Up to it, a known shape is preferred to a new one.
+WINDOW = 32  # steps that give the speed
+OUTLIER, OUTLIERS = 4.0, 2  # Of steps that take this many times the usual, so many are left out of the window.
+
+
+@dataclass
+class _Trial:
+    small: int
+    large: int
+    rising: bool
+    ratios: list[float] = field(default_factory=list)  # how much longer the larger step of each pair took
+    small_s: float = 0.0  # of the step that begins a pair. A slow spell affects both of its steps.
+
+
+class StepSizes:
+    """All sizes are items per optimizer step, summed over the worker's ranks."""
+
+    def __init__(self, least: int, most: int, grain: int, micro: int) -> None:
+        """`least` is the smallest safe step. Sizes up to `micro` are tried; `micro = least` turns trials off."""
+        self._safe = self._least = least
+        self._most, self._grain, self.micro = most, grain, micro
+        self.shapes = Shapes(least, grain, micro)
+        self._trial: _Trial | None = None
+        self._tested = self._last = micro
+        self._steps, self._repeat_at = 0, REPEAT_STEPS
+        self._warm: set[int] = set()  # shapes that have had their first step
+        self._window: deque[tuple[int, float]] = deque(maxlen=WINDOW)
+        self.items_per_s = self._mean_size = 0.0
+        self._overhead = 0.0  # a step's fixed time, in items
+
+    @property
+    def capacity(self) -> Capacity:
+        rate = alone = self.items_per_s
+        if rate and (size := self._mean_size) < self.micro:
+            alone = rate * self.micro / size * (self._overhead + size) / (self._overhead + self.micro)
+        least = next(self.shapes.available(self._least))
+        return Capacity(least=least, most=self._most, grain=self._grain, items_per_s=rate, alone_per_s=alone)
+
+    @property
+    def is_comparing(self) -> bool:
+        return self._trial is not None
+
+    def keep_whole(self) -> None:
+        """Divide no further micro-batch."""
+        self._safe = self._least = self._grain = self.micro
+        self.shapes, self._trial = Shapes(self.micro, self.micro, self.micro), None
+
+    def next(self, part: int, room: int | None = None) -> int:
+        """Return the size of the next step, given the `part` that the run has assigned, and the items that are left
+        of the script's current micro-batch."""
+        size = self.shapes.size_for(max(part, self._least), self._least)
+        if (trial := self._trial) is not None and size != (trial.small if trial.rising else trial.large):
+            self._trial = None
+        if self._trial is None and self._steps:
+            self._trial = self._due_trial(size)
+        if (trial := self._trial) is not None:
+            size = trial.large if self._last == trial.small else trial.small
+        self._last = size if room is None else self.shapes.piece(size, room)
+        return self._last
+
+    def _due_trial(self, size: int) -> _Trial | None:
+        repeat = self._steps >= self._repeat_at
+        if repeat and self._tested < size == self._least:
+            smaller = [shape for shape in self.shapes.known if shape < UNTESTED * size]
+            return _Trial(max(smaller), size, rising=False) if smaller else None
+        return self._rising_trial(size) if repeat or size < UNTESTED * self._tested else None
+
+    def _rising_trial(self, small: int) -> _Trial | None:
+        larger = [shape for shape in self.shapes.available() if small / UNTESTED < shape <= WIDEST * small]
+        if not larger:
+            return None
+        large = min(larger, key=lambda shape: (shape not in self.shapes.known, abs(shape - 2 * small)))
+        self.shapes.add(large)
+        return _Trial(small, large, rising=True)
+
+    def record(self, size: int, seconds: float) -> None:
+        self._steps += 1
+        if (shape := min(size, self.micro)) not in self._warm or seconds <= 0:
+            self._warm.add(shape)  # Its first step allocates memory, and may compile the model.
+            return
+        self._window.append((size, seconds))
+        self._measure()
+        if (trial := self._trial) is None:
+            return
+        if size == trial.small:
+            trial.small_s = seconds
+        elif size == trial.large and trial.small_s:
+            trial.ratios.append(seconds / trial.small_s)
+            trial.small_s, flat = 0.0, (trial.large / trial.small) ** FLAT
+            lead = sum(1 if ratio < flat else -1 for ratio in trial.ratios)
+            if not -SMALL_LEAD < lead < LARGE_LEAD or len(trial.ratios) >= MOST_PAIRS:
+                self._decide(trial, median(trial.ratios), is_flat=lead >= LARGE_LEAD)
+
+    def _measure(self) -> None:
+        """Scripts also compile for reasons that a worker cannot see, such as a new sequence length."""
+        steps = sorted((seconds / size, size, seconds) for size, seconds in self._window)
+        longest = OUTLIER * steps[(len(steps) - 1) // 2][0]
+        steps[-OUTLIERS:] = [step for step in steps[-OUTLIERS:] if step[0] <= longest]
+        _, sizes, times = zip(*steps, strict=True)
+        self.items_per_s, self._mean_size = sum(sizes) / sum(times), sum(sizes) / len(sizes)
+
+    def _decide(self, trial: _Trial, slower: float, *, is_flat: bool) -> None:
+        small, large = trial.small, trial.large
+        self._overhead = max(0.0, large - slower * small) / max(slower - 1, 1e-3)
+        self._trial, self._tested = None, min(self._tested, small)
+        self._repeat_at = REPEAT_STEPS + REPEAT_FACTOR * self._steps
+        if is_flat:
+            self._least = large
+            self._trial = self._rising_trial(large) if trial.rising else None
+        elif not trial.rising:
+            self._least, self._tested = self._safe, small

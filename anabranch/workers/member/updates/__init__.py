@@ -1,0 +1,1 @@
+"""What a worker sends: its updates, and the ledger of the tokens in them."""

@@ -1,0 +1,164 @@
+"""Sends an incarnation's contributions and declines, and keeps each contribution until it has an outcome.
+
+Payload TTLs are refreshed until then. After a broadcast gap, pending contributions are resent, which is idempotent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+from anabranch._util.faults import fail_at
+from anabranch._util.loops import off_loop
+from anabranch.errors import ServerError
+from anabranch.queue.client.retries import REPLY_S, STALL
+from anabranch.queue.payloads.routing import Payloads
+from anabranch.queue.protocol import messages
+from anabranch.workers.member.connection import RunConnection
+from anabranch.workers.member.updates.ledger import Ledger
+from anabranch.workers.member.updates.outgoing import DeclinedCall, Outgoing
+from anabranch.workers.member.updates.transfers import Transfers
+
+log = logging.getLogger("anabranch.worker")
+
+Post = Callable[[messages.Message], Awaitable[None]]
+_Sent = tuple[messages.Contribution, memoryview | None]  # with its payload, if that is kept
+
+
+@dataclass(eq=False, repr=False)
+class Outbox:
+    """Sends one item at a time, in order. On a slow link, only each fragment's newest contribution stays queued."""
+
+    connection: RunConnection
+    payloads: Payloads
+    incarnation: int
+    ledger: Ledger
+    post: Post
+    ttl_s: float
+    on_sent: Callable[[int], None]  # receives the size of each upload
+    on_free: Callable[[], None]  # called when the queue becomes empty
+    transfers: Transfers
+    # an int is a key of `_waiting`
+    _queue: asyncio.Queue[int | DeclinedCall] = field(default_factory=asyncio.Queue, init=False)
+    _waiting: dict[int, Outgoing] = field(default_factory=dict, init=False)  # by fragment
+    _under_way: tuple[int, int] | None = field(default=None, init=False)  # fragment and base of the current upload
+    _unsettled: dict[tuple[int, int, int], _Sent] = field(default_factory=dict, init=False)  # by contribution key
+
+    def submit(self, item: Outgoing | DeclinedCall) -> None:
+        """Queue an item from the learner. Must be called in the I/O thread."""
+        if isinstance(item, DeclinedCall):
+            self._queue.put_nowait(item)
+            return
+        if (earlier := self._waiting.get(item.fragment)) is None:
+            self._queue.put_nowait(item.fragment)
+        elif (base := earlier.snapshot.base) != item.snapshot.base and not self._was_sent(item.fragment, base):
+            self.ledger.withdraw(item.fragment, base)
+        self._waiting[item.fragment] = item
+
+    async def run(self) -> None:
+        """Send and refresh until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._refresh(), name="outbox: refresh payloads")
+            while True:
+                item = await self._queue.get()
+                if isinstance(item, DeclinedCall):
+                    await self.post(item.message(self.incarnation))
+                else:
+                    outgoing = self._waiting.pop(item)
+                    self._under_way = (item, outgoing.snapshot.base)
+                    await self._contribute(outgoing)
+                    del outgoing  # it may be large
+                    self._under_way = None
+                self._queue.task_done()
+                if self._queue.empty():
+                    self.on_free()
+
+    def _was_sent(self, fragment: int, base: int) -> bool:
+        """Whether a contribution on this base is in flight. Its outcome then covers all of that base's tokens."""
+        return self.sent(fragment, base) or self._under_way == (fragment, base)
+
+    async def flush(self) -> None:
+        """Return once everything that was submitted is sent."""
+        await self._queue.join()
+
+    async def _contribute(self, item: Outgoing) -> None:
+        snapshot = item.snapshot
+        fail_at("worker before upload")
+        encoded = item.encoded
+        # Even a small packed update may have to wait for its device, which must not block the event loop.
+        data = await (asyncio.to_thread(item.payload) if encoded.packed else off_loop(4 * encoded.size, item.payload))
+        put = partial(self.payloads.put, self.connection.name, data, encoded.codec, self.ttl_s)
+        with self.transfers.measured("up", encoded.size):
+            claim = await self.connection.persist(put, "upload a contribution", bounded=False)
+        fail_at("worker after upload")
+        # An earlier answer on the same base may have been merged during the upload.
+        if self.ledger.has_outcome(item.fragment, snapshot.base, snapshot.push):
+            await self._discard(claim)
+            return
+        message = item.message(self.incarnation, claim)
+        earlier = self._unsettled.get(message.key)
+        self._unsettled[message.key] = (message, data if item.kept else None)
+        await self.post(message)
+        self.on_sent(claim.bytes)
+        if earlier is not None:
+            await self._discard(earlier[0].claim)
+        if item.needed_again and not encoded.packed:
+            await off_loop(4 * encoded.size, encoded.as_sent)  # decode now, to spare the training thread
+
+    def sent(self, fragment: int, base: int) -> bool:
+        """Whether an answer on this base waits for its outcome."""
+        return (fragment, base, 0) in self._unsettled
+
+    def settle(self, verdicts: Sequence[messages.Verdict]) -> list[messages.Claim]:
+        """Record outcomes in the ledger, and return the payloads that can be deleted."""
+        done = []
+        for verdict in verdicts:
+            if verdict.incarnation != self.incarnation:
+                continue
+            key = verdict.fragment, verdict.base, verdict.parcel
+            if not verdict.applied and not self.ledger.has_outcome(*key):
+                level = logging.DEBUG if messages.Rejection.of(verdict.reason).is_routine else logging.WARNING
+                log.log(level, "fragment %d rejected: %s", verdict.fragment, verdict.reason)
+            self.ledger.outcome(verdict)
+            if (sent := self._unsettled.pop(key, None)) is not None:
+                done.append(sent[0].claim)
+        return done
+
+    async def discard(self, claims: Sequence[messages.Claim]) -> None:
+        """Delete payloads. If that fails, their TTL removes them."""
+        for claim in claims:
+            await self._discard(claim)
+
+    async def send_all_again(self) -> None:
+        """After a gap: send again whatever has no outcome."""
+        for key in list(self._unsettled):
+            await self.send_again(*key)
+
+    async def send_again(self, fragment: int, base: int, push: int = 0) -> None:
+        """Resend a contribution that the synchronizer could not read, this time through the main server."""
+        if (sent := self._unsettled.get((fragment, base, push))) is None:
+            return
+        message, data = sent
+        own = self.payloads.own
+        if not await self.connection.persist(partial(own.refresh, message.claim, self.ttl_s), "refresh a payload"):
+            if data is None:
+                return
+            put = partial(own.put_again, message.claim, data, self.ttl_s)
+            await self.connection.persist(put, "upload again", bounded=False)
+        await self.post(message)
+
+    async def _refresh(self) -> None:
+        while True:
+            await asyncio.sleep(self.ttl_s / 3)
+            for message, _ in list(self._unsettled.values()):
+                refresh = partial(self.payloads.refresh, message.claim, self.ttl_s)
+                await self.connection.persist(refresh, "refresh a payload")  # bounded: its connection may be dead
+
+    async def _discard(self, claim: messages.Claim) -> None:
+        with suppress(ServerError, *STALL):  # the TTL will remove it
+            async with asyncio.timeout(REPLY_S):
+                await self.payloads.delete(claim)

@@ -1,0 +1,120 @@
+"""Contributions and declines passed to the I/O thread, which encodes Δ so that training need not wait."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import reduce
+from operator import add
+from threading import Lock
+
+from anabranch.merge.codecs import Codec, decode, encode, scaled
+from anabranch.queue.protocol import messages
+from anabranch.workers.member.updates.ledger import UnmergedWork
+from anabranch.workers.member.versions.adoption import ComingDelta, Float32
+
+
+@dataclass(frozen=True)
+class ComingBytes:
+    """A Δ of `size` elements that its store has already encoded, possibly on a device."""
+
+    size: int
+    wait: Callable[[], memoryview]
+
+
+class EncodedDelta:
+    """One Δ, flat float32 [size], and its bytes. Each is computed once, by whichever thread needs it first."""
+
+    def __init__(self, codec: Codec, delta: Float32 | ComingDelta | ComingBytes, exact: int = 0) -> None:
+        """Take ownership of `delta`. See `encode` for `exact`."""
+        self.codec: Codec = codec
+        self.size = delta.size
+        self.packed = isinstance(delta, ComingBytes)
+        self.exact = exact
+        self._delta: Float32 | ComingDelta | ComingBytes | None = delta  # until it is encoded
+        self._data: memoryview | None = None
+        self._as_sent: Float32 | None = None
+        self._lock = Lock()
+
+    def data(self) -> memoryview:
+        with self._lock:
+            if isinstance(self._delta, ComingBytes):
+                self._data, self._delta = self._delta.wait(), None
+            elif self._data is None:
+                assert self._delta is not None
+                delta = self._delta.wait() if isinstance(self._delta, ComingDelta) else self._delta
+                self._data, self._delta = encode(self.codec, delta, self.exact), None
+            return self._data
+
+    def as_sent(self) -> Float32:
+        """The Δ as its receiver decodes it."""
+        data = self.data()
+        with self._lock:
+            if self._as_sent is None:
+                self._as_sent = decode(self.codec, data, self.size, self.exact)
+            return self._as_sent
+
+
+def work_of(pushes: Sequence[EncodedDelta]) -> Float32 | None:
+    """Sum the decoded updates, or return None if there are none. The result may be read-only."""
+    return reduce(add, (push.as_sent() for push in pushes)) if pushes else None
+
+
+def finite(loss: float | None) -> float | None:
+    """Map a non-finite loss to None, so that a diverged worker can still send valid messages."""
+    return loss if loss is not None and math.isfinite(loss) else None
+
+
+@dataclass(frozen=True)
+class Outgoing:
+    """A contribution for the I/O thread. `round` is 0 for pushed updates and last contributions.
+
+    `needed_again` means that adoption will need the decoded Δ. `kept` retains the bytes for a resend.
+    """
+
+    fragment: int
+    round: int
+    timeline: str
+    base_digest: bytes
+    snapshot: UnmergedWork
+    loss: float | None
+    encoded: EncodedDelta
+    needed_again: bool
+    kept: bool = True
+
+    def payload(self) -> memoryview:
+        """Return Δ without its steps' rate boost. The worker still subtracts all of Δ when it adopts the merge."""
+        encoded, boost = self.encoded, self.snapshot.boost
+        data = encoded.data()
+        return data if boost == 1 else scaled(encoded.codec, data, encoded.size, encoded.exact, 1 / boost)
+
+    def message(self, incarnation: int, claim: messages.Claim) -> messages.Contribution:
+        """Build the message for the uploaded payload `claim`."""
+        done = self.snapshot
+        return messages.Contribution(
+            incarnation=incarnation,
+            fragment=self.fragment,
+            timeline=self.timeline,
+            base=done.base,
+            base_digest=self.base_digest,
+            round=self.round,
+            tokens=done.tokens,
+            steps=done.steps,
+            loss=finite(self.loss),
+            figures=done.figures,
+            claim=claim,
+            parcel=done.push,
+        )
+
+
+@dataclass(frozen=True)
+class DeclinedCall:
+    """A call that cannot be answered."""
+
+    call: messages.Call
+    reason: str
+
+    def message(self, incarnation: int) -> messages.Decline:
+        call = self.call
+        return messages.Decline(incarnation=incarnation, fragment=call.fragment, round=call.round, reason=self.reason)

@@ -1,0 +1,173 @@
+"""Downloads new versions, one at a time per fragment, skipping to the newest.
+
+A worker that holds an earlier version fetches the differences, unless one is missing or the full version is smaller.
+A joiner that has the run's pretrained weights fetches only the chunks of version 0 that differ from its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from functools import partial
+
+from anabranch._util.loops import in_daemon_thread, off_loop
+from anabranch.errors import BlobMissing, PayloadError
+from anabranch.merge.codecs import Codec, codec_named, decode, encoded_bytes
+from anabranch.merge.fragments import Fragment
+from anabranch.queue.protocol.messages import Claim
+from anabranch.queue.protocol.records import FragmentRecord
+from anabranch.workers.member.connection import RunConnection
+from anabranch.workers.member.learner import NewVersion
+from anabranch.workers.member.updates.packed import PackedVersion
+from anabranch.workers.member.updates.transfers import Transfers
+from anabranch.workers.member.versions.adoption import Float32
+from anabranch.workers.member.versions.differences import HeldVersion
+from anabranch.workers.member.versions.initial_model import as_version
+
+log = logging.getLogger("anabranch.worker")
+
+MOST_DIFFERENCES = 8  # a longer chain is at least as large as the full version
+LOST_S = 0.25  # retry delay when the current version's blob is missing
+
+
+@dataclass(eq=False, repr=False)
+class Fetcher:
+    """Finishes each download before starting a newer one, or a link slower than the rounds would never finish any."""
+
+    connection: RunConnection
+    fragments: Sequence[Fragment]
+    newest: Callable[[int], Awaitable[FragmentRecord | None]]  # reads a fragment's record from `state`
+    deliver: Callable[[NewVersion], None]
+    tasks: asyncio.TaskGroup
+    superseded_ttl_s: float
+    transfers: Transfers
+    differences: bool = False  # whether the run publishes them
+    packed: bool = False  # leaves bf16 versions undecoded
+    prepare: Callable[[NewVersion], None] = lambda version: None  # runs in another thread, before delivery
+    own: Callable[[int], Float32] | None = None  # reads a fragment of the joiner's model, in another thread
+    deferred: bool = False
+    coming: int | None = None  # the fragment that is fetched now
+    _wanted: dict[int, FragmentRecord] = field(default_factory=dict, init=False)
+    _held: dict[int, HeldVersion] = field(default_factory=dict, init=False)
+    # those with a difference, oldest first
+    _differing: dict[int, list[FragmentRecord]] = field(default_factory=dict, init=False)
+    _running: dict[int, asyncio.Task[None]] = field(default_factory=dict, init=False)
+    _turn: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
+    _encoding: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
+    _there: set[int] = field(default_factory=set, init=False)  # fragments of which a version was fetched
+
+    def want(self, fragment: int, record: FragmentRecord) -> None:
+        """Fetch this version: now, after the download that is under way, or once the worker is no longer deferred."""
+        self._wanted[fragment] = record
+        if record.difference is not None:
+            self._differing[fragment] = [*self._differing.get(fragment, ())[-MOST_DIFFERENCES:], record]
+        if not self.deferred:
+            self._begin(fragment)
+
+    def has(self, fragment: int, record: FragmentRecord, data: memoryview) -> None:
+        """Note a version that the learner holds without a download."""
+        self._there.add(fragment)
+        if self.differences:
+            self._held[fragment] = HeldVersion(record, data)
+
+    def defer(self, deferred: bool) -> None:
+        """Suspend or resume downloads. On resuming, only the newest version of each fragment is fetched."""
+        self.deferred = deferred
+        if not deferred:
+            for fragment in list(self._wanted):
+                self._begin(fragment)
+
+    async def done(self, within_s: float) -> None:
+        """Wait at most `within_s` for the running downloads."""
+        if self._running:
+            await asyncio.wait(self._running.values(), timeout=within_s)
+
+    def held(self, fragment: int) -> tuple[HeldVersion | None, Sequence[FragmentRecord]]:
+        """Return the version that was fetched last, and the recent ones with a difference. Thread-safe."""
+        return self._held.get(fragment), self._differing.get(fragment, ())
+
+    def is_fetching(self, fragment: int) -> bool:
+        """Thread-safe."""
+        return (running := self._running.get(fragment)) is not None and not running.done()
+
+    def _begin(self, fragment: int) -> None:
+        if not self.is_fetching(fragment):
+            work = self._fetch_all(fragment)
+            self._running[fragment] = self.tasks.create_task(work, name=f"fetch fragment {fragment}")
+
+    async def _fetch_all(self, fragment: int) -> None:
+        while fragment in self._wanted:
+            # Parallel downloads are faster, but would starve uploads on a slow link.
+            async with self._turn if fragment in self._there else nullcontext():
+                if (record := self._wanted.pop(fragment, None)) is not None:
+                    self.coming = fragment
+                    await self._fetch(fragment, record)
+                    self.coming = None
+                    self._there.add(fragment)
+
+    async def _fetch(self, fragment: int, record: FragmentRecord) -> None:
+        size, exact = self.fragments[fragment].size, self.fragments[fragment].exact
+        while True:
+            record = self._wanted.pop(fragment, record)
+            try:
+                codec = codec_named(record.theta.codec)
+                if (own := await self._own_version(fragment, record, codec)) is not None:
+                    # This is not measured: it would make a slow link look fast.
+                    repair = partial(self.connection.blobs.repair, record.theta, own, self.superseded_ttl_s)
+                    followed, data = None, await self.connection.persist(repair, "fetch a fragment", bounded=False)
+                    break
+                with self.transfers.measured("down", size):
+                    followed = await self._follow(fragment, record)
+                    data = followed.data if followed else await self._get(record.theta, codec, size, exact)
+                break
+            except BlobMissing:  # superseded meanwhile: `state` names the newer one
+                newest = await self.newest(fragment)
+                if newest is None or newest.theta == record.theta:
+                    await asyncio.sleep(LOST_S)
+                record = newest or record
+            except PayloadError as error:
+                log.error("fragment %d, version %d: %s", fragment, record.version, error)
+                return
+        if self.differences:
+            self._held[fragment] = HeldVersion(record, data, followed.differences[-1] if followed else None)
+        theta = await self.opened(fragment, codec, followed or PackedVersion(data, record.theta.digest))
+        await self.hand_over(NewVersion(fragment, record.version, record.theta.digest, theta, record.timeline))
+
+    async def opened(self, fragment: int, codec: Codec, version: PackedVersion) -> Float32 | PackedVersion:
+        """Decode a version, unless the learner takes it as it is."""
+        size, exact, data = self.fragments[fragment].size, self.fragments[fragment].exact, version.data
+        if self.packed and codec == "bf16" and data.nbytes == encoded_bytes(codec, size, exact):
+            return version
+        return await off_loop(data.nbytes, decode, codec, data, size, exact)
+
+    async def hand_over(self, version: NewVersion) -> None:
+        await off_loop(4 * self.fragments[version.fragment].size, self.prepare, version)
+        self.deliver(version)
+
+    async def _own_version(self, fragment: int, record: FragmentRecord, codec: Codec) -> memoryview | None:
+        """Encode the joiner's weights as the run encodes version 0. Later versions differ in nearly every chunk."""
+        if (own := self.own) is None or record.version > 0 or fragment in self._there:
+            return None
+        exact = self.fragments[fragment].exact
+        async with self._encoding:  # A sharded model may not fit on one host in float32.
+            # It may wait for ranks that are gone.
+            data = await in_daemon_thread(lambda: as_version(own(fragment), codec, exact))
+        return data if data.nbytes == record.theta.bytes and not data.readonly else None
+
+    async def _get(self, claim: Claim, codec: Codec, size: int, exact: int) -> memoryview:
+        fetch = partial(self.connection.blobs.get, claim, encoded_bytes(codec, size, exact), self.superseded_ttl_s)
+        return await self.connection.persist(fetch, "fetch a fragment", bounded=False)
+
+    async def _follow(self, fragment: int, record: FragmentRecord) -> PackedVersion | None:
+        """Reconstruct a version from differences. Returns None if that is impossible or saves nothing."""
+        held, announced = self.held(fragment)
+        shape, followed = self.fragments[fragment], None
+        if held is not None and (path := held.path_to(record, announced)):
+            get = partial(self._get, codec="int4", size=shape.size, exact=shape.exact)
+            followed = await held.advance(shape, record, path, get)
+        if followed is None:  # Not earlier: if the run stops meanwhile, the final model can start from it.
+            self._held.pop(fragment, None)
+        return followed

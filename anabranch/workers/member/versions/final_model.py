@@ -1,0 +1,171 @@
+"""Reads the exact global model for a worker that has finished training.
+
+During training a worker holds rounded global weights plus its own unmerged work. The server also stores the rounding
+remainder (`merge/version_parts.py`), so the float32 weights can be restored. A worker that has the rounded
+weights (`leftovers.py`) downloads only that remainder, and only as far as their last difference does not imply it.
+The reader only reads, and uses its own connections: a failure here cannot cost a contribution.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from concurrent.futures import Future
+from contextlib import AsyncExitStack
+from functools import partial
+from threading import Thread
+from typing import Any, TypeVar
+
+from redis.exceptions import RedisError
+
+from anabranch._util.loops import leaf, run_async
+from anabranch.errors import BlobMissing, ServerError
+from anabranch.merge.codecs import codec_named, decode, encode
+from anabranch.merge.fragments import Fragment, Layout
+from anabranch.merge.version_parts import LACK, complete, implied_rest, join
+from anabranch.queue.protocol.keys import fragment_field, leaders_field
+from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, FragmentHead, pack, read_claims
+from anabranch.queue.protocol.records import RunRecord, read_record, read_run, read_view, unpack_claim
+from anabranch.workers.member.connection import RunConnection
+from anabranch.workers.member.incarnation import Incarnation
+from anabranch.workers.member.versions.adoption import Float32
+from anabranch.workers.member.versions.leftovers import Leftovers
+
+log = logging.getLogger("anabranch.worker")
+
+FINAL_S = 120.0  # default limit for the last merge and the download together
+MERGE_SHARE = 0.25  # of that limit, for the last merge
+ANSWER_S = 5.0  # a server that takes longer to answer a small request counts as gone
+POLL_S = 0.05
+
+T = TypeVar("T")
+
+
+def report_local_model(reason: str, level: int = logging.WARNING) -> None:
+    """Log why the worker does not end on the global model."""
+    log.log(level, "the local model is not the run's global model (%s); use `anabranch export` to get that", reason)
+
+
+def final_fragments(
+    member: RunConnection,
+    joined: RunRecord,
+    layout: Layout,
+    within_s: float,
+    *,
+    left: Incarnation | None = None,
+    published: Claim | None = None,
+    leftovers: Leftovers | None = None,
+) -> Iterator[tuple[int, Float32]]:
+    """Yield the index and latest weights of each fragment, or those of a `published` checkpoint. For an incarnation
+    that has `left`, wait for its last merge first.
+
+    Fragments are fetched one at a time, because a sharded model may not fit on one host. Raises an `AnabranchError`
+    if the server fails or `within_s` runs out.
+    """
+    deadline = time.monotonic() + within_s
+
+    async def connected(work: Callable[[RunConnection], Awaitable[T]]) -> T:
+        try:
+            async with AsyncExitStack() as stack, asyncio.timeout(deadline - time.monotonic()) as limit:
+                connection = RunConnection.to(member.url, member.name)
+                connection.close_with(stack)
+                async with asyncio.timeout(ANSWER_S):
+                    record = await read_run(connection.redis, connection.keys)
+                if record is None or not record.defines_same(joined):
+                    raise ServerError("the server no longer has this run")
+                return await work(connection)
+        except (RedisError, OSError) as error:
+            late = f"it could not be fetched within final_s = {within_s:g} s"
+            raise ServerError(late if limit.expired() else "the server does not answer") from error
+
+    if left is not None and not in_thread(partial(connected, partial(_await_merge, left, MERGE_SHARE * within_s))):
+        log.warning("this worker's last contributions are not merged yet: loading the global model without them")
+    fetch = (
+        partial(fetch_fragment, leftovers=leftovers) if published is None else partial(_fetch_published, published)
+    )
+    for fragment in layout.fragments:
+        yield fragment.index, in_thread(partial(connected, partial(fetch, fragment)))
+
+
+async def _await_merge(incarnation: Incarnation, within_s: float, connection: RunConnection) -> bool:
+    """Whether all contributions got an outcome in time. The run removes a departed worker's record once they have."""
+    redis, keys, deadline = connection.redis, connection.keys, time.monotonic() + within_s
+    while (view := await read_view(redis, keys, 0, incarnation.number, incarnation.nonce)) and view.own is not None:
+        if not await redis.exists(keys.lease):
+            if view.head.stopped:
+                return False
+            raise ServerError("no synchronizer is running")  # the stored model may lack hours of our training
+        if view.head.paused or time.monotonic() >= deadline:
+            return False
+        await asyncio.sleep(POLL_S)
+    return True
+
+
+async def fetch_fragment(
+    fragment: Fragment, connection: RunConnection, leftovers: Leftovers | None = None
+) -> Float32:
+    size, exact, keys = fragment.size, fragment.exact, connection.keys
+    fields = [fragment_field(fragment.index), leaders_field("rest", fragment.index)]
+    while True:
+        stored: list[Any] = await connection.redis.hmget(keys.state, fields)
+        head = read_record(FragmentHead, stored[0], keys.run)
+        try:
+            if stored[1] is None:
+                return decode(
+                    codec_named(head.claim.codec), await connection.blobs.get(head.claim, 4 * size), size, exact
+                )
+            rest = unpack_claim(stored[1])
+            return await _from_halves(fragment, head, rest, connection, leftovers)
+        except BlobMissing:
+            if await connection.redis.hmget(keys.state, fields) == stored:  # otherwise a newer version replaced it
+                raise
+
+
+async def _from_halves(
+    fragment: Fragment, head: FragmentHead, rest: Claim, connection: RunConnection, leftovers: Leftovers | None
+) -> Float32:
+    size, exact, blobs = fragment.size, fragment.exact, connection.blobs
+    held = await leftovers.rounded(fragment, head, connection) if leftovers is not None else None
+    rounded = held.data if held is not None else await blobs.get(head.claim, 4 * size)
+    if held is not None and held.difference is not None and rest.codec == LACK:
+        remainder = await blobs.repair(rest, implied_rest(rounded, held.difference, size, exact))
+    else:
+        remainder = await blobs.get(rest, 4 * size)
+    return (complete if rest.codec == LACK else join)(rounded, remainder, size, exact)
+
+
+async def _fetch_published(listing: Claim, fragment: Fragment, connection: RunConnection) -> Float32:
+    claims = read_claims(bytes(await connection.blobs.get(listing, STATE_LIMIT)), "the best model's fragments")
+    data = await connection.blobs.get(claims[fragment.index], 4 * fragment.size)
+    return decode("fp32", data, fragment.size, fragment.exact)
+
+
+def publish_fragments(member: RunConnection, fragments: Iterable[Float32], ttl_s: float) -> Claim:
+    """Upload weights in the form that `final_fragments` reads as `published`."""
+
+    async def upload(data: memoryview, codec: str) -> Claim:
+        async with AsyncExitStack() as stack:
+            connection = RunConnection.to(member.url, member.name)
+            connection.close_with(stack)
+            put = partial(connection.blobs.put, member.name, data, codec, ttl_s)
+            return await connection.persist(put, "upload the averaged model", bounded=False)
+
+    claims = [in_thread(partial(upload, encode("fp32", theta), "fp32")).model_dump() for theta in fragments]
+    listing: Claim = in_thread(partial(upload, memoryview(pack(claims)), "msgpack"))
+    return listing
+
+
+def in_thread(work: Callable[[], Any]) -> Any:
+    """Run a coroutine in its own thread: the caller's may have an event loop already, as in a notebook."""
+    result: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            result.set_result(run_async(work()))
+        except BaseException as error:
+            result.set_exception(leaf(error) if isinstance(error, BaseExceptionGroup) else error)
+
+    Thread(target=run, name="anabranch final model", daemon=True).start()
+    return result.result()

@@ -1,0 +1,55 @@
+"""The rounded global weights that a worker still holds after training, from which the final model follows."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+from functools import partial
+
+from anabranch.merge.codecs import encoded_bytes
+from anabranch.merge.fragments import Fragment
+from anabranch.queue.protocol.messages import FragmentHead, Merged
+from anabranch.queue.protocol.records import FragmentRecord
+from anabranch.workers.member.broadcast import Broadcast
+from anabranch.workers.member.connection import RunConnection
+from anabranch.workers.member.versions.differences import HeldVersion
+from anabranch.workers.member.versions.downloads import Fetcher
+
+POLL_S = 0.01
+
+
+@dataclass(eq=False, repr=False)
+class Leftovers:
+    """Changes nothing in the `fetcher`, which may still be running in the I/O thread."""
+
+    fetcher: Fetcher
+    broadcast: Broadcast  # continues where the worker stopped reading: its last merges follow its departure
+    _later: list[Merged] = field(default_factory=list, init=False)
+
+    async def rounded(self, fragment: Fragment, head: FragmentHead, connection: RunConnection) -> HeldVersion | None:
+        """Return the verified content of `head.claim`, or None if it has to be downloaded."""
+        while self.fetcher.is_fetching(fragment.index) and not self._has(fragment, head):  # noqa: ASYNC110 (threads)
+            await asyncio.sleep(POLL_S)  # A second download of the same difference would halve the bandwidth.
+        held, announced = self.fetcher.held(fragment.index)
+        if held is None:
+            return None
+        wanted, path = FragmentRecord(head.version, head.claim, held.record.timeline), []
+        if held.record.theta.digest != head.claim.digest:
+            self._later += [m for m in await self.broadcast.read_once(connection) if isinstance(m, Merged)]
+            later = [
+                FragmentRecord(m.version, m.claim, m.timeline, m.difference)
+                for m in self._later
+                if m.fragment == fragment.index
+            ]
+            if not (path := held.path_to(wanted, [*announced, *later])):
+                return None
+        get = partial(connection.blobs.get, limit_bytes=encoded_bytes("int4", fragment.size, fragment.exact))
+        version = await held.advance(fragment, wanted, path, get)
+        if version is None:
+            return None
+        return HeldVersion(wanted, version.data, version.differences[-1] if path else held.difference)
+
+    def _has(self, fragment: Fragment, head: FragmentHead) -> bool:
+        """Whether the fetcher has reached this version. In a run that goes on, it may never be idle."""
+        held, _ = self.fetcher.held(fragment.index)
+        return held is not None and held.record.version >= head.version

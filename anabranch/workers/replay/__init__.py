@@ -1,1 +1,0 @@
-"""Training traces and their bit-exact replay."""

@@ -1,0 +1,1 @@
+"""Reproduces a script's data order, and turns a job's positions into batches."""

@@ -1,0 +1,179 @@
+"""The `Source` of a stream, whose items are the micro-batches of the script's loader.
+
+Each worker reads the whole stream and skips the others' items. It cannot go back, so it replaces a dead worker's
+items with the next ones. One pass is an epoch, and the positions after its last item are empty up to the
+end of that step. All workers find the same epochs, because they read the same stream.
+"""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import logging
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+from anabranch._util.shuffle import Indices
+from anabranch.errors import UsageError
+from anabranch.queue.protocol.messages import Recipe
+from anabranch.workers.sampling.examples import digest, exact_values, float_summary
+from anabranch.workers.sampling.order import PrivateGenerators
+
+log = logging.getLogger("anabranch.worker")
+
+RECENT_STEPS = 4  # whose batches are kept, because the next lease may begin a little before the job's progress
+_END = object()
+
+
+@dataclass(frozen=True)
+class Epoch:
+    number: int
+    first: int  # position
+    stop: int | None = None  # position, once the end was read
+    batches: int = 0
+
+
+class StreamSource:
+    micro, ahead, size, unit = 1, 0, 1, "micro-batch"
+
+    def __init__(self, loader: Any, examples: int, *, own_seed: int | None, limit: int | None) -> None:
+        """`examples` is the size of a micro-batch on all ranks, and `limit` the most micro-batches of an epoch."""
+        self._loader, self.examples, self._own_seed, self._limit = loader, examples, own_seed, limit
+        self.held: Sequence[tuple[int, int]] = ()  # the ranges of positions that this worker has yet to train
+        self._steps: deque[list[int]] = deque()
+        self._skipped: list[range] = []
+        self._opened: tuple[int, int] | None = None
+        self._attributes: list[Any] = []
+
+    def open(self, seed: int, step_size: int) -> list[Any]:
+        """Return the first two batches. Some streams can be read only once, so a second call continues the first
+        one's pass, unless a hook of the script has changed the stream since."""
+        attributes = getattr(getattr(self._loader, "dataset", None), "__dict__", {}).values()
+        if self._opened != (seed, step_size) or list(map(id, attributes)) != list(map(id, self._attributes)):
+            self._start_over(seed, step_size)
+            self._opened, self._attributes = (seed, step_size), list(attributes)
+        return [self._first] if self._next is _END else [self._first, self._next]
+
+    def _start_over(self, seed: int, step_size: int) -> None:
+        self._kept: dict[int, Any] = {}  # by position
+        self._ended: list[Epoch] = []
+        self._batches: Iterator[Any] | None = None  # None between passes
+        self._next: Any = _END
+        self._position, self._step_size = 0, step_size
+        # A stream may shuffle with the global generators, which every worker seeds differently.
+        self._generators = PrivateGenerators(seed)
+        self._read_to(1)
+        self._first: Any = copy.deepcopy(self._kept[0])
+
+    def fingerprint(self) -> str:
+        return hashlib.sha256(f"a stream in micro-batches of {self.examples}".encode()).hexdigest()
+
+    def begin(self, recipe: Recipe, least: int) -> dict[str, Any]:
+        batches = self.open(recipe.seed if self._own_seed is None else self._own_seed, recipe.batch)
+        if self._own_seed is not None:
+            return {}
+        # The second batch differs if the stream is divided among another number of loader processes.
+        return {"stream": digest(list(map(exact_values, batches))), "stream values": float_summary(batches)}
+
+    def expect(self, positions: Indices) -> None:
+        self._steps.append(positions.tolist())
+
+    def is_empty(self) -> bool:
+        begins_a_pass = self._batches is None and self._steps[0][0] == self._position
+        return not begins_a_pass and not self.count()  # The script's hooks for a new epoch come before its pass.
+
+    def count(self) -> int:
+        return len(self._positions())
+
+    def _positions(self) -> list[int]:
+        if self._own_seed is not None:
+            return self._steps[0]
+        self._read_to(max(self._steps[0]) + 1)
+        return [
+            one for one in self._steps[0] if not self._is_padding(one) and not any(one in r for r in self._skipped)
+        ]
+
+    def _is_padding(self, position: int) -> bool:
+        epoch = self._epoch_of(position)
+        return epoch.stop is not None and position >= epoch.first + epoch.batches
+
+    def load(self) -> list[Any]:
+        positions = self._positions()
+        self._steps.popleft()
+        if self._own_seed is not None:
+            return [self._kept.pop(0) if self._kept else self._read() for _ in positions]
+        return [self._kept.pop(one) if one in self._kept else self._replacement() for one in positions]
+
+    def _replacement(self) -> Any:
+        """Return the next unread batch. It stays available if it is one of this worker's own."""
+        position = self._position
+        self._read_to(position + 1)
+        return copy.deepcopy(self._kept[position])
+
+    def drop(self) -> None:
+        self._steps.popleft()
+
+    def skip(self, positions: range) -> None:
+        self._skipped.append(positions)
+
+    def begin_epoch(self) -> None:
+        pass
+
+    def sample(self) -> Any:
+        return copy.deepcopy(self._first)
+
+    # --- reading ------------------------------------------------------------------------------------------
+
+    def epoch_at(self, first: int, stop: int) -> Epoch:
+        """Return the epoch of position `first`, with its end if that comes no later than position `stop`."""
+        if self._own_seed is not None:  # Each site's stream has its own length, so the job has one epoch.
+            return Epoch(0, 0)
+        self._read_to(stop)
+        epoch = self._epoch_of(first)
+        return epoch if epoch.stop is not None and epoch.stop <= stop else Epoch(epoch.number, epoch.first)
+
+    def _epoch_of(self, position: int) -> Epoch:
+        number = bisect_right(self._ended, position, key=lambda epoch: epoch.stop or 0)
+        return self._ended[number] if number < len(self._ended) else Epoch(number, self._pass_start)
+
+    @property
+    def _pass_start(self) -> int:
+        return (self._ended[-1].stop or 0) if self._ended else 0
+
+    def _read_to(self, stop: int) -> None:
+        while (position := self._position) < stop:
+            self._kept[position] = self._read()
+            if position % self._step_size == 0:
+                recent = position - RECENT_STEPS * self._step_size
+                self._kept = {one: batch for one, batch in self._kept.items() if one >= recent or self._needs(one)}
+
+    def _needs(self, position: int) -> bool:
+        return any(position in step for step in self._steps) or any(a <= position < b for a, b in self.held)
+
+    def _read(self) -> Any:
+        """Read one batch, and one more to find the end of the pass."""
+        with self._generators.used():
+            if self._batches is None:
+                if callable(getattr(self._loader, "set_epoch", None)):
+                    self._loader.set_epoch(len(self._ended))
+                self._batches = islice(self._loader, self._limit)
+                self._next = next(self._batches, _END)
+            if (batch := self._next) is _END:
+                number = len(self._ended) + 1
+                raise UsageError(f"the training stream is empty in epoch {number}: the job needs more examples")
+            self._next = next(self._batches, _END)
+        self._position += 1
+        if self._next is _END:
+            self._end_pass()
+        return batch
+
+    def _end_pass(self) -> None:
+        first, stop = self._pass_start, self._position + -self._position % self._step_size
+        self._ended.append(Epoch(len(self._ended), first, stop, self._position - first))
+        self._batches, self._position = None, stop
+        if self._own_seed is not None and self._limit is None and len(self._ended) == 1:
+            log.warning("this site's stream begins again. With --own-data, the end of a stream ends no epoch")

@@ -1,0 +1,25 @@
+"""The parts of a session that a job (`job/`) drives between two steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from anabranch.merge.fragments import Layout
+from anabranch.queue.protocol.messages import Claim
+from anabranch.workers.member.client import Client
+from anabranch.workers.model.torch_store import TorchStore
+from anabranch.workers.session.background import Background
+
+
+@dataclass(frozen=True)
+class Controls:
+    client: Client
+    background: Background
+    stopped: Callable[[], str | None]  # as `Participation.stopped`
+    await_data: Callable[[bool], bool]  # runs a step boundary, given whether the worker is idle; False: stop waiting
+    restart_clock: Callable[[], None]  # keeps the time since the last step out of the training time
+    load_final: Callable[[float, Claim | None], None]  # loads the global or a published model within a time limit
+    store: TorchStore | None
+    layout: Layout | None
+    initial_step: int | None  # of the run's initial model, if its worker has named one

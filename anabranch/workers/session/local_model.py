@@ -1,0 +1,148 @@
+"""The model's side of a session: the synchronized tensors, their parameter store and the optimizer state."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from anabranch.errors import LayoutMismatch
+from anabranch.merge.fragments import Layout
+from anabranch.queue.protocol.messages import Claim
+from anabranch.queue.protocol.records import RunRecord
+from anabranch.workers.export.adapter_checks import check_exportable
+from anabranch.workers.member.connection import RunConnection
+from anabranch.workers.member.incarnation import Incarnation
+from anabranch.workers.member.versions.adoption import ParameterStore
+from anabranch.workers.member.versions.final_model import final_fragments
+from anabranch.workers.member.versions.warm_start import StateStore, WarmStart
+from anabranch.workers.model.comparison import compare
+from anabranch.workers.model.description import full_description
+from anabranch.workers.model.fingerprint import fingerprint, is_readable
+from anabranch.workers.model.optimizer_copies import Adopter
+from anabranch.workers.model.samples import unequal
+from anabranch.workers.model.selection import follow
+from anabranch.workers.model.store_choice import store_class
+from anabranch.workers.model.tensors import Buffer, Selection, buffers_of, layout_of, names_in, plain_name, unwrapped
+from anabranch.workers.model.torch_store import TorchStore
+from anabranch.workers.session.background import Background
+from anabranch.workers.session.participation import Companion
+
+log = logging.getLogger("anabranch.worker")
+
+
+@dataclass(eq=False, repr=False)
+class LocalModel:
+    selection: Selection
+    optimizers: list[torch.optim.Optimizer]
+    companion: Companion
+    offload_base: bool
+    processor: object
+    allow_differences: bool
+    step: int | None = None  # of the checkpoint that the script has loaded
+    initial_step: int | None = None  # likewise for the worker whose model became the run's
+    adopter: Adopter = field(default_factory=Adopter)
+    # `prepare` fills this in place before the client reads it.
+    description: dict[str, Any] = field(default_factory=lambda: {"extra": []})
+    early: bool = False  # whether the run had no model yet when the tensors were selected
+    buffers: dict[str, Buffer] = field(default_factory=dict)  # synchronized buffers
+    layout: Layout | None = None
+    store: TorchStore | None = None
+    _prepared: tuple[RunRecord, ParameterStore] | None = field(default=None, init=False)
+    _state: StateStore | None = field(default=None, init=False)  # created at the first warm-start exchange
+
+    def prepare(self, record: RunRecord) -> tuple[ParameterStore, Layout]:
+        """Select the tensors to synchronize. Runs in the background thread while the training thread waits."""
+        selection, self.early = self.selection, record.layout is None
+        if record.layout is not None:
+            follow(selection, record.layout, record.description)
+        self.buffers = buffers_of(selection, record.spec.merge)
+        layout = layout_of(record.spec, selection, self.buffers)
+        if record.layout is not None and (difference := layout.first_difference(record.layout)) is not None:
+            raise LayoutMismatch(f"this model differs from the run's: {difference}")
+        check_exportable(unwrapped(selection), new_run=record.layout is None)
+        self.layout = layout
+        self.description.clear()
+        self.description |= full_description(selection, self.processor, self.buffers)
+        if self.step is not None:
+            self.description["step"] = self.step
+        else:
+            named = ((plain_name(name), p) for name, p in unwrapped(selection).named_parameters())
+            self.description["initial"] = fingerprint(
+                {n: p for n, p in named if p.requires_grad and is_readable(p)}, 4
+            )
+        self.compare(record)
+        if self.buffers:
+            size_mb = sum(4 * buffer.shape.numel() for buffer in self.buffers.values()) / 1e6
+            log.info("%d buffers are synchronized (%.3g MB; merge.buffers)", len(self.buffers), size_mb)
+        if (wished := record.spec.rounds.fragments) > (count := len(layout.fragments)):
+            log.info("the model has only %d tensors, each a fragment, although rounds.fragments = %d", count, wished)
+        kind = store_class(selection, layout, record.spec.workers)
+        own = self.store = kind(selection, layout, self.buffers, offload_base=self.offload_base, adopter=self.adopter)
+        self._prepared = record, self.companion.store(own, layout)
+        return self._prepared[1], layout
+
+    def compare(self, record: RunRecord) -> None:
+        compare(self.selection, self.description, record.description, allow=self.allow_differences)
+        step = record.description.get("step")  # Another member wrote it.
+        self.initial_step = step if isinstance(step, int) and step >= 0 else None
+        if any(unequal(self.description.get("initial", {}), record.description.get("initial", {}))):
+            self.initial_step = 0  # The run does not have this worker's checkpoint, and nobody has named its step.
+
+    def load(
+        self,
+        connection: RunConnection,
+        within_s: float,
+        incarnation: Incarnation | None,
+        *,
+        left: bool = False,
+        published: Claim | None = None,
+    ) -> None:
+        """Replace the weights with the exact global model, or with a `published` checkpoint.
+
+        The versions that the `incarnation` holds are reused. If it has `left`, its last merge is awaited first.
+        """
+        assert self._prepared is not None
+        assert self.layout is not None
+        record, store = self._prepared
+        fragments = final_fragments(
+            connection,
+            record,
+            self.layout,
+            within_s,
+            left=incarnation if left else None,
+            published=published,
+            leftovers=incarnation.leftovers() if incarnation is not None else None,
+        )
+        for fragment, theta in fragments:
+            store.load(fragment, theta)
+            self.companion.adopted([fragment])
+
+    def reset_non_finite(self) -> None:
+        from anabranch.workers.model.optimizer_state import reset_non_finite
+
+        self.companion.recovered()
+        if count := reset_non_finite(self.optimizers, self.adopter.copies.keys, self.companion.agree):
+            log.warning(
+                "training diverged (NaN or infinity): continuing from the global model, and resetting the "
+                "optimizer state of %d parameters. If this recurs, lower the learning rate or check the data",
+                count,
+            )  # fmt: skip
+
+    def exchange_state(self, warm: WarmStart, background: Background, *, warming_up: bool) -> bool:
+        """Send the optimizer state to a joining worker, or load a peer's. Returns whether it was loaded."""
+        if warm.discard_parts and self._state is not None:
+            warm.discard_parts = False
+            self._state.drop()
+        if not warm.wanted and warm.arrived is None:
+            return False
+        from anabranch.workers.model.optimizer_state import OptimizerState, exchange
+
+        if self._state is None:
+            assert self.layout is not None
+            only = self.optimizers[0] if len(self.optimizers) == 1 else None
+            own = OptimizerState(self.selection, only, names_in(self.layout), self.adopter.copies.keys)
+            self._state = self.companion.state_store(own)
+        return exchange(warm, self._state, background.call_soon, wanted=warming_up and self.companion.may_take_over())

@@ -1,0 +1,31 @@
+"""The choice between divided and whole batches, when step times are noisy."""
+
+import random
+
+import pytest
+
+from anabranch.workers.member.steps.step_sizes import StepSizes
+
+BATCH, PART, STEPS, WORKERS = 32, 16, 60, 200
+
+
+def share_with_whole_batches(fixed, noise):
+    """`fixed` is the share of a whole step's time that a smaller batch does not save."""
+    whole = 0
+    for seed in range(WORKERS):
+        sizes, draw = StepSizes(1, BATCH, 1, BATCH), random.Random(seed)
+        for _ in range(STEPS):
+            size = sizes.next(PART)
+            sizes.record(size, (fixed + (1 - fixed) * size / BATCH) * draw.lognormvariate(0, noise))
+        whole += sizes.capacity.least == BATCH
+    return whole / WORKERS
+
+
+@pytest.mark.parametrize(("fixed", "noise"), [(0.3, 0.0), (0.3, 0.3), (0.0, 0.6)])
+def test_noise_does_not_make_a_worker_give_up_smaller_steps_that_are_faster(fixed, noise):
+    assert share_with_whole_batches(fixed, noise) <= 0.02
+
+
+@pytest.mark.parametrize("noise", [0.0, 0.15])
+def test_a_worker_whose_smaller_steps_are_no_faster_trains_whole_batches(noise):
+    assert share_with_whole_batches(1.0, noise) >= 0.95
