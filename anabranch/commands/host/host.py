@@ -45,6 +45,7 @@ log = logging.getLogger("anabranch.run")
 LOOK_S = 0.1
 SUMMARY_S, WRITE_S = 1.0, 15.0  # between updates of the current job's summary, and between its writes
 LEAVE_S = 15.0  # for the workers of a stopped job
+NEXT_LAUNCH_S = 15.0  # for the next command of a shell loop to reach the host
 KEEP_SERVED_S = 5.0  # for which an earlier job without workers stays on the server
 KEEP_WEIGHTS_S = 600.0  # between two renewals of a finished job's best model
 MACHINES_SHOWN = 50
@@ -280,9 +281,14 @@ class Host:
         if any(one.is_asking for one in visitors):
             return
         self._on_job_end()
+        gap_s = min(NEXT_LAUNCH_S, self._linger_s)
         if self._stays:
             self._say("the job has ended; serving its model, and waiting for the next job or Ctrl-C")
-        elif term.core.state.stopped or not (visitors or self._tickets):
+        elif term.core.state.stopped:
+            self.done.set()
+        elif are_idle and time.monotonic() - self._visitors.launch_ended_at < gap_s:
+            self._say(f"exiting in {gap_s:g} s, unless another script is launched")
+        elif not (visitors or self._tickets):
             self.done.set()
         elif are_idle or time.monotonic() - self._over_at > self._linger_s:
             why = "has done nothing for minutes" if are_idle else f"has had {self._linger_s:g} s (--linger-s)"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import re
 import time
 from contextlib import suppress
@@ -59,6 +60,7 @@ class Visitors:
         self._redis, self._keys = redis, keys
         self.all: dict[str, Visitor] = {}  # in the order of their arrival
         self.changed = asyncio.Event()
+        self.launch_ended_at = -math.inf  # when a launcher has last said that its program is over
 
     @property
     def launchers(self) -> dict[str, Visitor]:
@@ -93,6 +95,8 @@ class Visitors:
                 await self._store(known)
         elif known is not None:
             del self.all[id_]
+            if known.visit.request is None:
+                self.launch_ended_at = time.monotonic()
         elif self._has_room(name := id_.partition(":")[0]) and (
             data := await self._redis.getrange(key, 0, VISIT_BYTES)
         ):

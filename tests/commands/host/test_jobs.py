@@ -73,6 +73,15 @@ def test_a_plain_up_serves_every_fold_and_waits_for_a_machine_that_is_still_load
     assert [one["numbers"] for one in served] == [[], [], []]
 
 
+def test_a_plain_up_waits_for_the_next_command_of_a_shell_loop(launch, tmp_path):
+    with up(tmp_path / "run", *SETTINGS) as run:
+        launch(run.url, "first").results()
+        until(lambda: "unless another script is launched" in run.log.read_text(), "no program is left")
+        [second] = launch(run.url, "second", {"rate": 0.02}).results()
+        assert run.end() == 0
+    assert second["weights"] == exported(run.directory, 2)
+
+
 @pytest.mark.parametrize("why", ["has had 1 s (--linger-s)", "has done nothing"])
 def test_a_hung_program_does_not_keep_a_plain_up_for_ever(launch, tmp_path, monkeypatch, why):
     monkeypatch.setattr(Activity, "is_idle", lambda *_: "nothing" in why)
