@@ -231,7 +231,8 @@ class SharedLoop:
 
     def scale_gradients(self) -> None:
         """Lightning has divided the losses as if this worker had all batches of the step."""
-        self.worker.optimizer_step.scale_gradients(self._gradient_factor)
+        if self._gradient_factor != 1:
+            self.worker.optimizer_step.scale_gradients(self._gradient_factor)
 
     @contextmanager
     def _rehearsal(self) -> Iterator[None]:

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import numpy as np
 import torch
 
 from anabranch.errors import UsageError
@@ -23,9 +24,9 @@ def predictions(model: torch.nn.Module, *, may_fail: bool = True) -> Callable[[M
 
     def count(inputs: Mapping[str, Any]) -> Count:
         if isinstance(labels := inputs.get("shift_labels"), torch.Tensor):
-            return labels.ne(IGNORED).sum()
+            return _counted(labels)
         if isinstance(labels := inputs.get("labels"), torch.Tensor):
-            return (labels[..., 1:] if shifted and labels.ndim > 1 else labels).ne(IGNORED).sum()
+            return _counted(labels, int(shifted and labels.ndim > 1))
         if isinstance(mask := inputs.get("attention_mask"), torch.Tensor) and mask.ndim == 2:
             return mask.sum()
         if isinstance(ids := inputs.get("input_ids"), torch.Tensor):
@@ -39,6 +40,14 @@ def predictions(model: torch.nn.Module, *, may_fail: bool = True) -> Callable[[M
         return rows or 0
 
     return count
+
+
+def _counted(labels: torch.Tensor, first: int = 0) -> Count:
+    """On the host, numpy is quicker than torch, and never starts a pool of threads."""
+    if type(labels) is torch.Tensor and labels.is_cpu and labels.dtype == torch.int64 and not labels.is_nested:
+        values = labels.numpy()
+        return int(np.count_nonzero((values[..., first:] if first else values) != IGNORED))
+    return (labels[..., first:] if first else labels).ne(IGNORED).sum()
 
 
 def is_countable_on_host(batch: Any) -> bool:

@@ -100,8 +100,7 @@ class JobLink:
     @property
     def _has_weights(self) -> bool:
         """A worker that joins again may get examples before the run's weights, which would overwrite its steps."""
-        ledger = self.planner.feed.ledger
-        return all(ledger.version(fragment) >= 0 for fragment in range(len(ledger)))
+        return self.planner.feed.ledger.has_all_bases()
 
     def _begin_step(self) -> tuple[int, float]:
         self._current = items = self._reserved.popleft()
@@ -141,7 +140,7 @@ class JobLink:
         """Wait briefly until the local model is the global one, so that its loss describes the run's checkpoint."""
         self._await_model()
         controls, deadline = self._controls, time.monotonic() + MERGES_S
-        while (latest := controls.client.current) and any(map(latest.ledger.holds, range(len(latest.ledger)))):
+        while (latest := controls.client.current) and latest.ledger.most_held():
             if controls.stopped() or controls.client.paused or time.monotonic() > deadline:
                 break
             controls.await_data(True)

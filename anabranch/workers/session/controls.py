@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from anabranch.merge.fragments import Layout
 from anabranch.queue.protocol.messages import Claim
@@ -12,8 +12,7 @@ from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.session.background import Background
 
 
-@dataclass(frozen=True)
-class Controls:
+class Controls(NamedTuple):
     client: Client
     background: Background
     stopped: Callable[[], str | None]  # as `Participation.stopped`

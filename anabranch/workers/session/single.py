@@ -457,7 +457,7 @@ class Session(Participation):
 
     def _count(self, tokens: int) -> None:
         ledger = self._incarnation().ledger
-        if (held := max(map(ledger.holds, range(len(ledger))))) + tokens > STEP_TOKENS:
+        if (held := ledger.most_held()) + tokens > STEP_TOKENS:
             raise UsageError(
                 f"tokens = {tokens:,}: together with the {held:,} since the last adoption, this exceeds the limit "
                 f"of {STEP_TOKENS:,} per contribution; count predictions, not bytes or parameters"

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
+from functools import lru_cache
 from statistics import median
 
 from anabranch.queue.protocol.messages import Capacity
@@ -24,7 +25,10 @@ UNTESTED = 0.8  # A part below this share of the smallest size so far begins a t
 REPEAT_STEPS, REPEAT_FACTOR = 64, 4
 WIDEST = 4  # ratio of a trial's sizes. Up to it, a known shape is preferred to a new one.
 WINDOW = 32  # steps that give the speed
+MEASURE_S = 0.25  # of training between two evaluations of a full window
 OUTLIER, OUTLIERS = 4.0, 2  # Of steps that take this many times the usual, so many are left out of the window.
+
+_capacity = lru_cache(maxsize=1)(Capacity)  # Most steps change nothing, and validating a message takes time.
 
 
 @dataclass
@@ -49,7 +53,7 @@ class StepSizes:
         self._steps, self._repeat_at = 0, REPEAT_STEPS
         self._warm: set[int] = set()  # shapes that have had their first step
         self._window: deque[tuple[int, float]] = deque(maxlen=WINDOW)
-        self.items_per_s = self._mean_size = 0.0
+        self.items_per_s = self._mean_size = self._unmeasured_s = 0.0
         self._overhead = 0.0  # a step's fixed time, in items
 
     @property
@@ -58,7 +62,7 @@ class StepSizes:
         if rate and (size := self._mean_size) < self.micro:
             alone = rate * self.micro / size * (self._overhead + size) / (self._overhead + self.micro)
         least = next(self.shapes.available(self._least))
-        return Capacity(least=least, most=self._most, grain=self._grain, items_per_s=rate, alone_per_s=alone)
+        return _capacity(least=least, most=self._most, grain=self._grain, items_per_s=rate, alone_per_s=alone)
 
     @property
     def is_comparing(self) -> bool:
@@ -103,7 +107,9 @@ class StepSizes:
             self._warm.add(shape)  # Its first step allocates memory, and may compile the model.
             return
         self._window.append((size, seconds))
-        self._measure()
+        self._unmeasured_s += seconds
+        if len(self._window) < WINDOW or self._unmeasured_s >= MEASURE_S:
+            self._measure()
         if (trial := self._trial) is None:
             return
         if size == trial.small:
@@ -122,6 +128,7 @@ class StepSizes:
         steps[-OUTLIERS:] = [step for step in steps[-OUTLIERS:] if step[0] <= longest]
         _, sizes, times = zip(*steps, strict=True)
         self.items_per_s, self._mean_size = sum(sizes) / sum(times), sum(sizes) / len(sizes)
+        self._unmeasured_s = 0.0
 
     def _decide(self, trial: _Trial, slower: float, *, is_flat: bool) -> None:
         small, large = trial.small, trial.large

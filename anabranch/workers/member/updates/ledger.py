@@ -227,6 +227,15 @@ class Ledger:
         with self._lock:
             return self._pages[fragment].tokens
 
+    def most_held(self) -> int:
+        """The largest `holds` of any fragment."""
+        with self._lock:
+            return max(page.tokens for page in self._pages)
+
+    def has_all_bases(self) -> bool:
+        with self._lock:
+            return all(page.version >= 0 for page in self._pages)
+
     def snapshot(self, fragment: int) -> UnmergedWork:
         """Capture the metadata for a Δ taken now."""
         with self._lock:
