@@ -144,11 +144,11 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         if self.tokens is None and all(map(is_countable_on_host, batches)):
             self._counter.count_ahead(batches)
 
-    def count_step(self, optimizer: Any, examples: int = 1) -> None:
-        """The `examples` count if the batches show no tokens."""
+    def count_step(self, optimizer: Any, examples: int = 1, factor: float = 1.0) -> None:
+        """The `examples` count if the batches show no tokens. The `factor` makes up for missing micro-batches."""
         assert self.session is not None
         assert self._counter is not None
-        tokens, loss = self._counter.take()
+        tokens, loss = self._counter.take(factor)
         if getattr(optimizer, "step_was_skipped", False):
             # Gradients overflowed under fp16, so no rank stepped. This may persist until new weights are adopted.
             self.session.skip()
@@ -271,10 +271,11 @@ class _Counter:
         self._tokens = self._tokens + tokens
         return tokens
 
-    def take(self) -> tuple[int, torch.Tensor | None]:
+    def take(self, factor: float = 1.0) -> tuple[int, torch.Tensor | None]:
         """Tokens since the last call, and their mean loss (nats per token; None if the model returned none)."""
         tokens, total = whole("tokens", self._tokens, 0), self._loss
-        loss = self._step_loss if total is None or not tokens else total / tokens
+        summed = self._step_loss if self._step_loss is None or factor == 1 else factor * self._step_loss
+        loss = summed if total is None or not tokens else total / tokens
         self._tokens, self._loss, self._step_loss, self._is_counted = 0, None, None, False
         return tokens, loss
 

@@ -3,7 +3,8 @@
 The Trainer's own loop makes every step of the job, so its counters, its scheduler and its hooks are as they
 are alone. Only the content of a step changes, through `get_batch_samples` and `training_step`:
 
-- A step with fewer micro-batches than `gradient_accumulation_steps` is padded with entries that cost nothing.
+- A step with fewer micro-batches than `gradient_accumulation_steps` is padded with entries that cost nothing. Its
+  losses are normalized as in a whole step, and its gradient is then scaled up for the missing micro-batches.
 - A step that the other workers have done already has only padding, and no optimizer step.
 - A worker that is ahead of the job makes further optimizer steps before the Trainer's step ends.
 """
@@ -154,12 +155,18 @@ class _SharedLoop:
         self._loss = self._last_loss = torch.zeros((), device=args.device)
         self._unknown_losses = 0  # steps before this worker's first
         self._padding = 0  # entries of the current step
+        self._count = script.accumulation  # micro-batches of the current step when the script runs alone
+        self._factor = 1.0  # that makes up for the missing ones
         self._done = 0  # own micro-batches of the current step
         self._norm: Any = None
         self._has_only_skipped = self._has_own_step = False  # in this epoch
         self._failed: set[str] = set()
         self._early: _Early | None = None
         self._fetch = trainer.get_batch_samples
+        # A trainer that collects or generates a step's batches itself may normalize its loss by them.
+        self._normalizes_itself = (
+            script.whole_steps or getattr(self._fetch, "__module__", "") != "transformers.trainer"
+        )
         wrap(stack, trainer, "get_batch_samples", self._get_batch_samples)
         wrap(stack, trainer, "training_step", self._training_step)
         wrap(stack, trainer.accelerator, "clip_grad_norm_", self._clip_grad_norm)
@@ -176,15 +183,15 @@ class _SharedLoop:
 
     # --- a step -------------------------------------------------------------------------------------------
 
-    def _get_batch_samples(self, original: Callable[..., Any], _: Any, count: int, *more: Any) -> Any:
+    def _get_batch_samples(self, _original: Any, _batches: Any, count: int, *_: Any) -> Any:
         worker = self._worker
         if self._epoch_is_over or self._step >= worker.total_steps:  # The Trainer then ends a stream's epoch.
             return [], None
-        self._batches, items = [], None
+        self._batches, self._count, items = [], count, None
         self._totals.begin_step()
         if worker.has_turn(self._step, count):
             batches = worker.take()
-            self._batches, items = original(self._on_device(batches), len(batches), *more)
+            items = self._begin(batches)
             self._empty = _emptied(self._batches[0])
         elif worker.must_leave:
             self._leave()
@@ -199,8 +206,20 @@ class _SharedLoop:
         self._padding = count - len(self._batches)
         return [*[self._empty] * self._padding, *self._batches], items
 
+    def _begin(self, batches: list[Any]) -> Any:
+        """Begin an own step, and return the `num_items_in_batch` that a whole step of such micro-batches has.
+
+        A loss may be divided by that number, by the accumulation, or not at all, as in a model that ignores its
+        keyword arguments. With a whole step's divisors, one factor is right for all of them.
+        """
+        self._batches, items = self._fetch(self._on_device(batches), len(batches), self._trainer.args.device)
+        self._factor = 1.0 if self._normalizes_itself else max(1.0, self._count / len(batches))
+        if items is None or self._factor == 1:
+            return items
+        return items * (int(self._factor) if self._factor.is_integer() else self._factor)
+
     def _on_device(self, batches: list[Any]) -> Iterator[Any]:
-        """Begin a step, and move its micro-batches as Accelerate's loader does when the script runs alone."""
+        """Move a step's micro-batches as Accelerate's loader does when the script runs alone."""
         self._callback.begin_step(batches)
         self._done, loader = 0, self._worker.script.loader
         if not hasattr(loader, "base_dataloader") or (device := getattr(loader, "device", None)) is None:
@@ -225,11 +244,15 @@ class _SharedLoop:
         self._is_padding = isinstance(inputs, _Padding)
         if self._is_padding:
             return torch.zeros_like(self._loss) if self._batches else self._last_loss / self._padding
-        self._trainer.current_gradient_accumulation_steps = len(self._batches)
-        early = self._early
-        loss = (
-            early.resume() if early and early.losses else self._train(partial(original, model, **named), inputs, more)
-        )
+        self._trainer.current_gradient_accumulation_steps = round(self._factor * len(self._batches))
+        if self._early and self._early.losses:
+            loss = self._early.resume()
+        else:
+            is_last = self._done + 1 == len(self._batches)
+            loss = self._train(partial(original, model, **named), inputs, more)
+            if self._factor != 1:
+                loss = loss * self._factor
+                self._worker.optimizer_step.scale_gradients(self._factor if is_last else 1)
         self._loss = self._loss + loss
         return loss * (1 + self._unknown_losses) if self._unknown_losses else loss
 
@@ -244,7 +267,7 @@ class _SharedLoop:
         done = self._done
         self._trainer.model_wrapped.zero_grad()
         if batches is not self._batches:  # A divided micro-batch is the only one of its step.
-            self._batches, items = self._fetch(self._on_device(batches), len(batches), self._trainer.args.device)
+            items = self._begin(batches)
             more = (items, *more[1:]) if more else more
         return [step(batch, *more) for batch in self._batches[:done]][-1]
 
@@ -277,7 +300,7 @@ class _SharedLoop:
         return control
 
     def _note_own_step(self) -> None:
-        self._callback.count_step(self._trainer.optimizer, self._worker.rank_items)
+        self._callback.count_step(self._trainer.optimizer, self._worker.rank_items, self._factor)
         self._has_loss = self._evaluations.has_trained = self._checkpoints.has_trained = True
 
     def _train_until(self, step: int) -> None:
@@ -298,7 +321,7 @@ class _SharedLoop:
         """Compute a step's gradient outside the Trainer's loop, and return the losses of its micro-batches."""
         trainer, accelerator, model = self._trainer, self._trainer.accelerator, self._trainer.model_wrapped
         model.zero_grad()
-        self._batches, items = self._fetch(self._on_device(batches), len(batches), trainer.args.device)
+        items = self._begin(batches)
         losses = []
         for number, inputs in enumerate(self._batches, 1):
             accelerator.sync_gradients = number == len(self._batches)

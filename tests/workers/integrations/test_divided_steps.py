@@ -86,6 +86,32 @@ async def test_lightning_steps_with_a_whole_gradient_from_one_of_four_micro_batc
     assert model.gradients == [1] * 16
 
 
+class IgnoresTheCount(Line):
+    """The Trainer expects it to divide its loss, and so sums its micro-batches. BERT's classifier is such a model."""
+
+    def forward(self, x, labels=None, **_):
+        return super().forward(x)
+
+
+class DividesByTheCount(Line):
+    def forward(self, x, labels=None, **named):
+        return {"loss": self.layer(x).sum() / named.get("num_items_in_batch", len(x))}
+
+
+@pytest.mark.parametrize("part", [2, 12])
+@pytest.mark.parametrize("kind", [Line, IgnoresTheCount, DividesByTheCount])
+async def test_a_part_of_a_trainers_step_has_the_gradient_and_loss_of_the_whole(in_job, trainer_of, kind, part):
+    def train(url):
+        torch.nn.init.ones_((model := kind()).layer.weight)
+        trainer = trainer_of(url, model, gradient_accumulation_steps=4, logging_steps=1)
+        if url is None:
+            trainer.remove_callback(huggingface.AnabranchCallback)
+        trainer.train()
+        return min(model.gradients), max(model.gradients), trainer.state.log_history[0]["loss"]
+
+    assert await in_job(train, part=part) == pytest.approx(train(None))
+
+
 async def test_an_overflow_does_not_delay_the_trainers_schedule(in_job, trainer_of):
     model, factors = Line(), iter([1, torch.inf, torch.inf])
     model.on_training_batch(lambda x: x * next(factors, 1))
