@@ -46,7 +46,7 @@ class JobWorld(World):
     def join(
         self, name: str, trainer: Any, recipe: Recipe, sizes: StepSizes, seconds: Callable[[int], float]
     ) -> Worker:
-        """Add a worker. `trainer` has a `store`, a `train` method and `can_boost`, and gets its `share`."""
+        """Add a worker. `trainer` has a `store`, a `train` method and `can_boost`, and gets its `planner`."""
         worker = self.add(name, seconds(recipe.batch), trainer)
         request, ask = JobRequest(recipe, sizes.capacity), partial(self._ask, worker)
         feed = DataFeed(1, FINGERPRINT, 0, worker.ledger, ask, request, lambda: self.now)

@@ -664,7 +664,7 @@ REPLAYED = {
     "decisions": ("orchestrator.replay.decisions.replay_decisions", 2, Replayed(events=5000, decisions=7),
                   "1: 5,000 events, 7 decisions so far"),
     "merges": ("orchestrator.replay.archive.replay_merges", 2, Remerged(merges=7), "1: 7 merges so far"),
-    "train": ("workers.replay.retrain.retrain", 4, Retrained(steps=5000, contributions=7),
+    "train": ("workers.process.retrain.retrain", 4, Retrained(steps=5000, contributions=7),
               "1: 5,000 steps, 7 contributions so far"),
 }  # fmt: skip
 

@@ -10,7 +10,7 @@ import torch
 from anabranch.workers.member.versions.warm_start import Part
 from anabranch.workers.model.optimizer_state import (
     OptimizerState,
-    Shares,
+    StateShards,
 )
 from anabranch.workers.model.optimizer_state import pack as pack_shares
 
@@ -76,7 +76,7 @@ def train(model: torch.nn.Module, optimizer: torch.optim.Optimizer, steps: int, 
         optimizer.step()
 
 
-def pack(copied: Shares) -> memoryview:
+def pack(copied: StateShards) -> memoryview:
     """All of it in one part."""
     return pack_shares([copied])
 
