@@ -65,9 +65,8 @@ async def test_a_step_longer_than_h_paced_steps_is_shown_and_not_waited_for(run_
 
         async def complained() -> bool:
             members = (await status(run.url)).get("members", [])
-            [said, other] = [next((m for m in members if m["name"] == name), None) for name in ("glacier", "fast")]
-            return bool(said and other and "workers.adoption" in (said["complaint"] or "") and not other["complaint"])
+            return any(m["name"] == "glacier" and "workers.adoption" in (m["complaint"] or "") for m in members)
 
         await wait_until(shown, "status says why the glacier is not called")
-        await wait_until(complained, "and that its work is in vain, and which setting changes that")
+        await wait_until(complained, "status names the setting that would keep its work")
         await run.reach(max(run.versions()) + 3)

@@ -97,6 +97,8 @@ def test_the_complaint_names_the_part_and_the_setting() -> None:
     said = complaint(cycles)
     assert said.startswith("0% of b's recent tokens were merged: 100% were discarded")
     assert 'workers.adoption = "rebase" with workers.rebase_above = 0.1' in said
+    members = view(cycles.bench.state, cycles.bench.now)["members"]
+    assert {m["name"]: m["complaint"] for m in members} == {"a": None, "b": said}
     assert "a smaller workers.rebase_above keeps it" in complaint(cycles, "rebase")
     cycles = Cycles()
     cycles.run(goodput.SPANS + 2, answers=True)
