@@ -96,6 +96,14 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _survivors_are_frozen() -> Iterator[None]:
+    """Libraries that tests import later, and their caches, would slow down the collection after every test."""
+    yield
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(scope="session")
 def seed(pytestconfig: pytest.Config) -> int:
     """ANABRANCH_SEED, or a random number that the report shows."""
