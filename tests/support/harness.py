@@ -40,12 +40,14 @@ from anabranch.workers.member.synthetic import NumpyStore, Pace, SyntheticWorker
 from tests.support.wait import PATIENCE_S, wait_until
 from tests.support.zygote import Forked
 
+PATIENT_HEARTBEAT_S = 2.0  # A worker expires after 5 s, so a busy machine does not drop it.
+
 
 def shipped_spec(run: str, **sections: Any) -> RunSpec:
     """A small synthetic run of matrices with the default codecs, merge rule and outer step."""
     base: dict[str, Any] = {
         "rounds": {"fragments": 2, "inner_steps": 8, "deadline_min_s": 5.0},
-        "workers": {"heartbeat_s": 0.3},
+        "workers": {"heartbeat_s": PATIENT_HEARTBEAT_S},
         "task": {"name": "synthetic", "options": {"tensors": 4, "rows": 16, "size": 16}},
     }
     return parse_spec({"name": run, **_overlay(base, sections)})

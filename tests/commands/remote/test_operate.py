@@ -463,7 +463,9 @@ async def test_workers_that_have_just_left_are_waited_for(
     monkeypatch.setattr(operate, "LOOK_MS", 0)
     url = RunUrl.parse(run_url)
     async with operator(url) as redis:
-        await redis.set(Keys(run_name).spec, RunRecord(make_spec(run_name), None).pack())
+        await redis.set(
+            Keys(run_name).spec, RunRecord(make_spec(run_name, workers={"heartbeat_s": 0.3}), None).pack()
+        )
     await remove(url, lambda what: None)
     assert asked == 3 * [pytest.approx(0.9)], "three heartbeats of this run"
 
