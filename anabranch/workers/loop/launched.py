@@ -29,6 +29,7 @@ from anabranch.workers.loop.plan import Plan, length_of
 from anabranch.workers.loop.samples import preserved
 from anabranch.workers.loop.schedules import Schedules
 from anabranch.workers.loop.script import script_of
+from anabranch.workers.loop.state.averages import Averages
 from anabranch.workers.loop.state.files import Files
 from anabranch.workers.loop.state.inventory import Inventory
 from anabranch.workers.loop.state.records import Records, plain_state
@@ -39,9 +40,7 @@ from anabranch.workers.loop.step_selector import StepSelector
 
 T = TypeVar("T")
 
-LOOK_EVERY = (
-    256  # ordinary steps between two looks at the tensors beside the model, after more frequent ones at first
-)
+LOOK_EVERY = 256  # steps between two looks at the tensors beside the model, after more frequent ones at first
 WAITING_SHARE = 0.1  # of its time that a worker may spend waiting for merges at the ends of epochs
 
 
@@ -85,6 +84,7 @@ class LaunchedLoop(Loop):
         files = Files(worker, lambda: self.step, stack)
         self._records = Records(plan, worker, schedules, settings, self._variables, inventory, files)
         self._handover = self._records.handover
+        self._averages = Averages(worker, inventory, self._handover.gap)
         self._selector = StepSelector(plan, worker, schedules, settings, self._records)
         self._monitor = StepMonitor(plan, session, worker, schedules, settings, inventory, self._stepped, stack)
 
@@ -303,6 +303,7 @@ class LaunchedLoop(Loop):
         # A rehearsal needs a step's first index too, at which a script may set its rate.
         count = step.micro_batches if step.is_probe else min(2, size)
         batches = [worker.sample() for _ in range(count)] if step.is_rehearsal else worker.take()
+        self._averages.begin(step)
         self._monitor.begin(step, self._data.finish(batches), range(index, index + size), ends_epoch=ends_epoch)
 
     def _stepped(self, step: Step) -> None:
@@ -319,6 +320,7 @@ class LaunchedLoop(Loop):
 
     def _end_step(self, step: Step) -> None:
         self._monitor.end()
+        self._averages.end(step)
         self._selector.pass_step(step)
         self.step = self._selector.passed
         self._selector.record_step(step)

@@ -40,7 +40,7 @@ class Handover:
     def __init__(self, worker: JobWorker, inventory: Inventory, variables: Variables, steps: int) -> None:
         self._worker, self._inventory, self._variables, self._steps = worker, inventory, variables, steps
         self._entries, self._name = inventory.entries, secrets.token_hex(8)
-        self._gap = max(GAP_STEPS, int(GAP_SHARE * steps))
+        self.gap = max(GAP_STEPS, int(GAP_SHARE * steps))
         self.recorded = 0
         self._is_waiting = False  # the same on all ranks
         self._unplaced: dict[Path, Parcel] = {}  # The script has yet to create their objects.
@@ -55,11 +55,11 @@ class Handover:
 
     def skipped(self, first: int, stop: int) -> None:
         """All ranks call this when the worker has skipped these steps."""
-        if stop - first <= self._gap:
+        if stop - first <= self.gap:
             return
         for path in self._worker.on_rank_0(lambda: self._worker.facts.series(MOVING)):
             entry, self._is_waiting = self._inventory.set_moving(tuple(path)), True
-            entry.lacks, entry.missed = stop - self._gap, max(entry.missed, stop - first)
+            entry.lacks, entry.missed = stop - self.gap, max(entry.missed, stop - first)
 
     def missed(self, holders: Iterable[Any], step: int) -> None:
         """All ranks call this with the kept holders of a record that they replay, and whether each accumulates."""
