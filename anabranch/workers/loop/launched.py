@@ -81,7 +81,7 @@ class LaunchedLoop(Loop):
         inventory.joined()
         self._settings = settings = Settings(plan, worker)
         self._schedules = schedules = Schedules(plan, worker, self._decisions, settings, stack)
-        files = Files(worker, lambda: self.step, stack)
+        files = Files(worker, lambda: self.step, self._is_in_skippable_step, stack)
         self._records = Records(plan, worker, schedules, settings, self._variables, inventory, files)
         self._handover = self._records.handover
         self._averages = Averages(worker, inventory, self._handover.gap)
@@ -305,6 +305,10 @@ class LaunchedLoop(Loop):
         batches = [worker.sample() for _ in range(count)] if step.is_rehearsal else worker.take()
         self._averages.begin(step)
         self._monitor.begin(step, self._data.finish(batches), range(index, index + size), ends_epoch=ends_epoch)
+
+    def _is_in_skippable_step(self) -> bool:
+        step = self._schedules.step
+        return step is not None and not step.is_marked and 0 < step.number < self.total_steps - 1
 
     def _stepped(self, step: Step) -> None:
         """Runs at the end of the script's `optimizer.step()`, after which its last step may save the model."""

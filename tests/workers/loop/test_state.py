@@ -337,3 +337,20 @@ def test_the_average_of_a_job_that_release_0_7_finished_is_served(scripted):
             train(model, optimizer, batch)
             average.update_parameters(model)
     assert (average.module.weight.item(), average.n_averaged.item(), model.weight.item()) == (0.25, 8, FINAL)
+
+
+@pytest.mark.parametrize(("every", "counts_itself", "warnings"), [(5, False, 0), (5, True, 1), (None, False, 1)])
+def test_a_checkpoint_in_a_step_that_may_be_skipped_gets_one_warning(
+    scripted, tmp_path, caplog, every, counts_itself, warnings
+):
+    scripted([0, *range(3, 20)])
+    model, optimizer, loader = parts()
+    job, steps = anabranch.share(model, optimizer, loader, epochs=5, every=every), 0
+    for _ in job.epochs():
+        for batch in job.batches():
+            train(model, optimizer, batch)
+            steps = steps + 1 if counts_itself else job.step
+            if steps % 5 == 0:
+                torch.save(model.state_dict(), tmp_path / f"{steps}.pt")
+        torch.save(model.state_dict(), tmp_path / "epoch.pt")
+    assert len(re.findall(r"test_state.py:\d+ saves .* pass every=N", caplog.text)) == warnings

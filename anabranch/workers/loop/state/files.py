@@ -6,6 +6,7 @@ The files themselves are never sent, because loading one may run code.
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
@@ -20,6 +21,8 @@ from anabranch.workers.common.patching import replace
 from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.loop.guards.refusal import refuse, script_line
 
+log = logging.getLogger("anabranch.worker")
+
 TAIL_BYTES = 2**16  # The end of an archive has the checksums of its parts.
 MOST_FILES = 16  # that are followed between two records
 
@@ -27,11 +30,13 @@ MOST_FILES = 16  # that are followed between two records
 class Files:
     """While the worker `is_late`, it passes a point of the job with the weights of a later one."""
 
-    def __init__(self, worker: JobWorker, step: Callable[[], int], stack: ExitStack) -> None:
-        self._worker, self._step = worker, step
+    def __init__(
+        self, worker: JobWorker, step: Callable[[], int], is_skippable: Callable[[], bool], stack: ExitStack
+    ) -> None:
+        self._worker, self._step, self._is_skippable = worker, step, is_skippable
         self._saved: dict[str, int] = {}  # the step of each file since the last record
         self._lacking: dict[str, int] = {}
-        self._guards_loads = self.is_late = False
+        self._guards_loads = self._has_warned = self.is_late = False
         if is_rank_0():
             replace(stack, torch, "save", self._saving(torch.save))
 
@@ -47,6 +52,7 @@ class Files:
                 return show(f"{path} stays as the worker that trained step {step:,} has saved it")
             if not self.is_late:
                 self._worker.note_checkpoint(step)
+                self._warn_if_skippable(path, step)
             original(obj, f, *args, **named)
             if not self.is_late and (path.name in self._saved or len(self._saved) < MOST_FILES):
                 self._saved[path.name] = step
@@ -55,6 +61,19 @@ class Files:
             return None
 
         return save
+
+    def _warn_if_skippable(self, path: Path, step: int) -> None:
+        """This is no reason to stop, because a script may save by the clock."""
+        if not self._has_warned and self._is_skippable():
+            self._has_warned = True
+            log.warning(
+                "%s saves %s at step %d, which workers may skip, so later checkpoints may be missing or lack the "
+                "final weights. If the script saves every N steps, pass every=N to share, and test job.step "
+                "instead of a counter of your own",
+                script_line(),
+                path.name,
+                step,
+            )
 
     def _step_of(self, path: Path) -> int:
         """Return the step at which a worker of this job has saved the file's content, or -1."""
