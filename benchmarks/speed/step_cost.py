@@ -14,6 +14,7 @@ import tempfile
 import threading
 import time
 from collections import Counter
+from functools import partialmethod
 from pathlib import Path
 from statistics import fmean, median
 
@@ -65,15 +66,23 @@ SCRIPTS = {"Trainer": with_trainer, "Lightning": with_lightning, "share": with_s
 
 
 def script(kind, device):
-    """Saves each step's CPU seconds in the training thread, its waits, and snapshots or adoptions."""
+    """Saves each step's CPU seconds in the training thread, its waits, and snapshots or adoptions.
+
+    The last figure counts those that began with a base in host memory, as each fragment's first ones do.
+    """
     paces, marks, calls = [ms for ms, count in STEPS.items() for _ in range(count)], [], Counter()
+
+    def counted(learner, usual, *args):
+        is_moving = device != "cpu" and len(learner.packed._halves) < len(learner.ledger)
+        calls.update(all=1, moving=is_moving)
+        return usual(learner, *args)
+
     for name in ("_copy", "_adopt"):
-        usual = getattr(Learner, name)
-        setattr(Learner, name, lambda *args, usual=usual: calls.update([usual]) or usual(*args))
+        setattr(Learner, name, partialmethod(counted, getattr(Learner, name)))
 
     def step():
         waits = torch.standin.waits[threading.current_thread()]
-        marks.append([time.thread_time(), waits, calls.total()])
+        marks.append([time.thread_time(), waits, calls["all"], calls["moving"]])
         (time.sleep if device == "cpu" else torch.standin.launch)(paces[min(len(marks), len(paces)) - 1] / 1000)
 
     torch.manual_seed(0)
@@ -90,6 +99,7 @@ def cells(alone, launched, queued_alone, queued, rarely):
     usual = median(step[0] for step in alone)
     added = [usual, *(median(step[0] for step in steps) - usual for steps in (between, launched))]
     waits = median(step[1] for step in queued_alone)
+    queued = [step for step in queued if not step[3]]
     free = fmean(step[1] <= waits for step in queued)
     more = fmean(step[1] for step in queued) - waits
     return [*(f"{1000 * seconds:.1f}" for seconds in added), f"{more:.2f}", f"{100 * free:.0f} %"]
