@@ -307,9 +307,7 @@ class JobSpec(Section):
     micro_batch: Literal["auto", "divide", "keep"] = "auto"  # "auto": divide it where that keeps the loss
     measured_rates: bool = True  # see `RunSpec.measures_rates`
     rate_boost: bool = True  # larger Adam steps on a part of the batch
-    scale_clipping: bool = (
-        True  # a higher limit on the gradient norm of such a part (`workers/job/optimizer/clipping.py`)
-    )
+    scale_clipping: bool = True  # a higher limit on the gradient norm of such a part (`optimizer/clipping.py`)
     min_inner_steps: Annotated[int, Field(ge=1, le=8)] = 1  # the lowest automatic H (`rounds/short_interval.py`)
     spares: bool = True  # use fewer workers where the links are too slow for all (`core/job/spares.py`)
 
