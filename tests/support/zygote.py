@@ -203,8 +203,10 @@ def serve(control: socket.socket) -> dict[str, Any]:
         modules, descriptors, _, _ = socket.recv_fds(control, 4096, 4)
         if not descriptors:
             break
+        gc.disable()  # Imports leave little garbage, and searching for it slows them down.
         for module in modules.decode().split():
             importlib.import_module(module)
+        gc.enable()
         gc.collect()
         gc.freeze()  # no child looks through all that, or copies it by doing so
         line = socket.socket(fileno=descriptors.pop())
