@@ -9,7 +9,7 @@ from anabranch._util.values import brief
 from anabranch.merge.names import COARSE
 from anabranch.orchestrator.core import evaluations
 from anabranch.orchestrator.core.ledger import weighted
-from anabranch.orchestrator.core.rounds import eligibility, standstill
+from anabranch.orchestrator.core.rounds import eligibility, short_interval, standstill
 from anabranch.orchestrator.core.state import Departed, Member, State
 from anabranch.orchestrator.core.status import data_findings, goodput
 from anabranch.orchestrator.core.status.findings import FINISHED, KINDS, Finding, several
@@ -197,6 +197,8 @@ def _waits_for_answers(state: State, now: float) -> Finding | None:
 def _waits_to_open(state: State, now: float) -> Finding | None:
     if state.due_at is None or now - state.due_at <= REPORT_AFTER_S:
         return None
+    if any(short_interval.awaits_workers(fragment, state, now) for fragment in state.fragments):
+        return None  # A worker applies the last version when its step ends. This wait is usual, and bounded.
     longest_s, wanted = eligibility.longest_step_s(state, now), eligibility.wanted(state, now)
     able = max(len(eligibility.able_for(fragment, state, now)) for fragment in state.fragments)
     why = {member.name: eligibility.condition(member, state, now, longest_s) for member in _live(state)}

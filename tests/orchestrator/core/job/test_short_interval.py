@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from anabranch.orchestrator.core.status.view import view
 from anabranch.spec import RunSpec, parse_stored
 from tests.support.core.job_fleet import Fleet
 
@@ -49,6 +50,14 @@ def test_h_settles_within_a_few_steps_and_every_merge_has_all_workers(step_s, gi
     assert (fleet.world.state.inner_steps, fleet.events("set")) == (steps, changes)
     assert 12 * FRAGMENTS / len(found) == pytest.approx(steps, rel=0.3)
     assert set(found) == {WORKERS}
+
+
+def test_waiting_for_the_end_of_a_long_step_is_not_a_missing_quorum():
+    world, phases = started(step_s=12.0).world, set()
+    for _ in range(30):
+        world.engine.elapse(1.0)
+        phases.add(view(world.state, world.now)["phase"])
+    assert (world.state.inner_steps, phases) == (1, {"training"})
 
 
 def test_h_rises_while_synchronizing_costs_the_workers_too_much(monkeypatch):
