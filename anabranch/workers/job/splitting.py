@@ -56,7 +56,8 @@ def choose(
     if whole_steps:
         return Splitting(batch, batch, batch, batch, "the script needs whole steps")
     if micro <= ranks:
-        return Splitting(micro, batch, micro, micro)
+        why = "" if source.unit == "example" else "the script forms its own micro-batches, which stay whole"
+        return Splitting(micro, batch, micro, micro, why)
     if setting == "keep":
         return Splitting(micro, batch, micro, micro, 'job.micro_batch is "keep"')
     if setting == "divide":

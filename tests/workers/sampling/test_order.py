@@ -85,6 +85,13 @@ def test_the_smallest_step(model, micro, setting, divisible, least):
     assert choose(source, 4 * micro, model, setting, divisible, whole_steps=True).least == 4 * micro
 
 
+def test_the_start_up_message_says_why_a_batch_samplers_batches_stay_whole():
+    loader = DataLoader(DATA, batch_sampler=[[0, 1, 2], [3, 4]])
+    source = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None)
+    splitting = choose(source, 1, torch.nn.Linear(1, 1), "auto", True, whole_steps=False)
+    assert "the script forms its own micro-batches" in splitting.describe(Recipe(steps=2, batch=1), source.unit, 0)
+
+
 def test_the_start_up_message_says_how_many_workers_can_split_a_batch_and_what_limits_them():
     loader = DataLoader(DATA, 32)
     source, recipe = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None), Recipe(steps=1200, batch=32)
