@@ -24,23 +24,19 @@ JOBS = {
     "LoRA": "job-lora",
     "classifier": "job-classifier",
 }
+UNTUNED_JOBS = {"BatchNorm CNN": "job-batchnorm", "short fine-tuning": "job-short", "diffusion": "job-diffusion"}
 
 
 def jobs() -> Jobs:
     four = Trial(method="job", speeds=(1,) * 4)
     fleets = {
+        "2 equal": replace(four, speeds=(1, 1)),
         "4 equal": four,
         "8 equal": replace(four, speeds=EIGHT),
         "4 unequal": replace(four, speeds=UNEQUAL, joins=(0, 0.1, 0, 0), kills=(0, 0, 0, 0.3)),
         "4 equal, indivisible": replace(four, settings={"job.micro_batch": "keep"}),
     }
-    return Jobs(JOBS, fleets, (200, 201, 202))  # The usual seeds had shown the gap that the rate boost narrows.
-
-
-def short_jobs() -> Jobs:
-    recipes = {"BatchNorm CNN": "job-batchnorm", "short fine-tuning": "job-short", "diffusion": "job-diffusion"}
-    fleets = {f"{count} equal": Trial(method="job", speeds=(1,) * count) for count in (2, 4, 8)}
-    return Jobs(recipes, fleets, (300, 301, 302))
+    return Jobs(JOBS | UNTUNED_JOBS, fleets, (400, 401, 402))  # No rule was tuned on these seeds.
 
 
 def rates() -> Rates:
@@ -208,7 +204,7 @@ STUDIES: dict[str, Comparison | Jobs | Rates | Staleness] = {
     study.__name__: study()
     for study in (
         jobs, rates, skew, scratch, poisoning, slow_merges, rules, truncation, momentum, settings, fleets, networks,
-        staleness, short_jobs,
+        staleness,
     )
 }  # fmt: skip
 PUBLISHED = ("jobs", "rates", "skew", "networks", "staleness")  # The other tables are only printed.

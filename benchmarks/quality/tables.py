@@ -66,27 +66,28 @@ class Jobs:
         return [replace(way, workload=name, seed=seed) for name in names for way in ways for seed in self.seeds]
 
     def table(self, records: Records) -> str:
-        """Leave out the cells that lack a seed, so that an interrupted benchmark shows what it has."""
+        """Show what an interrupted benchmark has, and mark the cells that lack a seed."""
 
-        def found(way: Trial, name: str) -> list[Record]:
-            keys = [replace(way, workload=name, seed=seed).key for seed in self.seeds]
-            return [records[key] for key in keys] if all(key in records for key in keys) else []
+        def found(way: Trial, name: str) -> dict[int, Record]:
+            keys = {seed: replace(way, workload=name, seed=seed).key for seed in self.seeds}
+            return {seed: records[key] for seed, key in keys.items() if key in records}
 
         lines = [["sooner by; loss difference, %", "loss alone", *self.fleets]]
         for label, name in self.workloads.items():
             if alone := found(Trial(method="alone"), name):
-                losses = [record["loss"] for record in alone]
+                losses = [record["loss"] for record in alone.values()]
+                span = "–".join(f"{loss:.3f}" for loss in sorted({min(losses), max(losses)}))
                 cells = [self._cell(found(fleet, name), alone) for fleet in self.fleets.values()]
-                lines.append([label, f"{min(losses):.3f}–{max(losses):.3f}", *cells])
+                lines.append([label, span, *cells])
         lines.append(["ideal", "", *(f"{ideal(fleet):.2f}×" for fleet in self.fleets.values())])
         return markdown(lines)
 
-    @staticmethod
-    def _cell(fleet: Sequence[Record], alone: Sequence[Record]) -> str:
-        if not fleet:
+    def _cell(self, fleet: Mapping[int, Record], alone: Mapping[int, Record]) -> str:
+        if not (seeds := sorted(fleet.keys() & alone.keys())):
             return "not run"
-        differences = [100 * (own["loss"] / other["loss"] - 1) for own, other in zip(fleet, alone, strict=True)]
-        return f"{_mean(fleet, 'sooner'):.2f}×; {spread(differences, 1)}"
+        differences = [100 * (fleet[seed]["loss"] / alone[seed]["loss"] - 1) for seed in seeds]
+        mark = f" (n = {len(seeds)})" if len(seeds) < len(self.seeds) else ""
+        return f"{_mean([fleet[seed] for seed in seeds], 'sooner'):.2f}×; {spread(differences, 1)}{mark}"
 
 
 @dataclass(frozen=True)

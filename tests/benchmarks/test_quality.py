@@ -114,7 +114,7 @@ def last_row(study, losses):
     return study.table(records).splitlines()[-1]
 
 
-def test_jobs_are_relative_to_one_machine_and_show_only_complete_cells():
+def test_jobs_are_relative_to_one_machine_and_mark_incomplete_cells():
     study = Jobs({"x": "cnn"}, {"f": Trial(method="job", speeds=(1, 1), joins=(0, 0.5))}, [1, 2])
     losses = zip(study.trials(), [2, 4, 2.1, 4.2], strict=True)
     records = {trial.key: {"loss": loss, "sooner": 1.25} for trial, loss in losses}
@@ -122,6 +122,8 @@ def test_jobs_are_relative_to_one_machine_and_show_only_complete_cells():
         "| x | 2.000–4.000 | 1.25×; 5.0 ± 0.0 |",
         "| ideal |  | 1.33× |",
     ]
+    records.popitem()
+    assert study.table(records).splitlines()[-2] == "| x | 2.000–4.000 | 1.25×; 5.0 (n = 1) |"
     records.popitem()
     assert study.table(records).splitlines()[-2] == "| x | 2.000–4.000 | not run |"
 
