@@ -534,7 +534,7 @@ def test_a_trainer_joins_anew_and_stops_at_once_if_the_run_is_over(monkeypatch, 
 def test_training_that_only_overflows_ends_with_the_run() -> None:
     callback: Any = AnabranchCallback("redis://nobody/0")
     callback.session = SimpleNamespace(skip=lambda: None, stopped="the run has stopped")
-    callback._counter = SimpleNamespace(take=lambda: (8, None))
+    callback._counter = SimpleNamespace(take=lambda factor: (8, None))
     control = transformers.TrainerControl()
     callback.on_step_end(None, None, control, optimizer=SimpleNamespace(step_was_skipped=True))
     assert control.should_training_stop
