@@ -17,7 +17,7 @@ from anabranch.workers.model.devices import deferred_download
 
 TENSORS, ELEMENTS = 24, 256  # the size of the sample
 LAGS = 3
-WINDOW = 16  # steps that are read from the device together. The first windows are shorter.
+WINDOW = 16  # steps whose samples are evaluated together. The first windows are shorter.
 DECAY = 0.95  # of old measurements, per step
 LEAST_AGREEMENT = 1e-3
 
@@ -35,23 +35,26 @@ class GradientNoise:
         self._sampled: list[tuple[torch.Tensor, torch.Tensor]] = []  # parameters, and positions in their gradients
         self._samples: list[torch.Tensor] = []
         self._items: list[int] = []
-        self._coming: tuple[Callable[[], torch.Tensor], float] | None = None
+        self._coming: tuple[Callable[[], object], list[torch.Tensor], float] | None = None
         self._cosines, self._counts, self._sizes = np.zeros(LAGS), np.zeros(LAGS), 0.0
 
     @torch.no_grad()
     def observe(self, parameters: Iterable[torch.Tensor], items: int) -> None:
         """Sample the gradients of a step with so many items."""
         if self._coming is not None:
-            (download, size), self._coming = self._coming, None
-            self._measure(download(), size)
+            (await_copies, samples, size), self._coming = self._coming, None
+            await_copies()
+            self._measure(torch.stack(samples), size)
         if not self._samples and (not self._sampled or any(_gradient(one) is None for one, _ in self._sampled)):
             self._choose(parameters)
         if not self._sampled:
             return
-        self._samples.append(torch.stack([_sample(*one) for one in self._sampled]))
+        sample = torch.stack([_sample(*one) for one in self._sampled])
+        self._samples.append(sample.to("cpu", non_blocking=True))  # The device may have no room for a whole window.
         self._items.append(items)
         if len(self._samples) == self._window:
-            self._coming = deferred_download(torch.stack(self._samples)), harmonic_mean(self._items)
+            # This download is queued behind the samples' copies, so they are complete when it returns.
+            self._coming = deferred_download(sample.new_zeros(1)), self._samples, harmonic_mean(self._items)
             self._samples, self._items, self._window = [], [], min(WINDOW, 2 * self._window)
 
     def _choose(self, parameters: Iterable[torch.Tensor]) -> None:
