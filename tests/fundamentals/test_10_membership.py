@@ -14,7 +14,6 @@ import torch
 import anabranch
 from anabranch.commands.remote.operate import status
 from anabranch.queue.client.url import RunUrl
-from anabranch.spec import WorkersSpec
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.support.harness import Bench, bench, make_spec
 from tests.support.network.slow_link import slow_line
@@ -190,7 +189,7 @@ async def test_fifty_who_join_in_the_same_second_do_not_hurt_those_at_work(run_u
     spec = make_spec(
         run_name,
         rounds={"fragments": 2, "inner_steps": 80},  # 0.8 s between rounds: so long the crowd may take
-        workers={"heartbeat_s": WorkersSpec().heartbeat_s},
+        workers={"heartbeat_s": 5.0},  # 52 workers share one event loop, which may get only a part of a core.
         task={"name": "synthetic", "options": {"tensors": 4, "size": 4 * 1024}},
     )
     async with bench(run_url, spec) as run:
