@@ -11,6 +11,7 @@ START = "import pytest; from tests.support.training.standin import install; inst
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)  # This runs a whole suite, in which each case has the usual limit.
 def test_the_cases_pass_on_a_simulated_accelerator(tmp_path):
     cases = sorted(HERE.glob("*_cases.py"))
     assert cases
