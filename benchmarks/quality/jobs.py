@@ -75,7 +75,7 @@ class Script:
         self._steps += 1
         if self.planner is not None:
             size, warmup = positions.size, min(1.0, self._steps / REWARM_STEPS) if self.cold else 1.0
-            factors = [self._scaling.next(size, *self.planner.stride(size))] if self.recipe.averaged else []
+            factors = [self._scaling.next(size, *self.planner.stride)] if self.recipe.averaged else []
             self._step.begin(Part(size, self.recipe.batch, boost * warmup, factors))
         for group in self._optimizer.param_groups:
             group["lr"] = self._rate * max(0.0, min(done / WARMUP, (1 - done) / (1 - WARMUP)))

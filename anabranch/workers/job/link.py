@@ -91,7 +91,7 @@ class JobLink:
                 time.sleep(POLL_S)
             elif self._reserved:
                 size, boost = self._begin_step()
-                factors = [scaling.next(size, *planner.stride(size)) for scaling in self.scalings]
+                factors = [scaling.next(size, *planner.stride) for scaling in self.scalings]
                 return Turn(reserved, size, planner.done, planner.feed.held if with_held else [], boost, factors)
             if self.is_trained or not self._wait(idle=planner.idle):
                 break

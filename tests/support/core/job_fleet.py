@@ -21,14 +21,16 @@ class Script:
         self.store = TorchStore(self.model, self.layout)
         self.steps = []  # size and share of the job that was done
         self.boosts = []
+        self.progress = 0.0  # in steps of the recipe
 
     def train(self, positions, done, boost):
-        stride = self.planner.stride(positions.size)[0] if self.planner.status.recipe.averaged else 1
+        stride = self.planner.stride[0] if self.planner.status.recipe.averaged else 1
         with torch.no_grad():
             for parameter in self.model.parameters():
                 parameter += 0.01 * boost * stride
         self.steps.append((positions.size, done))
         self.boosts.append(boost)
+        self.progress += stride
         return positions.size, 1.0
 
 

@@ -19,6 +19,7 @@ LAG_S = 0.25  # by which an announcement may trail the training
 UNCONFIRMED = 3  # such lags of the other workers' work count without an announcement
 BOOST_POWER, MOST_BOOST = 0.25, 2.0  # measured on up to eight workers
 UNEVEN = 1.3  # by which rounded parts may lengthen a worker's stride
+MOST_OWED = 8  # steps of the recipe that later strides make up for
 
 
 class StepPlanner:
@@ -31,6 +32,9 @@ class StepPlanner:
         self._status, self._incarnation = status, incarnation
         self.boosts = False  # whether the optimizer's steps will follow `boost`
         self.is_ragged: Callable[[int], bool] = lambda _: False  # whether the micro-batch at a position is short
+        #: The steps of the recipe that the current step stands for, and the fleet's items in its time.
+        self.stride = (1.0, 1.0)
+        self._owed = 0.0  # work that earlier steps have trained beyond their longest stride
         self._seen: JobStatus | None = None
         self._part: int | None = None
         self._gain = 1.0
@@ -82,10 +86,10 @@ class StepPlanner:
             return 1.0
         return float(min(MOST_BOOST, max(1.0, status.recipe.batch / self._part) ** BOOST_POWER))
 
-    def stride(self, items: int) -> tuple[float, float]:
-        """Return the steps of the recipe that a step with these items stands for, and the fleet's items in its time.
+    def _next_stride(self, items: int) -> tuple[float, float]:
+        """A long stride would be unstable, so the steps after a large one, as in a trial of sizes, share its excess.
 
-        A worker that makes far fewer steps than the others does not make up for them, because that would be unstable.
+        A worker that always makes far fewer steps than the others cannot make up for them.
         """
         assert self._seen is not None
         batch = self._seen.recipe.batch
@@ -94,8 +98,10 @@ class StepPlanner:
             return min(1.0, items / batch), items
         discount = 1 / sum(1 / gain for gain, _ in fleet)
         oversize = min(gain * part for gain, part in fleet) / discount / batch
-        work = self._gain * items
-        return min(work / batch, UNEVEN * math.sqrt(max(1.0, oversize))), work / discount
+        work, longest = self._gain * items, UNEVEN * math.sqrt(max(1.0, oversize)) * batch
+        covered = min(work + self._owed, longest)
+        self._owed = min(self._owed + work - covered, MOST_OWED * batch)
+        return covered / batch, max(work, covered) / discount
 
     @property
     def is_training(self) -> bool:
@@ -131,6 +137,7 @@ class StepPlanner:
     def begin(self, items: Items) -> float:
         """Begin a step, and return its `boost`."""
         self._step = self._gain * items.indices.size
+        self.stride = self._next_stride(items.indices.size)
         self.feed.deliver(items)
         self.feed.ledger.boost(boost := self.boost)
         return boost

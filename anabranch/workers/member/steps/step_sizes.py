@@ -21,6 +21,7 @@ from anabranch.workers.member.steps.shapes import Shapes
 LARGE_LEAD, SMALL_LEAD = 5, 3  # pairs by which a size must be ahead of the other to win a trial
 MOST_PAIRS = 20  # An undecided trial keeps the smaller size.
 FLAT = 0.35  # The larger size wins if the time grows by less than this power of the size. 0.5 would be a tie.
+CLEAR = 1.8  # A pair that exceeds that growth by this factor earns the small size its whole lead.
 UNTESTED = 0.8  # A part below this share of the smallest size so far begins a trial.
 REPEAT_STEPS, REPEAT_FACTOR = 64, 4
 WIDEST = 4  # ratio of a trial's sizes. Up to it, a known shape is preferred to a new one.
@@ -117,7 +118,7 @@ class StepSizes:
         elif size == trial.large and trial.small_s:
             trial.ratios.append(seconds / trial.small_s)
             trial.small_s, flat = 0.0, (trial.large / trial.small) ** FLAT
-            lead = sum(1 if ratio < flat else -1 for ratio in trial.ratios)
+            lead = sum(1 if ratio < flat else -1 if ratio < CLEAR * flat else -SMALL_LEAD for ratio in trial.ratios)
             if not -SMALL_LEAD < lead < LARGE_LEAD or len(trial.ratios) >= MOST_PAIRS:
                 self._decide(trial, median(trial.ratios), is_flat=lead >= LARGE_LEAD)
 

@@ -153,6 +153,18 @@ def test_the_strides_of_a_fleet_add_up_to_the_recipes_steps(speeds, least):
     assert np.mean(np.concatenate(fleet.world.theta) - before) == pytest.approx(200 * 0.01, rel=0.08)
 
 
+@pytest.mark.parametrize("workers", [2, 4, 8])
+def test_trials_of_larger_steps_cost_a_short_job_no_progress(workers):
+    fleet = Fleet(steps=64, batch=32)
+    fleet.recipe = fleet.recipe.model_copy(update={"averaged": True})
+    for number in range(workers):
+        fleet.join(f"w{number}")
+    fleet.finish()
+    scripts = fleet.scripts.values()
+    assert all(max(size for size, _ in script.steps) > 32 / workers for script in scripts)
+    assert np.mean([script.progress for script in scripts]) == pytest.approx(64, rel=0.02)
+
+
 def test_older_runs_and_named_rules_keep_the_fixed_factors():
     chosen = [{"merge": {"matrix": "radial"}}, {"job": {"rate_boost": False}}, {"job": {"measured_rates": False}}]
     assert not any(spec.measures_rates for spec in (parse_stored(RunSpec().to_wire(7)), *map(parse_spec, chosen)))

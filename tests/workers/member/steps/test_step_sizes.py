@@ -29,3 +29,11 @@ def test_noise_does_not_make_a_worker_give_up_smaller_steps_that_are_faster(fixe
 @pytest.mark.parametrize("noise", [0.0, 0.15])
 def test_a_worker_whose_smaller_steps_are_no_faster_trains_whole_batches(noise):
     assert share_with_whole_batches(1.0, noise) >= 0.95
+
+
+def test_one_timed_step_ends_a_trial_whose_large_size_is_clearly_slower():
+    sizes, made = StepSizes(1, BATCH, 1, BATCH), []
+    for _ in range(STEPS):
+        made.append(sizes.next(BATCH // 4))
+        sizes.record(made[-1], made[-1] / BATCH)
+    assert made.count(BATCH) == 2  # The first step of a size is not timed.
