@@ -16,7 +16,7 @@ from benchmarks.quality.workloads import Banking, ByteGPT, Fashion, Folders, Ful
 
 
 class WholeCNN(Fashion):
-    steps, batch, learning_rate, train_size = 2500, 32, 0.025, 20_000
+    steps, batch, learning_rate, train_size = 1000, 32, 0.05, 16_000
     max_norm = None
 
 
@@ -66,28 +66,6 @@ class WholeLoRA(WholeFineTuning):
         return inject_adapter_in_model(LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"), super().model())
 
 
-class WholeClassifier(Banking):
-    """The first two layers of MiniLM, and only the tokens that occur."""
-
-    steps, batch, learning_rate, train_size = 2500, 16, 5e-4, 10_003
-
-    @cached_property
-    def _used(self) -> dict[int, int]:
-        return _renumbered(token for part in Banking(self.folders)._parts for tokens, _ in part for token in tokens)
-
-    @cached_property
-    def _parts(self) -> list[list[tuple[list[int], int]]]:
-        new, parts = self._used, Banking(self.folders)._parts
-        return [[([new[token] for token in tokens], label) for tokens, label in part] for part in parts]
-
-    def model(self) -> nn.Module:
-        model: Any = super().model()
-        del model.bert.encoder.layer[2:]
-        table = model.get_input_embeddings()
-        table.weight = nn.Parameter(table.weight.detach()[list(self._used)])
-        return model
-
-
 class ShortFineTuning(Banking):
     """As in GLUE recipes, BERT-Tiny makes few steps at a cautious rate. It keeps only the tokens that occur."""
 
@@ -120,6 +98,12 @@ class ShortFineTuning(Banking):
         for table, rows in ((embeddings.word_embeddings, self._used), (embeddings.position_embeddings, range(32))):
             table.weight = nn.Parameter(table.weight.detach()[list(rows)])
         return model
+
+
+class WholeClassifier(ShortFineTuning):
+    """All intents, with clipping, for long enough that a few hard examples dominate the gradient."""
+
+    steps, batch, learning_rate, max_norm, intents = 800, 16, 1e-3, 1.0, 77
 
 
 class BatchNormCNN(Fashion):

@@ -25,18 +25,21 @@ JOBS = {
     "classifier": "job-classifier",
 }
 UNTUNED_JOBS = {"BatchNorm CNN": "job-batchnorm", "short fine-tuning": "job-short", "diffusion": "job-diffusion"}
+SLOW_LINKS = {"job-cnn": 10, "job-classifier": 10}  # Mbit/s, so that the table also covers H above 1
+JOB_SEEDS = (500, 501, 502)  # No rule was tuned on these.
 
 
 def jobs() -> Jobs:
-    four = Trial(method="job", speeds=(1,) * 4)
+    fleets = {f"{count} workers": Trial(method="job", speeds=(1,) * count) for count in (2, 4, 8)}
+    return Jobs(JOBS | UNTUNED_JOBS, fleets, JOB_SEEDS, SLOW_LINKS)
+
+
+def hard_fleets() -> Jobs:
     fleets = {
-        "2 equal": replace(four, speeds=(1, 1)),
-        "4 equal": four,
-        "8 equal": replace(four, speeds=EIGHT),
-        "4 unequal": replace(four, speeds=UNEQUAL, joins=(0, 0.1, 0, 0), kills=(0, 0, 0, 0.3)),
-        "4 equal, indivisible": replace(four, settings={"job.micro_batch": "keep"}),
+        "4 unequal": Trial(method="job", speeds=UNEQUAL, joins=(0, 0.1, 0, 0), kills=(0, 0, 0, 0.3)),
+        "4 equal, indivisible": Trial(method="job", speeds=(1,) * 4, settings={"job.micro_batch": "keep"}),
     }
-    return Jobs(JOBS | UNTUNED_JOBS, fleets, (400, 401, 402))  # No rule was tuned on these seeds.
+    return Jobs(UNTUNED_JOBS, fleets, JOB_SEEDS)
 
 
 def rates() -> Rates:
@@ -203,8 +206,8 @@ def networks() -> Comparison:
 STUDIES: dict[str, Comparison | Jobs | Rates | Staleness] = {
     study.__name__: study()
     for study in (
-        jobs, rates, skew, scratch, poisoning, slow_merges, rules, truncation, momentum, settings, fleets, networks,
-        staleness,
+        jobs, hard_fleets, rates, skew, scratch, poisoning, slow_merges, rules, truncation, momentum, settings,
+        fleets, networks, staleness,
     )
 }  # fmt: skip
-PUBLISHED = ("jobs", "rates", "skew", "networks", "staleness")  # The other tables are only printed.
+PUBLISHED = ("jobs", "hard_fleets", "rates", "skew", "networks", "staleness")  # The other tables are only printed.

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from statistics import fmean, median_low
 from typing import NamedTuple
 
 from benchmarks.common.tables import markdown, spread
 from benchmarks.quality.jobs import ideal
-from benchmarks.quality.trials import Record, Trial
+from benchmarks.quality.trials import Record, Trial, workload_of
+from benchmarks.quality.workloads import Folders
 
 SEEDS = (100, 101, 102)  # never used to choose a default
+SHORTER = 0.75  # share of the steps in the run that converts a loss into time
 Records = Mapping[str, Record]
 
 
@@ -49,7 +51,7 @@ class Comparison:
         return markdown(lines)
 
     def _minus(self, own: Record, other: Record) -> float:
-        return own["accuracy"] - other["accuracy"] if self.by_accuracy else 100 * (own["loss"] / other["loss"] - 1)
+        return own["accuracy"] - other["accuracy"] if self.by_accuracy else _above(own, other)
 
 
 @dataclass(frozen=True)
@@ -59,35 +61,35 @@ class Jobs:
     workloads: Mapping[str, str]  # by label
     fleets: Mapping[str, Trial]
     seeds: Sequence[int] = SEEDS
+    links: Mapping[str, float] = field(default_factory=dict)  # Mbit/s by workload, where it is not the usual
 
     def trials(self) -> list[Trial]:
-        ways = [Trial(method="alone"), *self.fleets.values()]
         names = self.workloads.values()
-        return [replace(way, workload=name, seed=seed) for name in names for way in ways for seed in self.seeds]
+        seeded = [replace(way, seed=seed) for seed in self.seeds for name in names for way in self._ways(name)]
+        return [*seeded, *map(self._shorter, names)]
+
+    def _ways(self, name: str) -> list[Trial]:
+        link = self.links.get(name, Trial.link_mbit)
+        return [Trial(name, "alone"), *(replace(one, workload=name, link_mbit=link) for one in self.fleets.values())]
+
+    def _shorter(self, name: str) -> Trial:
+        return Trial(name, "alone", seed=self.seeds[0], steps=round(SHORTER * workload_of(name, Folders()).steps))
 
     def table(self, records: Records) -> str:
-        """Show what an interrupted benchmark has, and mark the cells that lack a seed."""
-
-        def found(way: Trial, name: str) -> dict[int, Record]:
-            keys = {seed: replace(way, workload=name, seed=seed).key for seed in self.seeds}
-            return {seed: records[key] for seed, key in keys.items() if key in records}
-
-        lines = [["sooner by; loss difference, %", "loss alone", *self.fleets]]
+        lines = [["job", "loss alone", "spread, %", "with ¾ of the steps, %", *self.fleets]]
         for label, name in self.workloads.items():
-            if alone := found(Trial(method="alone"), name):
-                losses = [record["loss"] for record in alone.values()]
-                span = "–".join(f"{loss:.3f}" for loss in sorted({min(losses), max(losses)}))
-                cells = [self._cell(found(fleet, name), alone) for fleet in self.fleets.values()]
-                lines.append([label, span, *cells])
-        lines.append(["ideal", "", *(f"{ideal(fleet):.2f}×" for fleet in self.fleets.values())])
+            alone, *fleets = (_seeded(way, self.seeds, records) for way in self._ways(name))
+            losses, shorter = [one["loss"] for one in alone], _above(records[self._shorter(name).key], alone[0])
+            cells = [f"{fmean(losses):.3f}", f"{100 * (max(losses) / min(losses) - 1):.1f}", f"{shorter:+.1f}"]
+            lines.append([label, *cells, *(self._cell(fleet, alone, shorter) for fleet in fleets)])
+        lines.append(["ideal", "", "", "", *(f"{ideal(fleet):.1f}×" for fleet in self.fleets.values())])
         return markdown(lines)
 
-    def _cell(self, fleet: Mapping[int, Record], alone: Mapping[int, Record]) -> str:
-        if not (seeds := sorted(fleet.keys() & alone.keys())):
-            return "not run"
-        differences = [100 * (fleet[seed]["loss"] / alone[seed]["loss"] - 1) for seed in seeds]
-        mark = f" (n = {len(seeds)})" if len(seeds) < len(self.seeds) else ""
-        return f"{_mean([fleet[seed] for seed in seeds], 'sooner'):.2f}×; {spread(differences, 1)}{mark}"
+    def _cell(self, fleet: Sequence[Record], alone: Sequence[Record], shorter: float) -> str:
+        """Give the speed-up at equal loss, and each seed's loss above one machine. A lower loss earns nothing."""
+        differences = list(map(_above, fleet, alone))
+        share = max(0.0, 1 - (1 - SHORTER) * max(0.0, fmean(differences)) / max(shorter, 1e-9))
+        return f"{share * _mean(fleet, 'sooner'):.1f}× ({', '.join(f'{one:+.1f}' for one in differences)})"
 
 
 @dataclass(frozen=True)
@@ -137,6 +139,11 @@ class Staleness:
 
 def _seeded(trial: Trial, seeds: Iterable[int], records: Records) -> list[Record]:
     return [records[replace(trial, seed=seed).key] for seed in seeds]
+
+
+def _above(own: Record, other: Record) -> float:
+    """Return by how many percent one loss exceeds the other."""
+    return 100 * (own["loss"] / other["loss"] - 1)
 
 
 def _mean(records: Iterable[Record], key: str) -> float:

@@ -114,18 +114,15 @@ def last_row(study, losses):
     return study.table(records).splitlines()[-1]
 
 
-def test_jobs_are_relative_to_one_machine_and_mark_incomplete_cells():
+@pytest.mark.parametrize(("factor", "cell"), [(1.1, "1.2× (+10.0, +10.0)"), (0.9, "1.6× (-10.0, -10.0)")])
+def test_jobs_are_compared_with_one_machine_at_equal_loss(factor, cell):
     study = Jobs({"x": "cnn"}, {"f": Trial(method="job", speeds=(1, 1), joins=(0, 0.5))}, [1, 2])
-    losses = zip(study.trials(), [2, 4, 2.1, 4.2], strict=True)
-    records = {trial.key: {"loss": loss, "sooner": 1.25} for trial, loss in losses}
+    losses = zip(study.trials(), [2, 2 * factor, 4, 4 * factor, 2.2], strict=True)
+    records = {trial.key: {"loss": loss, "sooner": 1.6} for trial, loss in losses}
     assert study.table(records).splitlines()[-2:] == [
-        "| x | 2.000–4.000 | 1.25×; 5.0 ± 0.0 |",
-        "| ideal |  | 1.33× |",
+        f"| x | 3.000 | 100.0 | +10.0 | {cell} |",
+        "| ideal |  |  |  | 1.3× |",
     ]
-    records.popitem()
-    assert study.table(records).splitlines()[-2] == "| x | 2.000–4.000 | 1.25×; 5.0 (n = 1) |"
-    records.popitem()
-    assert study.table(records).splitlines()[-2] == "| x | 2.000–4.000 | not run |"
 
 
 def test_one_worker_of_a_job_without_rounding_or_spectral_rule_equals_the_recipe_alone():
