@@ -36,9 +36,16 @@ def begin(form: Format, *, debug: bool) -> None:
 
 def speak_plainly() -> None:
     """Show a record's `plain` text instead of its message, or nothing if it is empty. JSON and --debug keep all."""
+    last: dict[str, str | None] = {}
+
+    def is_news(record: logging.LogRecord) -> bool:
+        plain, event = getattr(record, "plain", None), getattr(record, "event", "")
+        is_repeated, last[event] = event == "checkpoint" and last.get(event) == plain, plain
+        return plain != "" and not is_repeated
+
     for handler in logging.getLogger().handlers:
         if handler.name == "text":
-            handler.addFilter(lambda record: getattr(record, "plain", None) != "")
+            handler.addFilter(is_news)
             handler.setFormatter(_PlainLines("%(asctime)s", _TIME))
 
 

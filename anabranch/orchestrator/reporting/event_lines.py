@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 
 from anabranch.orchestrator.reporting.tape import ROUTINE, Event
 from anabranch.queue.protocol import messages
@@ -11,7 +12,9 @@ log = logging.getLogger("anabranch.synchronizer")
 
 _GLYPHS = {"merged": "✓", "abandoned": "!", "rejected": "✕", "refused": "✕", "gone": "✕", "ledger mismatch": "✕"}
 _LOUD = frozenset({"timeline", "server full", "orphaned"})
-_INTERNAL = frozenset({"init asked", "born", "closed", "declined", "abandoned", "resend", "state asked"})
+_INTERNAL = frozenset(
+    {"init asked", "born", "closed", "declined", "abandoned", "resend", "state asked"}
+)
 _TOLD_ELSEWHERE = ("H = ", "the finished job's model is served", "finished: the job's")
 
 
@@ -41,4 +44,6 @@ def _plain(event: Event) -> str:
         return f"lost {reason}. The run goes on without it; start it again to rejoin"
     if kind == "rejected":
         return f"an update of {event.get('name', 'a worker')} was rejected: {reason}"
-    return f"saved a checkpoint in {reason}" if kind == "checkpoint" else reason
+    if kind == "checkpoint":
+        return f"saved a checkpoint in {reason}"
+    return re.sub(r" at [\d,]+ tokens", "", reason) if kind == "evaluated" else reason

@@ -15,6 +15,8 @@ EVENTS = [
     ("closed", "a's token ledger is closed"),
     ("of a later release", "something new"),
     ("checkpoint", "runs/mine/1"),
+    ("evaluated", "held-out loss 2.1311 at 1,600 tokens, the best so far"),
+    ("checkpoint", "runs/mine/1"),
 ]
 TRAINING = {
     "phase": "training", "fragments": [1], "tokens": 1530, "heldout": [], "live": 2, "progress": 0.25,
@@ -57,6 +59,7 @@ def test_each_event_that_matters_has_one_plain_line(terminal):
         "lost a: no heartbeat for 3.1 s. The run goes on without it; start it again to rejoin",
         "something new",
         "saved a checkpoint in runs/mine/1",
+        "held-out loss 2.1311, the best so far",
     ]
 
 
