@@ -10,7 +10,7 @@ from anabranch.orchestrator.core.events import Received
 from anabranch.orchestrator.core.instructions import Checkpoint, Consume, Instruction, Note, Send
 from anabranch.orchestrator.core.members import agreement, joining
 from anabranch.orchestrator.core.rounds import closing, judgement
-from anabranch.orchestrator.core.state import COMMANDS_KEPT, DROPPED_KEPT, REVISION, State, keep
+from anabranch.orchestrator.core.state import COMMANDS_KEPT, DROPPED_KEPT, State, keep
 from anabranch.orchestrator.core.status.findings import several
 from anabranch.queue.protocol.messages import Command, Leave, Pause, Resume, Setting
 from anabranch.spec import SCHEDULE, check_mutable
@@ -48,7 +48,7 @@ def commanded(state: State, event: Received, message: Command, now: float) -> It
 
 def _set(state: State, message: Command, by: str, now: float) -> Iterator[Instruction]:
     try:
-        if state.revision < REVISION:  # The journal's release knew fewer settings.
+        if state.revision < 8:  # The journal's release knew fewer settings.
             check_mutable(message.key, message.value, schema=min(state.revision + 1, 7))
         state.spec = state.spec.changed(message.key, message.value)
     except SpecError as error:

@@ -40,8 +40,8 @@ DROPPED_KEPT = 1000
 
 #: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
 #: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, 4 is 0.5.0, 5 is 0.5.1, 6 is
-#: 0.6.0 and 7 is 0.7.0.
-REVISION = 8
+#: 0.6.0, 7 is 0.7.0 and 8 is 0.8.0.
+REVISION = 9
 
 Closed = Literal["all arrived", "grace expired"]
 Huge = Annotated[int, PlainSerializer(str)]  # may pass msgpack's 64 bits

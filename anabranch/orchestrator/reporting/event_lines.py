@@ -12,9 +12,7 @@ log = logging.getLogger("anabranch.synchronizer")
 
 _GLYPHS = {"merged": "✓", "abandoned": "!", "rejected": "✕", "refused": "✕", "gone": "✕", "ledger mismatch": "✕"}
 _LOUD = frozenset({"timeline", "server full", "orphaned"})
-_INTERNAL = frozenset(
-    {"init asked", "born", "closed", "declined", "abandoned", "resend", "state asked"}
-)
+_INTERNAL = frozenset({"init asked", "born", "closed", "declined", "abandoned", "resend", "state asked"})
 _TOLD_ELSEWHERE = ("H = ", "the finished job's model is served", "finished: the job's")
 
 

@@ -85,7 +85,10 @@ def _restart_interval(state: State, pacer: Member, now: float) -> None:
     state.due_at = None
     for member in state.members.values():
         beyond = member.steps - member.mark - interval
-        if beyond < 0:
+        if beyond < 0 and state.has_short_interval and state.revision >= 9:
+            # Its current step pays for this round. A reset would round away credit whenever steps end out of phase.
+            member.mark = member.steps - max(beyond, -carried)
+        elif beyond < 0:
             member.mark, member.marked_at = float(member.steps), now
         elif state.has_short_interval:  # A step that ends during the wait for a worker still opens its rounds.
             member.mark = member.steps - min(beyond, carried)

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from anabranch.orchestrator.core.state import REVISION
 from anabranch.orchestrator.core.status.view import view
 from anabranch.spec import RunSpec, parse_stored
 from tests.support.core.job_fleet import Fleet
@@ -11,7 +12,7 @@ from tests.support.core.job_fleet import Fleet
 FRAGMENTS, WORKERS = 8, 3
 
 
-def started(step_s=2.0, link_s=0.05, merge_s=0.05, revision=8, **settings):
+def started(step_s=2.0, link_s=0.05, merge_s=0.05, revision=REVISION, **settings):
     """Three workers whose steps vary, and end at different times."""
     fleet = Fleet(1000, 2 * WORKERS, layers=FRAGMENTS, **settings)
     fleet.world.merge_s, fleet.world.state.revision = [merge_s] * FRAGMENTS, revision
@@ -50,6 +51,14 @@ def test_h_settles_within_a_few_steps_and_every_merge_has_all_workers(step_s, gi
     assert (fleet.world.state.inner_steps, fleet.events("set")) == (steps, changes)
     assert 12 * FRAGMENTS / len(found) == pytest.approx(steps, rel=0.3)
     assert set(found) == {WORKERS}
+
+
+@pytest.mark.parametrize("steps", [2, 3])
+@pytest.mark.parametrize(("revision", "holds"), [(8, False), (REVISION, True)])
+def test_h_holds_although_steps_end_at_different_times(steps, revision, holds):
+    fleet = started(revision=revision, job={"min_inner_steps": steps})
+    measured = 30 * FRAGMENTS / len(merges(fleet, 30 * 2.0))
+    assert (measured == pytest.approx(steps, rel=0.04)) == holds, measured
 
 
 def test_waiting_for_the_end_of_a_long_step_is_not_a_missing_quorum():
