@@ -1,6 +1,6 @@
 """What earlier releases offered to people and programs is still there: commands with their options, what documents
 import with its parameters, the page's routes, settings. `offered_1.json` has them as of 0.1.0 (commit a6aec53),
-and `offered_2.json` and `offered_4.json` have the entries that were new or changed at commits 2068a87 and 4597efd.
+and the files 2, 4 and 7 have the entries that were new or changed at commits 2068a87, 4597efd and 82296c0.
 """
 
 import inspect

@@ -40,6 +40,7 @@ RELEASES = [
     Release("4597efd", "0.4.0", 4),
     Release("6a51937", "0.5.1", 5),
     Release("bc0cdc1", "0.6.0", 6),
+    Release("82296c0", "0.7.0", 7),
 ]
 
 
