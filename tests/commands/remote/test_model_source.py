@@ -35,7 +35,8 @@ async def train(running, name):
         await wait_until(lambda: state.merges >= target, "it merges")
         await obeyed(running.url, "pause", str)
         await wait_until(lambda: not state.rounds, "the open rounds end")
-    return np.concatenate([version.theta for version in running.synchronizer.global_model.versions])
+    async with running.synchronizer.term._deciding:  # A round ends before its version is stored and installed.
+        return np.concatenate([version.theta for version in running.synchronizer.global_model.versions])
 
 
 @asynccontextmanager
