@@ -22,8 +22,10 @@ import redis
 from hypothesis import HealthCheck, settings
 
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
+from tests.support import rare_collections
 from tests.support.leaks import changes, look
 
+rare_collections.enable()
 gc.disable()  # until tests are collected: nothing of what is imported is garbage
 
 ServerFactory = Callable[..., EmbeddedServer]

@@ -52,7 +52,7 @@ def test_a_windows_machine_trains_evaluates_and_exports(tmp_path):
     small = [f"--set=task.options.{option}" for option in (f"data={text}", "layers=1", "width=16")]
     with (
         up(tmp_path / "run", *small) as run,
-        on_windows("worker", run.url, "--duty=0.3") as worker,
+        on_windows("worker", run.url, "--duty=0.1") as worker,
         on_windows("evaluator", run.url, "--prompt=a", "--samples", samples) as evaluator,
     ):
         wait_until_sync(lambda: samples.exists() or worker.poll() or evaluator.poll(), "an evaluation", LIMIT_S)

@@ -16,7 +16,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import import_module
@@ -260,6 +260,8 @@ class Story:
             self.running.append(self.start(line, verb))
             return
         contributors, measured = self.contributors(), self.measured()
+        if verb == "worker" and "--duty" not in line:  # It goes on training beside the next commands.
+            line += " --duty 0.3"
         one = self.start(line, verb)
         self.running.append(one)
 
@@ -272,8 +274,8 @@ class Story:
         except AssertionError as error:
             error.add_note(one.said()[-3000:])
             raise
-        with suppress(ProcessLookupError):  # an example may be done already
-            os.setpriority(os.PRIO_PGRP, one.child.pid, 10)  # it goes on with what the next commands leave
+        if verb in ("evaluator", "launch"):  # No later command needs it, and it would keep a core busy.
+            one.end()
 
     def tell(self, line: str) -> None:
         """Run one line of the document."""

@@ -32,6 +32,7 @@ def accuracy(folder, *words, url=None):
     return float(re.findall(r"accuracy (\d\.\d+)", ended.stdout)[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [PLAIN, ACCELERATE], ids=["plain", "accelerate"])
 def test_an_example_learns_alone(script, tmp_path):
     assert accuracy(tmp_path, script) > 0.9

@@ -171,7 +171,8 @@ def test_of_a_large_fleet_everybody_is_counted() -> None:
 
 
 @pytest.mark.slow
-def test_settings_are_tried_against_each_other(tmp_path: Path) -> None:
+def test_settings_are_tried_against_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("anabranch.simulate.plan.STEPS", 200)
     path, said = tmp_path / "fleet.toml", list[str]()
     path.write_text('parameters = 1e6\n[[workers]]\nname = "a"\ntokens_per_s = 100\ncount = 2\n')
     sweeps = ["rounds.quorum=1,all", "rounds.inner_steps=8,16"]

@@ -43,7 +43,8 @@ def test_what_is_wrong_is_named_once_with_its_line(tmp_path):
     assert ";" not in said
 
 
-def test_two_kinds_may_have_the_same_name():
+def test_two_kinds_may_have_the_same_name(monkeypatch):
+    monkeypatch.setattr("anabranch.simulate.plan.STEPS", 200)
     kinds = tuple(Kind(name="gpu", tokens_per_s=speed) for speed in (5000, 1000))
     rows = play_day(Plan(parameters=1e6, workers=kinds), RunSpec())["workers"]
     assert rows[0]["tokens_per_day"] > 3 * rows[1]["tokens_per_day"] > 0

@@ -19,6 +19,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import rare_collections
+
 REQUIRE_VARIABLE = "ANABRANCH_REQUIRE_TOOLS"
 PROGRAMS = Path(__file__).parents[2] / ".venv" / "programs"  # the Makefile puts its `bin` last on PATH
 OLDEST_TRAINERS = PROGRAMS.with_name("oldest-trainers")
@@ -240,6 +242,8 @@ def main() -> int:
     parser.add_argument("--install", action="store_true", help="install what is missing, if possible")
     parser.add_argument("--slow", action="store_true", help="also what only slow tests need")
     arguments = parser.parse_args()
+    if arguments.install:
+        rare_collections.install()
     complete = install(slow=arguments.slow) if arguments.install else not missing(slow=arguments.slow)
     if not arguments.install:
         for name, path in TOOLS.items():

@@ -2,8 +2,8 @@
 
 `Forked([sys.executable, "-m", "anabranch", ...])` takes the place of `subprocess.Popen`, and `run` that of
 `subprocess.run`. The program finds what a fresh process has: its own arguments, environment, folder, standard
-streams, session and signals, and it ends as one does. What differs: modules are there already, `/proc` shows the
-zygote's command line and environment, and it is killed when the test's process dies.
+streams, session and signals, and it ends as one does. What differs: modules are there already and are not dismantled
+at the end, `/proc` shows the zygote's command line and environment, and it is killed when the test's process dies.
 
 The zygote has one thread and no event loop. Each process of tests starts its own when it first needs one, as
 `python -m tests.support.zygote DESCRIPTOR`: a socket on which every message names modules to import first and brings
@@ -19,6 +19,7 @@ import functools
 import gc
 import importlib
 import json
+import logging
 import os
 import runpy
 import select
@@ -277,5 +278,27 @@ def _given_paths() -> list[str]:
     return [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
 
 
+def _exit_early(statuses: list[int]) -> None:
+    """As the last exit handler, skip the dismantling of the zygote's modules, which takes a second with a trainer."""
+    if statuses:
+        gc.collect()  # This closes the program's files.
+        for stream in (sys.stdout, sys.stderr):
+            with contextlib.suppress(OSError, ValueError, AttributeError):
+                stream.flush()
+        logging.shutdown()
+        os._exit(statuses[0])
+
+
+def main() -> None:
+    statuses: list[int] = []
+    atexit.register(_exit_early, statuses)
+    try:
+        become(serve(socket.socket(fileno=int(sys.argv[1]))))
+    except SystemExit as ended:
+        statuses += [ended.code or 0] if isinstance(ended.code, int | None) else []
+        raise
+    statuses.append(0)
+
+
 if __name__ == "__main__":
-    become(serve(socket.socket(fileno=int(sys.argv[1]))))
+    main()

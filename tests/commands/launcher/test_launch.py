@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from tests.support import signalled
+from tests.support import signalled, zygote
 from tests.support.up import up
 
 LAUNCH = [sys.executable, "-m", "anabranch", "launch"]
@@ -24,7 +24,7 @@ def url(tmp_path_factory):
 
 
 def launch(*words):
-    return subprocess.run([*LAUNCH, *words], capture_output=True, text=True, timeout=60)
+    return zygote.run([*LAUNCH, *words], text=True, timeout=60)
 
 
 def test_a_program_without_a_trainer_fails_clearly(url):

@@ -128,7 +128,7 @@ def test_a_terminal_gives_input_and_one_interrupt(launched, script, number):
     keyboard, terminal = pty.openpty()
     try:
         os.write(keyboard, b"yes\n")
-        launched.start(script, stdin=terminal, env=os.environ | {"ASK": "1"})
+        launched.start(script, stdin=terminal, env=os.environ | {"ASK": "1", "LINGER_S": "1"})
         os.write(keyboard, b"\x03")
         assert launched.status() == -INT
     finally:

@@ -61,6 +61,7 @@ def assert_is_part_of(worker, alone):
     assert evaluations(worker) == [one for one in evaluations(alone) if one in evaluations(worker)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOOPS)
 def test_without_a_run_the_script_has_the_same_batches_rates_and_weights(name, tmp_path):
     script = Script(LOOPS[name], tmp_path)

@@ -45,6 +45,7 @@ def test_the_options_of_a_loss_count_and_those_of_a_machine_do_not():
     assert kinds(outline(options={"beta": "0.5"}), outline(options={"beta": "0.1"})) == ["experiment"]
 
 
+@pytest.mark.slow
 def test_no_unseeded_initialization_is_taken_for_another_model():
     first = outline()
     assert [seed for seed in range(1, 300) if kinds(outline(network(seed)), first)] == []

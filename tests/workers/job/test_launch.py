@@ -9,10 +9,12 @@ from contextlib import ExitStack
 import psutil
 import pytest
 
+from anabranch.workers.launch.options import LaunchOptions
 from tests.support.training import job_scripts
 from tests.support.training.job_scripts import EXAMPLES
 from tests.support.up import up
 from tests.support.wait import wait_until_sync
+from tests.support.zygote import ForkedTrainer
 
 LAUNCH = [sys.executable, "-m", "anabranch", "launch"]
 PATIENT = ["--set", "workers.heartbeat_s=3"]  # Starting interpreters keep both cores busy.
@@ -22,12 +24,19 @@ LIMIT_S = 150
 class Workers:
     def __init__(self, folder, stack):
         self.folder, self._stack, self.processes = folder, stack, {}
+        self.forks = False  # whether scripts skip the launcher and their imports
 
     def start(self, url, name, kind="trainer", before=(), **options):
         script = [sys.executable, *before, job_scripts.__file__, kind, self.folder, name, json.dumps(options)]
         log = self._stack.enter_context((self.folder / f"{name}.log").open("w"))
         command = [*LAUNCH, url, "--name", name, "--ignore", "4", "--", *script] if url else script
-        self.processes[name] = process = subprocess.Popen(command, stdout=log, stderr=log)
+        if self.forks:
+            launch = LaunchOptions(str(self.folder / f"{name}.started"), name, id=name, ignore=["4"])
+            command = [sys.executable, "-m", "tests.workers.comparison.launched", job_scripts.__name__, *script[2:]]
+            process = ForkedTrainer(command, env=launch.environment(url), stdout=log, stderr=log)
+        else:
+            process = subprocess.Popen(command, stdout=log, stderr=log)
+        self.processes[name] = process
         self._stack.callback(process.wait)
         self._stack.callback(process.terminate)
 
@@ -69,6 +78,7 @@ def workers(tmp_path):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
 def test_two_workers_cover_each_epoch_once_and_end_on_one_model(workers, tmp_path, kind):
+    workers.forks = kind == "trainer"  # Other tests here start a Trainer as users do.
     arguments = {"eval_strategy": "epoch", "dataloader_num_workers": 1} if kind == "trainer" else {}
     with up(tmp_path / "run", *PATIENT) as run:
         workers.together(run.url, "ab", kind, example_s=0.03, arguments=arguments)
@@ -123,6 +133,7 @@ def test_a_killed_worker_and_a_restarted_host_lose_no_example(workers, tmp_path)
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_early_stopping_and_the_best_model_hold_for_the_whole_job(workers, tmp_path):
+    workers.forks = True
     every = {"eval_strategy": "steps", "eval_steps": 5, "save_strategy": "steps", "save_steps": 5}
     with up(tmp_path / "run", *PATIENT) as run:
         workers.together(run.url, "ab", example_s=0.03, epochs=30, best=True, arguments=every)

@@ -162,7 +162,7 @@ async def direct(run: Bench, name: str, layout: Layout | None = None) -> AsyncIt
 
 async def test_a_name_in_use_is_refused(run_url: str, run_name: str) -> None:
     async with bench(run_url, make_spec(run_name)) as run:
-        run.add("taken", QUICK)
+        run.add("taken", Pace(step_s=0.05))
         await run.reach(0)
         async with direct(run, "taken") as (_, task):
             with pytest.raises(
