@@ -64,7 +64,7 @@ def complete(rows: Sequence[Row]) -> str:
         share, sooner = (f"{one['seconds'] / own['seconds']:.2f}" if one else "–" for one in (limit, alone))
         label = f"{JOBS[own['job']].partition(' ')[0]}, {own['fleet']}, {_link(own['link'])}"
         seconds = map(_cell, [own, *_peers(rows, own)])
-        quality = [_cell(own, "loss", 2), _cell(own, "inner_steps"), _gain(rows, own), own.get("commit", "earlier")]
+        quality = [_cell(own, "loss", 2), _cell(own, "inner_steps"), _gain(rows, own), own.get("commit", "–")]
         times.append([label, *seconds, share, sooner, _cell(own, "estimated_speedup", 2), *quality])
     return f"{markdown(references)}\n\n{markdown(times)}"
 

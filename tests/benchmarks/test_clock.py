@@ -23,9 +23,7 @@ ROWS = [
 
 
 def test_a_launched_job_is_compared_with_the_rows_of_its_own_link():
-    expected = (
-        "| LoRA, two equal, 20 Mbit/s | 125 | 1,200 | 600 | 150 | 0.80 | 1.60 | 1.70 | 1.10 | – | 1.44× | earlier |"
-    )
+    expected = "| LoRA, two equal, 20 Mbit/s | 125 | 1,200 | 600 | 150 | 0.80 | 1.60 | 1.70 | 1.10 | – | 1.44× | – |"
     assert tables.complete(ROWS).splitlines()[-1] == expected
     assert tables.headline(ROWS).splitlines()[-1] == "| LoRA, 20 Mbit/s | 1.44× | 0.17× | 0.93× |"
 
