@@ -2,8 +2,9 @@
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
-JOBS   ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN)))) # tests wait for half of their time
-PYTEST := -q -n $(strip $(JOBS)) --maxprocesses 4 --dist loadscope --no-loadscope-reorder --max-worker-restart 4
+CORES  := $(shell getconf _NPROCESSORS_ONLN)
+JOBS   ?= $(shell echo $$(($(CORES) + $(if $(filter test,$@),$(CORES),1)))) # quick tests wait for half of their time
+PYTEST = -q -n $(strip $(JOBS)) --maxprocesses 4 --dist loadscope --no-loadscope-reorder --max-worker-restart 4
 RUNS   ?= 10
 KINDS  ?= order,shuffled,one-core,busy
 INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt

@@ -32,6 +32,7 @@ ServerFactory = Callable[..., EmbeddedServer]
 
 _SEED = pytest.StashKey[int]()
 _SEED_FROM_MAIN = "anabranch_seed"
+_SLOW_LIMIT_S = 600  # A slow test may need 40 s of a core, and get a tenth of one.
 _TIDY_S = 15.0  # an async test ends so much before its limit: by itself, with its servers and processes
 
 # An example may take its time: on a loaded machine 0.2 s say nothing about it.
@@ -71,6 +72,8 @@ def pytest_terminal_summary(terminalreporter: Any, exitstatus: int, config: pyte
 def pytest_itemcollected(item: pytest.Item) -> None:
     """An async test that takes too long is cancelled from within its loop. An alarm's exception may be raised in any
     task, and then ends that one and not the test."""
+    if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+        item.add_marker(pytest.mark.timeout(_SLOW_LIMIT_S))
     if isinstance(item, pytest.Function) and inspect.iscoroutinefunction(item.obj):
         marker = item.get_closest_marker("timeout")
         limit_s = float(marker.args[0] if marker else item.config.getini("timeout"))

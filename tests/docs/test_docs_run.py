@@ -31,7 +31,7 @@ from anabranch.queue.server.embedded import free_port
 from tests.conftest import ServerFactory
 from tests.support.documents import lines_of
 from tests.support.wait import wait_until_sync
-from tests.support.zygote import Forked, run
+from tests.support.zygote import Forked, ForkedWithTrainers, run
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = sorted([ROOT / "README.md", ROOT / "examples/README.md", *ROOT.glob("docs/*.md")])
@@ -167,7 +167,7 @@ class Story:
         if found := re.search(r"redis://[^\s']+\?run=\w+", line):
             self.url = found[0]
         for old, new in (
-            ("anabranch demo", "anabranch demo --minutes 0.15"),
+            ("anabranch demo", "anabranch demo --minutes 0.15 --workers 1"),
             ("--workers 8 --minutes 3 --faults-per-hour 125", "--workers 3 --minutes 0.1 --faults-per-hour 1800"),
             ("--host 0.0.0.0", "--host 127.0.0.1 --tls"),  # as it is by default where others can join
             (" --port 6379 --page-port 8765", ""),  # free ones
@@ -202,7 +202,7 @@ class Story:
         log = self.folder / f"{self.count}.log"
         command, environment = self.words_of(line)
         with log.open("wb") as out:
-            child = Forked(
+            child = _popen(command)(
                 command,
                 cwd=self.folder, env=environment, stdout=out, stderr=subprocess.STDOUT, start_new_session=True,
             )  # fmt: skip
@@ -215,7 +215,7 @@ class Story:
     def finish(self, line: str) -> str:
         """What a command prints that ends, and ends well."""
         command, environment = self.words_of(line)
-        done = run(command, cwd=self.folder, env=environment, text=True, timeout=LONG_S)
+        done = run(command, popen=_popen(command), cwd=self.folder, env=environment, text=True, timeout=LONG_S)
         logs = "".join(f"\n--- {one.line}\n{one.said()[-1500:]}" for one in self.running)
         assert done.returncode == 0, f"{line}: status {done.returncode}\n{done.stdout}{done.stderr}{logs}"
         return done.stdout + done.stderr
@@ -310,6 +310,11 @@ class Story:
                 self.invited[_option(line, "--name")] = said.split("'")[1]
             if verb == "stop":
                 wait_until_sync(lambda: not any(one.lives() for one in self.running), "all end", LONG_S)
+
+
+def _popen(command: list[str]) -> type[Forked]:
+    loads_a_model = {"worker", "evaluator", "sample", "export", "preview", "examples/hf_trainer.py"}
+    return ForkedWithTrainers if loads_a_model.intersection(command[1:4]) else Forked
 
 
 def _option(line: str, name: str) -> str:

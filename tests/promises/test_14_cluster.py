@@ -176,7 +176,11 @@ async def test_all_of_it_goes_by_tls(encrypted: Cluster, run_name: str, tmp_path
             await wait_until(lambda: len(payload_nodes(encrypted, run_name)) == len(nodes), "each has some")
             gone = await killed(encrypted, run_name)
             await merges_again(run)
-        assert (await status(url))["leader"]
+
+        async def leads() -> bool:  # Ending the merger blocks the leader's event loop, so its lease may have lapsed.
+            return bool((await status(url))["leader"])
+
+        await wait_until(leads, "the status names a leader")
         assert run_name in [line["run"] for line in await runs(url)]
         await heal(encrypted, gone)
         findings = {finding.what: finding async for finding in examine(url)}

@@ -151,9 +151,18 @@ class ForkedTrainer(Forked):
         return _zygote(PYTHONPATH=self._path), f"{HEAVY} {TRAINERS}"
 
 
-def run(command: list[str], *, timeout: float, **options: Any) -> subprocess.CompletedProcess[Any]:
+class ForkedWithTrainers(Forked):
+    """A fork of that second zygote with the path of its own environment, for commands that load transformers."""
+
+    def _parent(self, words: list[str]) -> tuple[socket.socket, str]:
+        return _zygote(PYTHONPATH=str(ROOT)), f"{HEAVY} {TRAINERS}"
+
+
+def run(
+    command: list[str], *, timeout: float, popen: type[Forked] = Forked, **options: Any
+) -> subprocess.CompletedProcess[Any]:
     """`subprocess.run(command, capture_output=True, check=False, ...)`."""
-    with Forked(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options) as child:
+    with popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options) as child:
         try:
             out, errors = child.communicate(timeout=timeout)
         finally:

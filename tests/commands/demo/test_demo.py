@@ -113,7 +113,7 @@ def test_a_short_demo_with_a_worker_killed_in_the_middle(tmp_path: Path) -> None
 def test_a_model_that_people_know_learns_to_answer_briefly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is fetched from huggingface.co, once for each machine."""
     monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
-    with running(tmp_path / "run", "--adapter", "--minutes", "0.8", "--json") as demo:
+    with running(tmp_path / "run", "--adapter", "--workers", "1", "--minutes", "0.8", "--json") as demo:
         output, errors = demo.process.communicate(timeout=500)
         assert demo.process.returncode == 0, errors
         summary: dict[str, Any] = json.loads(output.splitlines()[-1])
