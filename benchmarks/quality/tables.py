@@ -76,9 +76,12 @@ class Jobs:
         return Trial(name, "alone", seed=self.seeds[0], steps=round(SHORTER * workload_of(name, Folders()).steps))
 
     def table(self, records: Records) -> str:
+        """A row leaves out the seeds that an interrupted benchmark has not finished."""
         lines = [["job", "loss alone", "spread, %", "with ¾ of the steps, %", *self.fleets]]
         for label, name in self.workloads.items():
-            alone, *fleets = (_seeded(way, self.seeds, records) for way in self._ways(name))
+            ways = self._ways(name)
+            seeds = [seed for seed in self.seeds if all(replace(way, seed=seed).key in records for way in ways)]
+            alone, *fleets = (_seeded(way, seeds, records) for way in ways)
             losses, shorter = [one["loss"] for one in alone], _above(records[self._shorter(name).key], alone[0])
             cells = [f"{fmean(losses):.3f}", f"{100 * (max(losses) / min(losses) - 1):.1f}", f"{shorter:+.1f}"]
             lines.append([label, *cells, *(self._cell(fleet, alone, shorter) for fleet in fleets)])
