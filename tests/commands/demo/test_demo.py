@@ -53,9 +53,11 @@ class Running:
         path = self.directory / "logs" / f"{name}.log"
         return path.read_text() if path.exists() else ""
 
-    def merges(self) -> int:
+    def contributors(self) -> set[int]:
+        """The incarnations that have had work merged."""
         path = self.directory / "tape.jsonl"
-        return path.read_text().count('"kind":"merged"') if path.exists() else 0
+        events = map(json.loads, path.read_text().split("\n")[:-1] if path.exists() else [])
+        return {weight[0] for event in events if event["kind"] == "merged" for weight in event["weights"]}
 
 
 @contextmanager
@@ -82,7 +84,7 @@ def running(directory: Path, *arguments: str) -> Iterator[Running]:
 @pytest.mark.slow
 def test_a_short_demo_with_a_worker_killed_in_the_middle(tmp_path: Path) -> None:
     with running(tmp_path / "run", "--minutes", "0.3", "--json") as demo:
-        wait_until_sync(lambda: demo.merges() >= 8, "rounds are merged", timeout_s=90)
+        wait_until_sync(lambda: len(demo.contributors()) >= 3, "all workers have contributed")
         os.kill(int(demo.log("half").splitlines()[0]), signal.SIGKILL)
         output, errors = demo.process.communicate(timeout=100)
         assert demo.process.returncode == 1, errors
