@@ -181,6 +181,7 @@ class Core:
                 yield from leaving.leave(state, event, message)
                 yield from closing.review_all(state, now)
             case messages.RangeRequest():
+                yield from leaving.close_before_leasing(state)
                 yield from ranges.asked(state, event, message)
             case messages.StateRequest():
                 yield from warm_start.asked(state, event, message, now)

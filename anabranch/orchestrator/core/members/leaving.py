@@ -99,6 +99,14 @@ def close_finished(state: State) -> Iterator[Instruction]:
             yield from _close(state, member)
 
 
+def close_before_leasing(state: State) -> Iterator[Instruction]:
+    """Take back the ranges of a job's workers that have left, or a successor would train later batches first."""
+    if state.revision >= 9 and state.initialized and state.data is not None and state.data.in_order:
+        for member in [member for member in state.members.values() if member.left and member.leases]:
+            if not _has_open_contribution(state, member):
+                yield from _close(state, member)
+
+
 def _drop_contributions(state: State, member: Member) -> Iterator[Instruction]:
     """Discard contributions that missed the run's last round."""
     for fragment in state.fragments:

@@ -96,3 +96,14 @@ def test_the_estimated_speedup_counts_the_head_start_and_the_last_transfers():
     puppet.__post_init__()
     bench.send(puppet.heartbeat())
     assert progress.speedup(bench.state, bench.state.job) == pytest.approx(100 / (20 / 0.5 + 80 / 1.5 + 2 * 5))
+
+
+@pytest.mark.parametrize(("revision", "is_in_order"), [(8, False), (9, True)])
+def test_a_worker_that_follows_another_at_once_begins_with_its_untrained_ranges(revision, is_in_order):
+    bench = Bench()
+    bench.state.revision = revision
+    bench.join("a")
+    assert ask(bench, "a")[0].range == 0
+    bench.leave("a")
+    bench.join("b")
+    assert (ask(bench, "b")[0].range == 0) == is_in_order
