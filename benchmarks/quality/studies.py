@@ -26,7 +26,7 @@ JOBS = {
 }
 UNTUNED_JOBS = {"BatchNorm CNN": "job-batchnorm", "short fine-tuning": "job-short", "diffusion": "job-diffusion"}
 SLOW_LINKS = {"job-cnn": 10, "job-classifier": 10}  # Mbit/s, so that the table also covers H above 1
-JOB_SEEDS = (500, 501, 502)  # No rule was tuned on these.
+JOB_SEEDS = (600, 601, 602)  # No rule was tuned on these.
 
 
 def jobs() -> Jobs:

@@ -113,6 +113,7 @@ class JobState:
     inner_steps: int = 0  # an H below the run's (`rounds/short_interval.py`); 0: none
     raised_at: int = 0  # the merge count when that H last proved too small
     spares: dict[int, int] = field(default_factory=dict)  # their last items per step (`job/spares.py`)
+    larger_parts: bool | None = None  # `job/larger_parts.py`; None for a job that keeps earlier rules
 
 
 @dataclass

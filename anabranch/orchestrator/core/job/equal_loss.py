@@ -13,6 +13,11 @@ FROM_SCRATCH, FINE_TUNING = 1.4, 0.35  # values of `drift`, fitted to a small GP
 END_CYCLES = 2  # After the last step, the updates in transit and then the remaining ones cross the link.
 
 
+def equal_workers(speeds: Sequence[float]) -> float:
+    """Return the number of equal workers that these resemble. A slow worker has little weight in a merge."""
+    return sum(speeds) ** 2 / sum(speed**2 for speed in speeds)
+
+
 def useful_share(workers: float, merges: float, drift: float) -> float:
     return 1 / (1 + drift * math.sqrt(max(0.0, workers - 1) / merges))
 
@@ -24,5 +29,5 @@ def speedup(alone_s: float, speeds: Sequence[float], period_s: float, link_s: fl
     slowest link in `link_s`.
     """
     training_s = alone_s / sum(speeds)
-    workers = sum(speeds) ** 2 / sum(speed**2 for speed in speeds)  # A slow worker has little weight in a merge.
-    return alone_s * useful_share(workers, training_s / period_s, drift) / (training_s + END_CYCLES * link_s)
+    share = useful_share(equal_workers(speeds), training_s / period_s, drift)
+    return alone_s * share / (training_s + END_CYCLES * link_s)

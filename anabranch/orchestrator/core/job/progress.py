@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from itertools import islice
 
 from anabranch.orchestrator.core.instructions import Instruction, Note, Send
-from anabranch.orchestrator.core.job import division
+from anabranch.orchestrator.core.job import division, larger_parts
 from anabranch.orchestrator.core.job.equal_loss import END_CYCLES
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import JOB_RESOLUTION, Capacity, JobStatus, RangeRequest, Recipe
@@ -31,6 +31,8 @@ def declare_script(state: State, member: Member, request: RangeRequest, recipe: 
     data.epoch, data.next = divmod(recipe.start // range_steps, data.ranges)
     before = float(data.epoch * data.items + data.next * data.range_items)
     state.data, state.job = data, JobState(recipe, request.items, before, before)
+    if state.revision >= 9 and recipe.averaged:
+        state.job.larger_parts = False
     reason = f"{member.name} declared the job: {recipe.steps:,} steps with a batch of {recipe.batch:,}"
     if recipe.start:
         reason += f", resumed at step {recipe.start:,}"
@@ -100,11 +102,12 @@ def may_lease(state: State, data: DataQueue, member: Member) -> bool:
 def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[Instruction]:
     """Divide the batch again, and broadcast the job's status if it has changed."""
     fleet, done = _training(state, job), trained(state, job)
-    batches = division.divide(job.recipe.batch, fleet, job.batches)
+    yield from larger_parts.review(state, job, {number: one for number, one in fleet.items() if one.items_per_s})
+    batches = division.divide(larger_parts.fleet_batch(job), fleet, job.batches)
     oversize = division.oversize(job.recipe.batch, _measured(fleet) if state.revision >= 8 else fleet, batches)
     exact = state.spec.job.exact_epochs or not job.recipe.steps
     discount = 1.0 if exact else division.discount(oversize) if fleet else job.discount
-    if (discount < 1) != (job.discount < 1) and job.stage == "training":
+    if (discount < 1) != (job.discount < 1) and job.stage == "training" and not job.larger_parts:
         yield Note(_explain(oversize, discount), "job", {"discount": discount})
     advanced = abs(done - job.done) * JOB_RESOLUTION > (length(state, job) or job.dataset_items)
     if always or advanced or (batches, discount) != (job.batches, job.discount):
