@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import encoded_bytes
+from anabranch.orchestrator.core.job import division, larger_parts
 from anabranch.orchestrator.core.job.equal_loss import FINE_TUNING, FROM_SCRATCH, speedup
 from anabranch.orchestrator.core.job.progress import RANGES
 from anabranch.orchestrator.core.rounds import inner_steps, short_interval
@@ -58,15 +59,22 @@ def estimate(job: Job, mbit: float, workers: int = 4) -> tuple[int, float]:
     fragment = typical_fragment(size, rounds.fragments, job.rank)
     merge_s = merge_seconds(fragment, MergeRules("lift", truncated=True), workers)
     needed_s = short_interval.cycle_s(rounds, link_s / rounds.fragments, merge_s)
-    short = [steps for steps in short_interval.CHOICES if steps * step_s >= short_interval.LEAST_PERIOD_S]
-    steps = next(steps for steps in (*short, *inner_steps.CHOICES) if steps * step_s >= needed_s)
+    factor = larger_parts.FACTOR if larger_parts.BEGIN.is_reached(workers, _h(step_s, needed_s), job.steps) else 1
+    # Four workers with half of the batch each drift as two do.
+    step_s, speeds = factor * step_s, [factor * division.discount(factor)] * (workers // factor)
+    steps = _h(step_s, needed_s)
     # The first worker trains alone while it uploads the model, as far as the ranges reach that it may hold.
     alone_s, start_s = job.steps * job.step_s, job.weight_bytes * size / bytes_per_s
     ahead_s = MOST_HELD * max(1, job.steps // RANGES) * job.step_s
     if (rest_s := alone_s - min(start_s, ahead_s)) <= 0:
         return steps, alone_s / start_s
-    together_s = rest_s / speedup(rest_s, [1.0] * workers, steps * step_s, link_s, job.drift)
+    together_s = rest_s / speedup(rest_s, speeds, steps * step_s, link_s, job.drift)
     return steps, alone_s / (JOINING_S + start_s + together_s)
+
+
+def _h(step_s: float, needed_s: float) -> int:
+    short = [steps for steps in short_interval.CHOICES if steps * step_s >= short_interval.LEAST_PERIOD_S]
+    return next(steps for steps in (*short, *inner_steps.CHOICES) if steps * step_s >= needed_s)
 
 
 def table() -> str:

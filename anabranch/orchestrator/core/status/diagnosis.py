@@ -11,7 +11,7 @@ from anabranch.orchestrator.core import evaluations
 from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.rounds import eligibility, short_interval, standstill
 from anabranch.orchestrator.core.state import Departed, Member, State
-from anabranch.orchestrator.core.status import data_findings, goodput
+from anabranch.orchestrator.core.status import data_findings, goodput, job_findings
 from anabranch.orchestrator.core.status.findings import FINISHED, KINDS, Finding, several
 from anabranch.spec import SYNTHETIC, TaskSpec
 
@@ -480,6 +480,7 @@ _CHECKS: tuple[Callable[[State, float], Finding | None], ...] = (
     data_findings.disagreeing_workers,
     _wasted_work,
     _slow_network,
+    job_findings.rare_merges,
     _unbalanced_ledger,
     _stuck_worker,
     _slow_steps,

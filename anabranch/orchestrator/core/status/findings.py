@@ -48,6 +48,7 @@ KINDS: dict[str, Tone] = {
     "slow merging": "warn",
     "slow storage": "warn",
     "slow network": "warn",
+    "rare merges": "warn",
     "wrong books": "warn",
     "stuck worker": "warn",
     "slow steps": "warn",

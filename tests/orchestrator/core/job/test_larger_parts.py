@@ -4,6 +4,7 @@ from statistics import mode
 
 import pytest
 
+from anabranch.orchestrator.core.status.diagnosis import findings
 from tests.support.core.job_fleet import Fleet
 
 SLOW, FAST = 3.0, 0.01  # seconds for each of two fragments. An eighth of the batch takes a second.
@@ -93,3 +94,20 @@ def test_the_setting_that_the_notice_names_restores_the_parts():
     state = fleet.world.state
     state.spec = state.spec.changed("job.exact_epochs", True)
     assert (part_after(fleet, 2), state.job.discount) == (3, 1)
+
+
+@pytest.mark.parametrize(
+    ("given", "warns"),
+    [
+        ({}, False),
+        ({"exact_epochs": True}, True),
+        ({"exact_epochs": True, "steps": 10_000}, False),
+        ({"rounds": {"inner_steps": 16}}, True),
+    ],
+)
+def test_the_host_warns_only_of_a_drift_that_remains(given, warns):
+    world, kinds = started(**given).world, set()
+    for _ in range(140):
+        world.engine.elapse(0.25)
+        kinds |= {finding.kind for finding in findings(world.state, world.now)}
+    assert ("rare merges" in kinds) == warns

@@ -1,0 +1,30 @@
+"""Findings about a script's job."""
+
+from __future__ import annotations
+
+from anabranch.orchestrator.core.job import larger_parts, progress
+from anabranch.orchestrator.core.state import State
+from anabranch.orchestrator.core.status.findings import Finding
+
+HARMFUL = larger_parts.BEGIN._replace(workers=1.5, drift=32)  # H takes a while to fall after the parts have grown.
+
+
+def rare_merges(state: State, now: float) -> Finding | None:
+    """Report a drift that larger parts do not prevent."""
+    job = state.job
+    if job is None or not job.recipe.steps or job.stage != "training" or state.merges < len(state.fragments):
+        return None
+    fleet = {n: one for n, one in progress.workers(state).items() if n in job.batches and one.items_per_s}
+    if len(fleet) < 2 or (job.larger_parts is False and larger_parts.are_needed(state, job, fleet)):
+        return None
+    parts = [job.batches[number] for number in fleet]
+    usual = sum(part**2 for part in parts) / sum(parts)  # A small part has little weight in a merge.
+    if not HARMFUL.is_reached(job.recipe.batch / usual, state.inner_steps, job.recipe.steps):
+        return None
+    rounds = "" if state.spec.rounds.adaptive else "lower rounds.inner_steps, "
+    return Finding(
+        "rare merges",
+        f"the model may end worse than on one machine: {len(fleet)} workers merge only every "
+        f"{state.inner_steps:,} steps, in a job of {job.recipe.steps:,} steps",
+        f"{rounds}use fewer workers or faster links, or train fewer parameters",
+    )
