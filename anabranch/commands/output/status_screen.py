@@ -73,7 +73,7 @@ def _progress_line(done: float, job: dict[str, Any], left_s: float | None) -> st
     if job.get("speedup"):
         parts.append(f"about {job['speedup']:.1f}× as fast as the fastest worker alone")
     if job.get("discount", 1) < 1:
-        parts.append(f"with {1 / job['discount']:.1f}× the passes, because the batch cannot be divided further")
+        parts.append(f"with {1 / job['discount']:.1f}× the passes, because the parts add up to more than the batch")
     return ", ".join(parts)
 
 
