@@ -210,4 +210,4 @@ STUDIES: dict[str, Comparison | Jobs | Rates | Staleness] = {
         fleets, networks, staleness,
     )
 }  # fmt: skip
-PUBLISHED = ("jobs", "rates", "skew", "networks", "staleness")  # The other tables are only printed.
+PUBLISHED = ("jobs", "hard_fleets", "rates", "skew", "networks", "staleness")  # The others are only printed.
