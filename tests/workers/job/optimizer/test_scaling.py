@@ -155,7 +155,7 @@ def test_the_strides_of_a_fleet_add_up_to_the_recipes_steps(speeds, least):
 
 @pytest.mark.parametrize("workers", [2, 4, 8])
 def test_trials_of_larger_steps_cost_a_short_job_no_progress(workers):
-    fleet = Fleet(steps=64, batch=32)
+    fleet = Fleet(steps=64, batch=32, job={"exact_epochs": True})  # Only trials may make a step larger.
     fleet.recipe = fleet.recipe.model_copy(update={"averaged": True})
     for number in range(workers):
         fleet.join(f"w{number}")
