@@ -264,11 +264,12 @@ async def _lead(
 ) -> None:
     from anabranch.commands.run_setup.job_options import applying
     from anabranch.commands.run_setup.remembered import Remembered
-    from anabranch.commands.up import members_left
+    from anabranch.commands.up import members_left, run_stored
 
     synchronizer, works = running.synchronizer, (running.task, running.supervisor, hosting)
     # Print the join command only after the run exists on the server.
     await _first_of(ending, synchronizer.known, *works)
+    await run_stored(running, ending)
     if start.share_data:
         await _share(running, ending)
     _print_addresses(start.directory, start.options, running, script=await _awaits_script(start, running))

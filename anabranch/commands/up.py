@@ -35,6 +35,7 @@ from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions, addre
 from anabranch.spec import RunSpec
 
 LEAVE_S = 15.0  # for members to hear that the run has stopped, and to leave
+FIRST_WRITE_S = 10.0  # After this time, the user needs the page's address to see what holds up the start.
 
 _LOOK_S = 0.05
 _SAVE_USERS_S = 2.0
@@ -255,6 +256,15 @@ def reachable_url(url: RunUrl, host: str) -> str:
             shown = f"[{address}]" if family == socket.AF_INET6 else address
             return re.sub(r"@(127\.0\.0\.1|0\.0\.0\.0|\[::1?\]):", f"@{shown}:", str(url))
     return str(url)
+
+
+async def run_stored(led: Led, ending: asyncio.Event) -> None:
+    """Wait for a leader's first write. Until then, `status` finds no run, and `invite` no payload server."""
+    synchronizer = led.synchronizer
+    with suppress(TimeoutError):
+        async with asyncio.timeout(FIRST_WRITE_S):
+            while not (synchronizer.has_stored or synchronizer.standby_for or led.task.done() or ending.is_set()):  # noqa: ASYNC110
+                await asyncio.sleep(_LOOK_S)
 
 
 async def members_left(synchronizer: Synchronizer, within_s: float = LEAVE_S) -> None:

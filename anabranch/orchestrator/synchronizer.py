@@ -155,6 +155,11 @@ class Synchronizer:
         return self.term.global_model if self.term is not None else None
 
     @property
+    def has_stored(self) -> bool:
+        """Whether this process leads, and commands and members can read the run on the server."""
+        return self.term is not None and self.term.has_stored
+
+    @property
     def receiving(self) -> bool:
         """Whether the server answers."""
         return self.clock.receiving and self.outages.why != NO_ANSWER

@@ -329,9 +329,32 @@ def test_a_damaged_port_file_is_no_port(tmp_path: Path) -> None:
     assert directory.stored_port() is None
 
 
+SLOW_WRITES = """
+import asyncio, runpy
+from anabranch.orchestrator.term import Term
+
+async def store(term, *arguments, original=Term._store, **options):
+    await asyncio.sleep(0 if term.has_stored else 2)
+    return await original(term, *arguments, **options)
+
+Term._store = store
+runpy.run_module("anabranch", run_name="__main__")
+"""
+
+
+def test_the_run_exists_when_its_url_is_printed(tmp_path):
+    def with_slow_writes(command, **options):
+        return subprocess.Popen([sys.executable, "-c", SLOW_WRITES, *command[3:]], **options)
+
+    with up(tmp_path / "run", popen=with_slow_writes) as running:
+        paused = CliRunner().invoke(app, ["pause", running.url])
+        assert paused.exit_code == 0, paused.output
+        assert running.end() == 0
+
+
 async def test_what_is_up_is_down_after_the_block(tmp_path: Path) -> None:
     async with bring_up(tmp_path / "run", make_spec("r"), "r", LeadOptions()) as running:
-        await wait_until(lambda: running.synchronizer.core is not None, "it leads")
+        await wait_until(lambda: running.synchronizer.has_stored, "it leads")
         await wait_until(lambda: running.server.running, "its server runs")
     ended = running.task.done() and not running.server.running
     assert ended
@@ -374,7 +397,7 @@ async def test_a_run_that_rests_goes_back_to_an_older_checkpoint(tmp_path: Path)
     done = await asyncio.to_thread(anabranch, "restore", first, str(directory), "--force")
     assert done.returncode == 0, done.stderr
     async with bring_up(directory, None, "mine", options) as running:
-        await wait_until(lambda: running.synchronizer.core is not None, "it leads")
+        await wait_until(lambda: running.synchronizer.has_stored, "it leads")
         assert running.synchronizer.core.state.tokens == older["tokens"]
 
 

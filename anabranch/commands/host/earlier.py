@@ -73,8 +73,7 @@ class EarlierJob:
 
     @property
     def is_ready(self) -> bool:
-        term = self.synchronizer.term
-        return term is not None and term.has_stored and not self.failure
+        return self.synchronizer.has_stored and not self.failure
 
     async def _serve(self) -> None:
         _is_earlier.set(True)
