@@ -6,7 +6,7 @@ CORES  := $(shell getconf _NPROCESSORS_ONLN)
 JOBS   ?= $(shell echo $$(($(CORES) + $(if $(filter test,$@),$(CORES),1)))) # quick tests wait for half of their time
 PYTEST = -q -n $(strip $(JOBS)) --maxprocesses 4 --dist loadscope --no-loadscope-reorder --max-worker-restart 4
 RUNS   ?= 10
-KINDS  ?= order,shuffled,one-core,busy
+KINDS  ?= order,shuffled,one-core,busy,stalls
 INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt
 TOOLS  := $(VENV)/tools# a separate environment for uv and pip-audit
 OLDEST := $(VENV)/oldest
@@ -72,7 +72,7 @@ $(TOOLS)/bin/uv:
 	$(PYTHON) -m venv $(TOOLS)
 	$(TOOLS)/bin/pip install --quiet uv pip-audit
 
-flaky: $(STAMP)  ## run the suite RUNS times (10): in order, shuffled, on one core and under load
+flaky: $(STAMP)  ## run the suite RUNS times (10): in order, shuffled, on one core, under load and with random stalls
 	$(BIN)/python -m tests.support.tools --install --slow
 	$(BIN)/python -m tests.support.flaky --runs $(RUNS) --kinds $(KINDS) -- $(PYTEST)
 

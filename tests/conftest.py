@@ -22,10 +22,11 @@ import redis
 from hypothesis import HealthCheck, settings
 
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
-from tests.support import rare_collections
+from tests.support import rare_collections, stalls
 from tests.support.leaks import changes, look
 
 rare_collections.enable()
+stalls.enable_if_asked()
 gc.disable()  # until tests are collected: nothing of what is imported is garbage
 
 ServerFactory = Callable[..., EmbeddedServer]
@@ -160,6 +161,12 @@ def run_name(request: pytest.FixtureRequest) -> str:
 def run_url(valkey_server: EmbeddedServer, run_name: str) -> str:
     """The URL of a run of this test's own on the session's server."""
     return f"{valkey_server.url}?run={run_name}"
+
+
+@pytest.fixture
+def no_push_mode(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a synchronizer in this process from taking a busy machine's slow transfers for a slow link."""
+    monkeypatch.setattr("anabranch.orchestrator.core.members.distance.LEAST_S", 1e9)
 
 
 @pytest.fixture(autouse=True)

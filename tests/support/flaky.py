@@ -1,6 +1,7 @@
 """The suite again and again, each time under other circumstances: `make flaky`.
 
-    python -m tests.support.flaky [--runs 10] [--kinds order,shuffled,one-core,busy] [--seed N] [--json FILE] -- WORDS
+    python -m tests.support.flaky [--runs 10] [--kinds order,shuffled,one-core,busy,stalls] [--seed N]
+        [--json FILE] -- WORDS
 
 WORDS are pytest's. A test to trust passes in any order, on one core, and beside whatever else a machine does. Runs go
 through the kinds in turn, and go on after a failure; every run has a seed of its own (the first is --seed).
@@ -25,9 +26,11 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
+from unittest import mock
 from xml.etree import ElementTree
 
 from benchmarks.common.machine import cores, processor
+from tests.support import stalls
 from tests.support.faults.results import DEFAULT, VARIABLE
 
 SCHEMA = 1
@@ -61,11 +64,12 @@ def one_core() -> Iterator[None]:
         os.sched_setaffinity(0, ours)
 
 
-KINDS: dict[str, Callable[[], AbstractContextManager[None]]] = {
+KINDS: dict[str, Callable[[], AbstractContextManager[object]]] = {
     "order": nullcontext,
     "shuffled": nullcontext,
     "one-core": one_core,
     "busy": busy,
+    "stalls": lambda: mock.patch.dict(os.environ, {stalls.VARIABLE: "1"}),
 }
 
 

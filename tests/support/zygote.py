@@ -32,6 +32,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.queue.server._watchdog import _die_with_parent
+from tests.support import stalls
 
 ROOT = Path(__file__).parents[2]
 WORD = 8  # bytes of a number on a line
@@ -299,6 +300,7 @@ def _exit_early(statuses: list[int]) -> None:
 
 
 def main() -> None:
+    stalls.enable_if_asked()
     statuses: list[int] = []
     atexit.register(_exit_early, statuses)
     try:

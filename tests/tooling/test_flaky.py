@@ -12,9 +12,9 @@ import pytest
 from tests.support.wait import PATIENCE_S
 
 SUITE = """
-import os, subprocess, sys
+import os
 
-def test_passes(): pass
+def test_passes(): assert ("TESTS_STALL" in os.environ) == (os.environ["ANABRANCH_SEED"] == "11")
 
 def test_fails(): assert os.environ["ANABRANCH_SEED"] == "no"
 """
@@ -32,17 +32,18 @@ def flaky(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-def test_every_kind_is_run_whatever_fails(tmp_path: Path) -> None:
-    done = flaky(tmp_path, "--runs", "4", "--seed", "7")
+def test_every_kind_is_run_whatever_fails(tmp_path, monkeypatch):
+    monkeypatch.delenv("TESTS_STALL", raising=False)
+    done = flaky(tmp_path, "--runs", "5", "--seed", "7")
     assert done.returncode == 1, done.stderr
     found = json.loads((tmp_path / "found.json").read_text())
-    assert found["failed_runs"] == 4
-    assert [run["kind"] for run in found["runs"]] == ["order", "shuffled", "one-core", "busy"]
+    assert found["failed_runs"] == 5
+    assert [run["kind"] for run in found["runs"]] == ["order", "shuffled", "one-core", "busy", "stalls"]
     for number, run in enumerate(found["runs"]):
         assert (run["seed"], run["passed"], run["failed"], run["exit"]) == (7 + number, 1, 1, 1)
         assert run["failures"][0].endswith("test_suite.py::test_fails")
         assert run["command"].startswith(f"ANABRANCH_SEED={7 + number} python -m pytest")
-        assert f"run {number + 1} of 4, {run['kind']}, seed {7 + number}: 1 passed, 1 failed" in done.stdout
+        assert f"run {number + 1} of 5, {run['kind']}, seed {7 + number}: 1 passed, 1 failed" in done.stdout
     assert "--randomly-seed=8" in found["runs"][1]["command"]
 
 
