@@ -87,7 +87,7 @@ async def test_while_the_server_may_evict_nothing_is_written(
         assert await told() == before
         assert await run.redis.exists(run.keys.lease) == 0, "nobody leads"
         await run.redis.config_set("maxmemory-policy", "noeviction")
-        await wait_until(lambda: run.synchronizer.core is not None, "it leads again")
+        await wait_until(lambda: run.synchronizer.has_stored, "it leads again")
         assert run.synchronizer.trouble is None
         assert "the server passes the preflight check again" in caplog.messages
         await run.reach(max(run.versions()) + 1)
@@ -115,7 +115,7 @@ async def test_a_standby_does_not_begin_to_lead_on_a_server_that_may_evict(
     redis = connect(RunUrl.parse(url), name="test")
     await redis.config_set("maxmemory-policy", "noeviction")
     await redis.aclose()
-    await wait_until(lambda: second.core is not None, "it leads")
+    await wait_until(lambda: second.has_stored, "it leads")
     second.end()
     await task
 
@@ -208,7 +208,10 @@ async def test_memory_that_is_used_up(server_factory: ServerFactory, run_name: s
     async with bench(f"{server_factory().url}?run={run_name}", busy(run_name)) as run:
         run.add("w", QUICK)
         await run.reach(1)
-        await run.redis.config_set("maxmemory", 1)
+        await run.settle()  # A merge under way could not upload its version, and would report that instead.
+        async with run.synchronizer.term._deciding:
+            await run.command("resume")
+            await run.redis.config_set("maxmemory", 1)
         await wait_until(lambda: "% full: no round opens" in phase_of(run.synchronizer), "it is noticed")
         await wait_until(lambda: not run.state.rounds, "rounds that are open end, and no more begin")
         held = run.versions()
@@ -321,7 +324,7 @@ async def test_it_says_so_before_it_ever_led(server_factory: ServerFactory, run_
     task = asyncio.create_task(synchronizer.run(), name="synchronizer")
     await wait_until(lambda: "refuses writes" in phase_of(synchronizer), "it says why it does not lead")
     await redis.config_set("min-replicas-to-write", 0)
-    await wait_until(lambda: synchronizer.core is not None, "it leads")
+    await wait_until(lambda: synchronizer.has_stored, "it leads")
     synchronizer.end()
     await task
     await redis.aclose()

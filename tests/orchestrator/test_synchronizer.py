@@ -72,7 +72,7 @@ async def test_a_fenced_leader_stands_by_and_says_who_holds_the_run(
     url = RunUrl.parse(run_url)
     first = Synchronizer(url, make_spec(run_name, leader={"lease_s": 0.3}))
     task = asyncio.create_task(first.run(), name="first")
-    await wait_until(lambda: first.core is not None, "it leads")
+    await wait_until(lambda: first.has_stored, "it leads")
     redis = connect(url, name="usurper")
     await redis.delete(first.keys.lease)
     await FencedWriter(redis, first.keys, "usurper").acquire(60.0)
@@ -81,7 +81,7 @@ async def test_a_fenced_leader_stands_by_and_says_who_holds_the_run(
     assert "the run is held by 2:usurper" in caplog.text
     assert await redis.get(first.keys.lease) == b"usurper", "it did not release what is not its own"
     await redis.delete(first.keys.lease)
-    await wait_until(lambda: first.core is not None, "it leads again")
+    await wait_until(lambda: first.has_stored, "it leads again")
     await redis.aclose()
     first.end()
     await task

@@ -293,7 +293,7 @@ async def test_a_standby_takes_over_while_the_server_is_full(server_factory: Ser
             await wait_until(lambda: standby.standby_for, "it stands by")
             await fill(run, 1.0)
             run.synchronizer.end()
-            await wait_until(lambda: standby.core is not None, "it leads")
+            await wait_until(lambda: standby.has_stored, "it leads")
             await wait_until(lambda: standby.core is not None and standby.core.state.full, "and opens nothing")
             async for key in run.redis.scan_iter(match="ballast:*"):
                 await run.redis.delete(key)

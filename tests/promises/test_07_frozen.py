@@ -27,10 +27,7 @@ CONTRIBUTION = b"\xaccontribution"  # its message type, as msgpack writes it
 FROZEN_IN_ITS_THIRD = {"ANABRANCH_FAIL_AT": "worker after upload:3:stop"}
 
 
-@pytest.fixture(autouse=True)
-def only_answers(monkeypatch):
-    """On a busy machine, transfers can be slow enough for push mode. An old pushed update is merged, not rejected."""
-    monkeypatch.setattr("anabranch.orchestrator.core.members.distance.LEAST_S", 1e9)
+pytestmark = pytest.mark.usefixtures("no_push_mode")  # An old pushed update is merged, not rejected.
 
 
 async def some_rounds(run: Bench, rounds: int = 3) -> None:

@@ -116,7 +116,7 @@ def test_every_command_reads_it(folder, release, tmp_path, words, said):
 async def test_up_goes_on_with_it(folder, release, with_file):
     spec = named(load_spec(folder / "run.toml", overrides=release.overrides), "released", "") if with_file else None
     async with bring_up(folder, spec, "released", LeadOptions(page=None)) as running:
-        await wait_until(lambda: running.synchronizer.core is not None, "it leads")
+        await wait_until(lambda: running.synchronizer.has_stored, "it leads")
         state = running.synchronizer.core.state
         assert state.spec.merge.matrix == release.matrix
         shown = view(state, 0.0)

@@ -43,7 +43,7 @@ async def published(folder):
     """Yield a run with its gateway process, the gateway's address and the owner's tunneled URL."""
     options = LeadOptions(PageOptions(public_url="https://run.example"), payloads=MEMORY)
     async with bring_up(folder, make_spec("run"), "run", options) as running:
-        await wait_until(lambda: running.synchronizer.core is not None, "it leads")
+        await wait_until(lambda: running.synchronizer.has_stored, "it leads")
         address = running.page.partition("/?")[0]
         yield running, address, running.url.published(address, certificate(folder))
 

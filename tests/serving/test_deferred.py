@@ -85,6 +85,8 @@ async def test_the_last_work_of_who_is_deferred_counts(run_url: str, run_name: s
             await run.settle()
             await wait_until(lambda: session.tokens == run.state.tokens, "it knows of the newest versions")
             await asyncio.to_thread(session.close, final_s=0)
+            await run.parted("late")
+            await wait_until(lambda: not any(m.fetching for m in run.state.members.values()), "its work is verified")
             await run.command("resume")
             await train_until(free, other, run, min(run.versions()) + 2)
             row = await run.parted("late")

@@ -246,7 +246,7 @@ async def live(run_url: str, spec: RunSpec, tmp_path: Path) -> AsyncIterator[Liv
     task = asyncio.create_task(synchronizer.run(), name="synchronizer")
     redis = connect(url, name="test")
     try:
-        await wait_until(lambda: synchronizer.term is not None, "it leads")
+        await wait_until(lambda: synchronizer.has_stored, "it leads")
         assert synchronizer.term is not None
         made = Live(synchronizer.term, clock, redis, Keys(url.run))
         await wait_until(lambda: synchronizer.term.core.state.initialized and made._rests(), "it is born")

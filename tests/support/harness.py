@@ -220,7 +220,7 @@ async def bench(
     task = asyncio.create_task(synchronizer.run(), name="synchronizer")
     try:
         async with asyncio.TaskGroup() as group:
-            await wait_until(lambda: task.done() or synchronizer.core is not None, "the synchronizer leads")
+            await wait_until(lambda: task.done() or synchronizer.has_stored, "the synchronizer leads")
             if task.done():
                 await task
             made = Bench(url, synchronizer, redis, group)

@@ -42,7 +42,7 @@ async def train(running, name):
 @asynccontextmanager
 async def hosted(folder, page=None):
     async with bring_up(folder, shipped_spec("run"), "run", LeadOptions(page)) as running:
-        await wait_until(lambda: running.synchronizer.core is not None, "it leads")
+        await wait_until(lambda: running.synchronizer.has_stored, "it leads")
         yield running
 
 

@@ -103,7 +103,7 @@ async def test_a_power_failure_goes_back_to_the_last_checkpoint(tmp_path):
     assert ": 0 kB for the append-only file" in checks["writes"].says
     assert "with the servers, `up` needs" in checks["merging"].says
     async with bring_up(disk, None, "run", LeadOptions(page=None)) as running:
-        await wait_until(lambda: running.synchronizer.core, "it is loaded")
+        await wait_until(lambda: running.synchronizer.has_stored, "it is loaded")
         assert running.synchronizer.core.state.tokens == saved
 
 

@@ -48,12 +48,14 @@ SECTIONS: dict[str, dict[str, Any]] = {
 }
 
 
-async def record(url: str, directory: Path, sections: dict[str, Any], version: int) -> list[Any]:
-    """Two workers train until each fragment has this version; Θ as it is then."""
+async def record(url: str, directory: Path, sections: dict[str, Any], more: int) -> list[Any]:
+    """Two workers train so many more versions of each fragment; Θ as it is then."""
     async with bench(url, make_spec("kept", **sections), directory=directory, archive_mb=64) as run:
         run.add("a")
         run.add("b")
-        await run.reach(version)
+        await run.command("resume")
+        await run.reach(max(run.versions(), default=0) + more)
+        await run.settle()  # A merge is archived before it is committed.
         for name in list(run.workers):
             run.kill(name)
         global_model = run.synchronizer.global_model
@@ -69,7 +71,7 @@ async def test_every_version_has_the_same_bits_again_under_leader_after_leader(
     await record(url, tmp_path, sections, 3)
     before = replay_merges(tmp_path)
     assert before.difference is None
-    versions = await record(url, tmp_path, sections, 6)
+    versions = await record(url, tmp_path, sections, 3)
     again = replay_merges(tmp_path, index=(index := Index()))
     assert again.difference is None, again.summary
     assert again.segments == 2

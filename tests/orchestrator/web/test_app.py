@@ -434,7 +434,7 @@ async def test_the_history_outlives_a_leader(run_url: str, run_name: str, monkey
     successor = Synchronizer(RunUrl.parse(run_url), make_spec(run_name))
     leads = asyncio.create_task(successor.run(), name="successor")
     try:
-        await wait_until(lambda: successor.term is not None, "it leads")
+        await wait_until(lambda: successor.has_stored, "it leads")
         after = answers.curves(successor)["run"]
     finally:
         successor.end()

@@ -27,7 +27,7 @@ async def open_run(
     """With a second server for payloads, as `up` has by default."""
     options = LeadOptions(page=PageOptions() if page else None, payloads=payloads)
     async with bring_up(directory, make_spec("run", **sections), "run", options, tls=tls) as running:
-        await wait_until(lambda: running.synchronizer.core is not None, "it leads")
+        await wait_until(lambda: running.synchronizer.has_stored, "it leads")
         yield running
 
 

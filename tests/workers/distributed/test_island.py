@@ -391,6 +391,7 @@ async def training(run_url: str) -> AsyncIterator[None]:
 
 
 @pytest.mark.parametrize("packed", [False, True])
+@pytest.mark.usefixtures("no_push_mode")  # Work that follows a pushed update cannot be sent until that is merged.
 async def test_all_that_a_sharded_island_trains_is_merged(
     run_url: str, run_name: str, ranks: Ranks, packed: bool
 ) -> None:
@@ -412,8 +413,8 @@ async def test_all_that_a_sharded_island_trains_is_merged(
         zero, one = [await asyncio.to_thread(ranks.result, rank) for rank in (0, 1)]
         await run.command("resume")
         await wait_until(lambda: len(run.state.departed) == 2, "both books are closed")
-        ledger = next(books for books in run.state.departed if books.processed == 7 * zero["steps"])
-        assert ledger.applied == ledger.processed
+        ledger = next(books for books in run.state.departed if books.name == "island")
+        assert ledger.applied == ledger.processed == 7 * zero["steps"]
         assert bool(one["quantized"]) == packed
         assert zero["after"] == one["after"] != zero["begun"]
         assert run.state.counts.get("ledger mismatches", 0) == 0
