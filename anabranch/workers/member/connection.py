@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Any, Self, TypeVar
 
 from redis.asyncio import Redis
 
-from anabranch.queue.client.connection import connect
+from anabranch.queue.client.connection import at_once, connect
 from anabranch.queue.client.retries import REPLY_S, Outages, persist
 from anabranch.queue.client.streams import Entry, StreamReader, last_id
 from anabranch.queue.client.url import RunUrl
@@ -90,6 +90,12 @@ class RunConnection:
         """Put a message into this member's inbox, which the synchronizer reads."""
         inbox, data = self.keys.contributions(self.name), self.encode(message, schema)
         await self.persist(lambda: self.redis.xadd(inbox, {"m": data}), f"send a {message.type}")
+
+    async def post_all(self, batch: Sequence[messages.Message], schema: int) -> None:
+        """Like `post`, in one round trip. A retry repeats all of the messages."""
+        inbox = self.keys.contributions(self.name)
+        commands = [("XADD", inbox, "*", "m", self.encode(message, schema)) for message in batch]
+        await self.persist(lambda: at_once(self.redis, commands), f"send a {batch[0].type}")
 
     def encode(self, message: messages.Message, schema: int) -> bytes:
         return messages.encode(message, self.keys.run, schema)

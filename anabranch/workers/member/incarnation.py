@@ -24,6 +24,7 @@ from anabranch.spec import JOB
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.learner import Learner, NewVersion
 from anabranch.workers.member.registration import Admission, refusal
+from anabranch.workers.member.results import Results
 from anabranch.workers.member.steps.data_ranges import RangeRequests
 from anabranch.workers.member.updates.ledger import Ledger
 from anabranch.workers.member.updates.outbox import Outbox
@@ -146,6 +147,7 @@ class Incarnation:
         self.has_model = False  # whether the run has one
         self._leaving = False
         self._sending = tasks.create_task(self.outbox.run(), name="client: send")
+        self._results = Results(partial(connection.post_all, schema=self.record.schema), tasks)
         self._background: list[asyncio.Task[None]] = []  # background tasks that leaving does not wait for
         process.range_requests.begin(self.ledger)
 
@@ -154,8 +156,7 @@ class Incarnation:
 
     def send_result(self, result: messages.Message) -> None:
         if not self._sending.done() and not self._sending.cancelling():  # otherwise the incarnation has ended
-            self._background = [task for task in self._background if not task.done()]
-            self._spawn("send a result", self.post(result))
+            self._results.submit(result)
 
     # --- following the broadcast --------------------------------------------------------------------------
 
@@ -412,11 +413,11 @@ class Incarnation:
         await self._fetcher.done(within_s)
 
     async def finish(self, within_s: float) -> None:
-        """Before leaving, wait until the outbox is empty or its task has ended."""
+        """Before leaving, wait until results and contributions are sent, or the outbox's task has ended."""
         self._leaving = True
         for task in self._background:
             task.cancel()  # its uploads would compete for bandwidth
-        flushing = asyncio.create_task(self.outbox.flush(), name="client: send the rest")
+        flushing = asyncio.create_task(self._flush(), name="client: send the rest")
         try:
             await asyncio.wait({flushing, self._sending}, timeout=within_s, return_when=asyncio.FIRST_COMPLETED)
             if not flushing.done() and self._process.stopped is None:
@@ -424,6 +425,10 @@ class Incarnation:
         finally:
             flushing.cancel()
             await asyncio.gather(flushing, return_exceptions=True)
+
+    async def _flush(self) -> None:
+        await self._results.flush()
+        await self.outbox.flush()
 
     def leftovers(self) -> Leftovers:
         """Return the versions that this incarnation holds, for one download of the final model. Thread-safe."""

@@ -22,6 +22,7 @@ from anabranch.workers.member.learner import NewVersion
 from anabranch.workers.member.registration import Admission
 from anabranch.workers.member.synthetic import NumpyStore, SyntheticOptions
 from tests.support.harness import make_spec
+from tests.support.wait import PATIENCE_S
 
 US, OTHER = 7, 8
 NONCE = b"n" * 16
@@ -292,3 +293,28 @@ async def test_only_the_first_worker_that_is_asked_may_start_ahead(bench, asked,
     assert bench.life._upload.is_contested is contested
     await bench.life._take(messages.SendInit(incarnation=OTHER))
     assert bench.life._upload.is_contested
+
+
+async def test_results_arrive_in_their_order_and_before_the_worker_leaves(run_url):
+    """Otherwise the run would not rank that evaluation, and would hand out another checkpoint as the best."""
+    life, submitted = Bench(run_url).life, asyncio.Event()
+    connection, persist, round_trips = life._connection, life._connection.persist, []
+
+    async def slow_at_first(*arguments):
+        round_trips.append(arguments)
+        if len(round_trips) == 1:
+            await submitted.wait()
+        return await persist(*arguments)
+
+    object.__setattr__(connection, "persist", slow_at_first)
+    reports = [messages.JobReport(incarnation=US, what=what) for what in ("evaluating", "evaluated", "best")]
+    for report in (*reports, reports[-1]):
+        life.send_result(report)
+        await asyncio.sleep(0)
+    submitted.set()
+    await life.finish(PATIENCE_S)
+    life._sending.cancel()
+    inbox = await connection.redis.xrange(connection.keys.contributions("w"))
+    await connection.redis.aclose()
+    assert [messages.decode(fields[b"m"], connection.keys.run) for _, fields in inbox] == reports
+    assert len(round_trips) == 2
