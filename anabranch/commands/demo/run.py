@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import math
 import time
 from collections.abc import Callable
@@ -31,13 +32,15 @@ from anabranch.orchestrator.web.answers import current_status
 from anabranch.queue.client.url import URL_VARIABLE
 from anabranch.spec import RunSpec, parse_spec
 
+log = logging.getLogger("anabranch.run")
+
 RUN = "demo"
 EVALUATOR = "evaluator"
 QUESTIONS, ANSWERS = "questions.jsonl", "answers.jsonl"  # in the run directory, with --adapter
 _NAMES = ("full", "half", "quarter", "eighth")
 _TICK_S = 0.25
 _START_S = 90.0  # to import torch and measure version 0 on a loaded machine
-_SETTLE_S = 20.0  # for open rounds and the last measurement
+_SETTLE_S = 20.0  # for open rounds
 _ADAPTER_FACTOR = 4.0  # timeout multiplier for a model with over 100M parameters
 _PAGE_CHECK_S = 5.0
 
@@ -137,8 +140,12 @@ class Demo:
         self.state.phase = "measuring the final model"
         await command(up.url, "pause", value="measuring the final model", by="demo")
         if not self._ending.is_set():
-            with suppress(AnabranchError):
-                await self._until(up, _settled, _SETTLE_S, "the last rounds did not settle")
+            # The evaluator may have to finish one measurement before it begins the last.
+            within_s = _SETTLE_S if EVALUATOR in self.state.ended else 2 * _START_S
+            try:
+                await self._until(up, _settled, within_s, "the final model was not measured")
+            except AnabranchError as error:
+                log.warning("the summary shows the held-out loss of an earlier version: %s", error)
         self.state.phase = "stopping"
         self._stopping = True
         await command(up.url, "stop", by="demo")
@@ -158,7 +165,8 @@ class Demo:
         *,
         needs_children: bool = True,
     ) -> None:
-        deadline = time.monotonic() + timeout_s * self._patience
+        timeout_s *= self._patience
+        deadline = time.monotonic() + timeout_s
         while not done(await self._tick(up)):
             if needs_children and self._ending.is_set():
                 return

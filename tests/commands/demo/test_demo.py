@@ -350,3 +350,12 @@ async def test_a_demo_says_what_did_not_come(tmp_path: Path, monkeypatch: pytest
     stage.task.set_result(None)
     with pytest.raises(AnabranchError, match="the synchronizer exited unexpectedly"):
         await demo._tick(stage)
+
+
+async def test_a_demo_says_when_its_last_loss_is_of_an_earlier_version(tmp_path, monkeypatch, caplog):
+    stage = Stage(tmp_path, monkeypatch)
+    stage.shown |= {"heldout": [[0, 5.6]], "tokens": 10}
+    monkeypatch.setattr("anabranch.commands.demo.run._START_S", 0.01)
+    monkeypatch.setattr("anabranch.commands.demo.run.current_status", lambda synchronizer: stage.shown)
+    await Demo(DemoOptions(tmp_path, minutes=1e-4), stage.show, asyncio.Event()).run()
+    assert "the held-out loss of an earlier version: the final model was not measured" in caplog.text
