@@ -21,7 +21,14 @@ from redis.utils import str_if_bytes
 
 from anabranch.errors import CommandRefused, InvitationOver, ServerChanged, ServerUnreachable, WrongCertificate
 from anabranch.queue.client.cluster import Slot, following, following_plainly, slot_of
-from anabranch.queue.client.internals import limited_parser, socket_of, tls_of, tunneled, tunneled_blocking
+from anabranch.queue.client.internals import (
+    limited_parser,
+    socket_of,
+    tls_of,
+    tunneled,
+    tunneled_blocking,
+    with_checked_writes,
+)
 from anabranch.queue.client.server_errors import (
     is_passing,
     largest,
@@ -330,6 +337,7 @@ def connect(
     greet_plainly = guard.wrap_plainly(_greet_plainly if instance is None else instance.greet_plainly)
     wires = Wires(url, name, greet_plainly, CONNECT_S, guard.tls)
     slot = slot_of(url, payload_slot) if node is None and url.hosts and not url.gateway else None
+    pool.connection_class = with_checked_writes(pool.connection_class)
     if url.gateway:
         from anabranch.queue.tunnel.client import open_tunnel  # aiohttp is slow to import
 

@@ -6,9 +6,11 @@ import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 from redis.asyncio.connection import DefaultParser
+from redis.exceptions import ConnectionError as RedisConnectionError
 
 from anabranch.errors import ReplyTooLong
 from anabranch.queue.client.url import Address
@@ -22,6 +24,22 @@ def socket_of(connection: Any) -> Any:
 def tls_of(connection: Any) -> Any:
     """Return an asyncio connection's `ssl.SSLObject`."""
     return connection._writer.get_extra_info("ssl_object")
+
+
+@cache
+def with_checked_writes(kind: type[Any]) -> type[Any]:
+    """Derive an asyncio connection class for which a closed socket is an outage. uvloop raises `RuntimeError`."""
+
+    class Checked(kind):  # type: ignore[misc]
+        async def send_packed_command(self, *arguments: Any, **options: Any) -> None:
+            try:
+                await super().send_packed_command(*arguments, **options)
+            except RuntimeError as error:
+                if "the handler is closed" not in str(error):
+                    raise
+                raise RedisConnectionError("Connection closed by server.") from error
+
+    return Checked
 
 
 def tunneled(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> type[Any]:

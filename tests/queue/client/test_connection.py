@@ -12,12 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import uvloop
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import NoPermissionError
 
 from anabranch.errors import ServerChanged, ServerError, ServerUnreachable, UnsuitableServer
 from anabranch.queue.client import connection as module
-from anabranch.queue.client.connection import Limit, ServerInstance, connect, value_limit
+from anabranch.queue.client.connection import OUTAGE, Limit, ServerInstance, connect, value_limit
 from anabranch.queue.client.preflight import check_server, judge_server
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.member.synthetic import Pace
@@ -298,3 +299,17 @@ async def test_a_whole_run_works_on_redis_7(tmp_path: Path) -> None:
             await run.reach(3)
             assert run.tape("rejected") == []
             assert run.state.counts.get("ledger mismatches", 0) == 0
+
+
+@pytest.mark.parametrize("loops", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+def test_writing_to_a_connection_that_was_just_lost_is_an_outage(run_url, loops):
+    async def write():
+        async with connect(RunUrl.parse(run_url), name="test") as client:
+            lost = await client.connection_pool.get_connection()
+            lost._writer.transport.abort()
+            await lost._writer.wait_closed()
+            with pytest.raises(OUTAGE):
+                await lost.send_command("PING")
+
+    with asyncio.Runner(loop_factory=loops) as runner:
+        runner.run(write())
