@@ -13,9 +13,9 @@ async def test_theta_moves_by_exactly_the_outer_step(run_url: str, run_name: str
     spec = make_spec(run_name, rounds={"quorum": 1})
     script = scripted(0)
     async with bench(run_url, spec) as run:
+        await run.settle()
         run.add("only", Pace(step_s=0.002), store=lambda layout: ScriptedStore(layout, script))
-        await run.reach(0)
-        start = [run.theta(p).copy() for p in range(2)]
+        start = await run.initial_model()
         await run.reach(1)
         await run.settle()
         outer = OuterOptimizer(spec.merge.outer_lr, spec.merge.outer_momentum)

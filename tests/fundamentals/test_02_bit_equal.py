@@ -31,12 +31,12 @@ async def test_bits_equal_a_plain_loop_whatever_the_order(run_url: str, run_name
     spec = make_spec(run_name, rounds=rounds, workers={"adoption": "overwrite"})  # the script knows no carried work
     layout = SyntheticOptions.parse(spec.task.options).layout(spec)
     async with bench(run_url, spec) as run:
+        await run.settle()
         for number, name in enumerate(WORKERS):
             pace = Pace(step_s=0.012 if number == slow else 0.003, tokens=64 + number)
             worker = run.add(name, pace, store=lambda lay, n=number: ScriptedStore(lay, scripted(n)))
             send_everything_twice(worker.client)
-        await run.reach(0)
-        start = [run.theta(p).copy() for p in range(2)]
+        start = await run.initial_model()
         await run.reach(ROUNDS)
         await run.settle()
         merges = {(m["fragment"], m["version"]): m for m in run.tape("merged")}

@@ -152,6 +152,7 @@ class PlainRun:
 @pytest.mark.parametrize(
     "above", [pytest.param(0.0, id="all of it", marks=pytest.mark.slow), pytest.param(0.1, id="by default")]
 )
+@pytest.mark.usefixtures("no_push_mode")  # The plain loop knows only answers to calls.
 async def test_bits_equal_a_plain_loop(run_url: str, run_name: str, above: float) -> None:
     spec = make_spec(run_name, workers={"adoption": "rebase", "rebase_above": above, "broadcast": "fp32"})
     layout = SyntheticOptions.parse(spec.task.options).layout(spec)
@@ -162,11 +163,11 @@ async def test_bits_equal_a_plain_loop(run_url: str, run_name: str, above: float
         return stores[name]
 
     async with bench(run_url, spec) as run:
+        await run.settle()
         for worker, (name, step_s) in enumerate(WORKERS.items()):
             pace = Pace(step_s=step_s, tokens=TOKENS)
             run.add(name, pace, store=partial(store, name), train=partial(Logged.step, worker=worker))
-        await run.reach(0)
-        start = [run.theta(p).copy() for p in range(2)]
+        start = await run.initial_model()
         await run.reach(ROUNDS)
         await run.settle()
         names = {m.incarnation: m.name for m in run.state.members.values()}

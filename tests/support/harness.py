@@ -131,6 +131,14 @@ class Bench:
 
         await wait_until(there, f"version {version}", timeout_s)
 
+    async def initial_model(self) -> list[Float32]:
+        """Return version 0 and resume the run, which was paused so that no merge could replace that version."""
+        await self.reach(0)
+        assert not any(self.versions())
+        thetas = [self.theta(fragment).copy() for fragment in range(len(self.versions()))]
+        await self.command("resume")
+        return thetas
+
     async def command(self, action: str) -> None:
         """Send an operator's command."""
         await send_command(self.redis, self.keys, action)

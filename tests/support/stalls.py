@@ -20,7 +20,7 @@ from tests.support import wait
 VARIABLE = "TESTS_STALL"
 LOOP_STALL_S, BETWEEN_LOOP_STALLS_S = 0.15, 0.7
 DELAY_S, DELAYED_SHARE = 0.06, 0.12
-SLOW_TRANSFER_S, SLOW_SHARE = 0.1, 0.4
+SLOW_TRANSFER_S, SLOW_SHARE = 0.5, 0.5
 POLLS_S, POLL_PHASE_S = (0.001, 0.12), 2.0
 
 _random = random.SystemRandom()  # Forks must not stall in step, and the tests' own generators must not advance.
@@ -65,10 +65,14 @@ def _delay_commands() -> None:
     send = AbstractConnection.send_packed_command
 
     @functools.wraps(send)
-    async def delayed(*arguments, **options):
+    async def delayed(connection, *arguments, **options):
         if _random.random() < DELAYED_SHARE:
-            await asyncio.sleep(_random.uniform(0, DELAY_S))
-        await send(*arguments, **options)
+            try:
+                await asyncio.sleep(_random.uniform(0, DELAY_S))
+            except asyncio.CancelledError:
+                await connection.disconnect(nowait=True)  # redis-py does so when a slow write is cancelled.
+                raise
+        await send(connection, *arguments, **options)
 
     AbstractConnection.send_packed_command = delayed
 
