@@ -155,8 +155,15 @@ class Stage:
         status, path = self._processes[name].poll(), self._folder / f"{name}.jsonl"
         events = [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
         files = sorted(str(one.relative_to(self.home(name))) for one in _files(self.home(name)))
-        was_dropped = bool(self._url) and f"{name}: no heartbeat" in (self._folder / "up.log").read_text()
+        was_dropped = bool(self._url) and self._has_lost_ranges(name)
         return Record(name, status, events, files, (self._folder / f"{name}.log").read_text(), was_dropped)
+
+    def _has_lost_ranges(self, name):
+        """A stall lasts until the others have trained enough, which can take longer than the run's `STUCK_S`."""
+        if f"{name}: no heartbeat" in (self._folder / "up.log").read_text():
+            return True
+        has_stalled = (self._folder / f"{name} stalls.mark").exists()
+        return has_stalled and f": {name} had trained" in (self._folder / "run/tape.jsonl").read_text()
 
 
 def _files(folder):
