@@ -29,7 +29,10 @@ def limit_s(state: State, now: float, rounds: RoundsSpec | None = None, step_s: 
         return None
     if step_s:
         interval_s = min(interval_s, (rounds or state.pacing).interval_steps * step_s)
-    needed = sorted(m.transfer_s for m in eligibility.candidates(state, now) if m.transfer_s)
+    workers = eligibility.candidates(state, now)
+    if state.revision >= 9:  # A serving machine makes no rounds due, so it cannot replace a slower worker.
+        workers = [m for m in workers if m.serving is None or m.serving.stage == "free"] or workers
+    needed = sorted(m.transfer_s for m in workers if m.transfer_s)
     if not needed:
         return None
     return max(LATE * interval_s, UNLIKE * needed[min(quorum, len(needed)) - 1], LEAST_S)

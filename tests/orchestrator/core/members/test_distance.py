@@ -9,7 +9,7 @@ from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.status.announcements import own
 from anabranch.orchestrator.core.status.diagnosis import complaint, findings
 from anabranch.orchestrator.core.status.view import view
-from anabranch.queue.protocol.messages import Abandoned, Call, Merged, Resend, Verdicts
+from anabranch.queue.protocol.messages import Abandoned, Call, Load, Merged, Resend, Verdicts
 from tests.support.core.bench import Bench, digest, make_spec, note, notes, one, only, told, told_one
 
 FAR_S = 2.0  # of a fragment; a round is due every 0.25 s
@@ -202,6 +202,17 @@ def test_who_cannot_make_a_quorum_sends_nobody_away():
     for _ in range(4):
         assert only(do.Merge, turn(bench, busy=8))
     assert not notes("distant", bench.log)
+
+
+def test_a_fast_link_of_a_deferred_worker_sends_nobody_away():
+    """Otherwise no worker would make rounds due until the serving machine synchronizes."""
+    bench = fleet()
+    assert settled(bench) == {"far0"}
+    near = bench.puppets["near0"]
+    near.extra["load"] = Load(pressure=0.9)
+    assert settled(bench) == set()
+    assert bench.state.members[near.incarnation].deferred
+    assert only(do.Merge, turn(bench))
 
 
 def test_they_are_called_again_once_the_only_near_one_is_set_aside():
