@@ -393,13 +393,13 @@ class Synchronizer:
         await self._wait_until_fit(redis)
         while (holder := await self._persist(acquire)) is not None:
             self.fresh = False
+            if not self.saw_model:  # A process that reports as a standby must already recognize a loss of the model.
+                self.saw_model = await self._persist(partial(self._is_initialized, redis))
             if self.standby_for != holder.owner:
                 log.info("standby: run %s is led by %s", self.keys.run, holder.owner)
                 self.standby_for = holder.owner
                 self.changed.set()
                 self.known.set()
-            if not self.saw_model:
-                self.saw_model = await self._persist(partial(self._is_initialized, redis))
             await asyncio.sleep(min(max(holder.left_s, 0.01), max(1.0, lease_s / 4)))
             await self._wait_until_fit(redis)
         self.standby_for = None

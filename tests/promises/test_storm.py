@@ -72,7 +72,7 @@ async def test_a_standby_without_a_copy_begins_no_new_model(
     server_factory: ServerFactory, run_name: str, tmp_path: Path
 ) -> None:
     """The server is emptied while the leader is stalled: the standby ends, and the leader puts back what it holds."""
-    url, spec = RunUrl.parse(f"{server_factory().url}?run={run_name}"), make_spec(run_name, leader={"lease_s": 0.4})
+    url, spec = RunUrl.parse(f"{server_factory().url}?run={run_name}"), make_spec(run_name, leader={"lease_s": 3.0})
     first_dir, second_dir = tmp_path / "first", tmp_path / "second"
     for directory in (first_dir, second_dir):
         directory.mkdir()
