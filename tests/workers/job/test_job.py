@@ -55,7 +55,7 @@ async def test_a_loop_over_the_job_trains_it_and_follows_its_schedule(run_url, r
                 optimizer.zero_grad()
                 session.step(tokens=len(targets))
 
-    async with bench(run_url, spec_of(run_name)) as run:
+    async with bench(run_url, spec_of(run_name, workers={"rebase_above": 0})) as run:  # No work is overwritten.
         await asyncio.to_thread(loop, run.url)
         assert equal(parameters(model), run_model(run))
         assert run.state.tokens == 30

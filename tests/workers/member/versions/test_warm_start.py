@@ -179,7 +179,8 @@ async def test_a_peer_that_never_answers_is_not_asked_again(monkeypatch: pytest.
     monkeypatch.setattr(warm_start, "PATIENCE_S", 0.05)
     desk = Desk()
     seeking = desk.seek()
-    await desk.asked()
+    await asyncio.sleep(0)  # Polling could take longer than its patience.
+    assert len(desk.posted) == 1
     desk.receive(messages.SendState(incarnation=PEER, to=OURS))
     await seeking
     requests = [message for message in desk.posted if isinstance(message, messages.StateRequest)]
