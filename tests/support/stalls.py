@@ -20,7 +20,7 @@ from tests.support import wait
 VARIABLE = "TESTS_STALL"
 LOOP_STALL_S, BETWEEN_LOOP_STALLS_S = 0.15, 0.7
 DELAY_S, DELAYED_SHARE = 0.06, 0.12
-SLOW_TRANSFER_S, SLOW_SHARE = 0.5, 0.5
+SLOW_TRANSFER_S, SLOW_SHARE = 0.1, 0.5  # Much slower transfers would change how a job ends.
 POLLS_S, POLL_PHASE_S = (0.001, 0.12), 2.0
 
 _random = random.SystemRandom()  # Forks must not stall in step, and the tests' own generators must not advance.
