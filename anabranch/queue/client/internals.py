@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from functools import cache
 from typing import Any
 
 from redis.asyncio.connection import DefaultParser
@@ -26,7 +25,6 @@ def tls_of(connection: Any) -> Any:
     return connection._writer.get_extra_info("ssl_object")
 
 
-@cache
 def with_checked_writes(kind: type[Any]) -> type[Any]:
     """Derive an asyncio connection class for which a closed socket is an outage. uvloop raises `RuntimeError`."""
 
