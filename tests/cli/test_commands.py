@@ -201,7 +201,9 @@ def running(ends, dead=None):
     if ends == "stopped":
         stopped.set()
     return SimpleNamespace(
-        synchronizer=SimpleNamespace(stopped=stopped, known=known, loaded=known, checkpoints=None, core=None),
+        synchronizer=SimpleNamespace(
+            stopped=stopped, has_stored=True, known=known, loaded=known, checkpoints=None, core=None
+        ),
         url=URL, task=asyncio.Future(), page="http://page",
         supervisor=supervisor, server=SimpleNamespace(log_tail=lambda: "out of memory"),
     )  # fmt: skip
