@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from anabranch.orchestrator.web.answers import current_status
 from tests.support.faults.lives import mergers, merges_again, scripted_training, shared_out
+from tests.support.wait import wait_until
 
 
 def said(run):
@@ -22,7 +23,7 @@ async def test_a_run_goes_on_when_mergers_are_killed(server_factory, run_name, t
             await shared_out(run, 2)
             there["one"].kill()
             await merges_again(run)
-            assert "lost merger" in said(run)
+            await wait_until(lambda: "lost merger" in said(run), "its silence is reported")
             await shared_out(run, 1)
         await merges_again(run)
         assert all(version.is_here for version in run.synchronizer.global_model.versions)
