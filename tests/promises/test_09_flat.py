@@ -58,6 +58,7 @@ def flat_spec(run: str) -> RunSpec:
         run,
         rounds={"fragments": FRAGMENTS, "inner_steps": 1, "in_flight": FRAGMENTS, "deadline_min_s": 1.0},
         limits={"broadcast_length": 100, "tape_length": 100, "superseded_ttl_s": 1.0, "blob_ttl_s": 5.0},
+        workers={"heartbeat_s": 0.5},  # Each sample waits until the silent guests have expired.
         checkpoint={"every_s": 1.0, "keep": 2},
         task={"options": {"tensors": FRAGMENTS, "size": ELEMENTS}},
     )
@@ -104,6 +105,7 @@ class Guests:
         """Nobody visits meanwhile: what three guests hold while they are here would hide what is left behind."""
         self._admitted.clear()
         await wait_until(lambda: self._here == 0, "every guest has gone")
+        await wait_until(lambda: len(self._run.state.members) <= RESIDENTS, "the silent ones have expired")
         yield
         self._admitted.set()
 
