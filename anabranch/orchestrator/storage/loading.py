@@ -90,9 +90,8 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
     description = stored.record.description
     blobs, roster = RedisBlobs(context.redis, context.keys), Roster(context)
     await roster.begin()
-    global_model = GlobalModel(
-        state.spec, blobs, archive=context.archive, description=description, roster=roster, suspect=context.lost
-    )
+    empty_model = partial(GlobalModel, state.spec, blobs, archive=context.archive, description=description)
+    global_model = empty_model(roster=roster, suspect=context.lost)
     if memory is not None and timelines.is_overtaken(_place(memory), place):
         memory = None
     damage = await _load_tensors(context, stored, global_model)
@@ -105,11 +104,17 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
         try:
             return await _put_back(context, stored, newest, suspicion, nonce, roster)
         except ServerChanged as error:  # The mergers that held the tensors are gone too.
-            newest = await _newest_copy(context, stored, None) if newest is memory else None
-            if newest is None:
+            if newest is not memory:
                 raise
-            log.warning("%s: falling back to %s", error, newest.location)
-            return await _put_back(context, stored, newest, suspicion, nonce, roster)
+            newest = await _newest_copy(context, stored, None)
+            if newest is not None and timelines.is_put_back(_place(newest), place, damage):
+                log.warning("%s: falling back to %s", error, newest.location)
+                return await _put_back(context, stored, newest, suspicion, nonce, roster)
+            global_model = empty_model(roster=roster, suspect=context.lost)
+            if damage or not state.initialized or await _load_tensors(context, stored, global_model):
+                global_model.close()
+                raise
+            log.warning("%s: falling back to the run on the server", error)
     end = timelines.nothing_left(run, initialized=state.initialized, damage=damage, saw_model=context.saw_model)
     if end is not None:
         raise CheckpointError(end)
