@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Check and measure Anabranch on this machine's GPU; docs/gpu/README.md says what and how.
+# Runs the further checks of `anabranch gpu-check` from a checkout, and writes a JSON report (docs/gpu/README.md).
 #
 #   scripts/gpu_check.sh                        # on a machine with a GPU, at most five minutes
 #   scripts/gpu_check.sh --device cpu --quick   # the same checks at toy size, without one
@@ -22,10 +22,15 @@ fi
 
 # One thread per process, as everywhere: two processes with torch's default threads slow each other down.
 export OMP_NUM_THREADS=1 MKL_NUM_THREADS=1 OPENBLAS_NUM_THREADS=1 PYTHONUNBUFFERED=1
-export PYTHONPATH="$PWD/scripts:$PWD${PYTHONPATH:+:$PYTHONPATH}"
+export PYTHONPATH="$PWD${PYTHONPATH:+:$PYTHONPATH}"
+
+options=(--report 'docs/gpu/{device}.json')
+[ -z "${OUT:-}" ] || options=(--report "$OUT/gpu_check.json")
+[[ " $*" == *" --device"* ]] || options+=(--require-gpu)
+[[ " $*" == *" --only"* ]] || options+=(--only={worker,stall,codecs,two_workers,island})
 
 limit=()
 if command -v timeout >/dev/null; then
   limit=(timeout --kill-after=10 "$LIMIT_S")
 fi
-exec ${limit[@]+"${limit[@]}"} "$PYTHON" -m gpu_check "$@"
+exec ${limit[@]+"${limit[@]}"} "$PYTHON" -m anabranch gpu-check "${options[@]}" "$@"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import platform
 import subprocess
 import timeit
 from functools import cache
@@ -11,16 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-
-def processor() -> str:
-    """The processor's model name."""
-    try:
-        for line in Path("/proc/cpuinfo").read_text().splitlines():
-            if line.startswith("model name"):
-                return line.partition(":")[2].strip()
-    except OSError:
-        pass
-    return platform.processor() or platform.machine()
+from anabranch.commands.gpu_check.report import processor as processor
 
 
 def cores() -> int | None:

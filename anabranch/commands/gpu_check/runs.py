@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -16,6 +17,7 @@ from anabranch.commands import children
 from anabranch.errors import AnabranchError
 from anabranch.queue.client.url import without_passwords
 
+SCRIPT = "anabranch.commands.gpu_check.script"
 VARIABLE = "GPU_CHECK_MACHINE"  # the result's path. Scripts with different arguments would be different jobs.
 POLL_S = 0.05
 SHOWN_LINES = 12  # of a failed process's log
@@ -39,12 +41,13 @@ class Runs:
     folder: Path
     deadline: float  # on the monotonic clock
     environment: dict[str, str] = field(default_factory=dict)
-    _count: int = 0
+
+    def new_folder(self) -> Path:
+        return Path(tempfile.mkdtemp(dir=self.folder))
 
     def run(self, script: Sequence[str], workers: int = 0, host_options: Sequence[str] = ()) -> list[dict[str, Any]]:
         """Run a module with its arguments on so many `workers`, or alone. Raises `AnabranchError`."""
-        self._count += 1
-        (folder := self.folder / str(self._count)).mkdir()
+        folder = self.new_folder()
         results = [folder / f"script {number + 1}.json" for number in range(max(1, workers))]
         for result in results:
             result.with_suffix(".awaited").touch()
@@ -68,12 +71,13 @@ class Runs:
         while not is_done():
             for child in started:
                 if status := child.process.poll():
-                    raise _failure(child, f"ended with status {status}")
+                    raise failure(child, f"ended with status {status}")
             if time.monotonic() > self.deadline:
-                raise _failure(started[0], "did not finish in time")
+                raise failure(started[0], "did not finish in time")
             time.sleep(POLL_S)
 
 
-def _failure(child: children.Child, what: str) -> AnabranchError:
+def failure(child: children.Child, what: str) -> AnabranchError:
+    """Describe what happened to a process, with the end of its log."""
     lines = child.log.read_text(errors="replace").splitlines()[1:][-SHOWN_LINES:]  # The first is its pid.
     return AnabranchError(without_passwords("\n    ".join([f"{child.name} {what}", *lines])))

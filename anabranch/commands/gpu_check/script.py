@@ -1,6 +1,7 @@
 """The check's training scripts: `python -m anabranch.commands.gpu_check.script KIND DEVICE SIZE STEPS`.
 
-Both learn a noisy mapping of tokens. The kind `probe` only describes the device, and times a step.
+All learn a noisy mapping of tokens. The kind `island` runs under torchrun, until its run stops. The kind `probe` only
+describes the device, and times a step.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import os
 import sys
 import tempfile
 import time
-from itertools import pairwise
+from itertools import cycle, pairwise
 from statistics import median
 from typing import Any
 
@@ -20,6 +21,7 @@ from torch.utils.data import DataLoader, StackDataset
 import anabranch
 from anabranch.commands.gpu_check.runs import meet_the_others, save_result
 from anabranch.errors import UsageError
+from anabranch.queue.client.url import URL_VARIABLE
 from anabranch.workers.model.devices import memory_of
 from anabranch.workers.process.fit import choose_device, describe, make_current
 
@@ -75,6 +77,41 @@ def with_trainer(model: Any, optimizer: Any, data: Any, device: torch.device) ->
         Trainer(model, arguments, train_dataset=data, optimizers=(optimizer, None)).train()
 
 
+def as_island(kind: str, size: str, steps: int) -> None:
+    """One rank of a worker whose model FSDP2 shards over GPUs, or over processes on the CPU."""
+    from torch.distributed.fsdp import fully_shard
+
+    rank = int(os.environ["LOCAL_RANK"])
+    make_current(device := torch.device("cuda", rank) if kind == "cuda" else torch.device("cpu"))
+    torch.distributed.init_process_group("nccl" if kind == "cuda" else "gloo")
+    mesh = torch.distributed.device_mesh.init_device_mesh(kind, (torch.distributed.get_world_size(),))
+    torch.manual_seed(rank)  # The run has to make the ranks' parameters agree.
+    width, layers, length = SIZES[size]
+    model = Model(width, layers).to(device)
+    for module in (*model.layers, model):
+        fully_shard(module, mesh=mesh)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.4 / width)
+    with anabranch.join(os.environ[URL_VARIABLE], model, optimizer, name="island") as session:
+        for batch in session.batches(cycle(DataLoader(examples(steps * BATCH, length), BATCH // 4))):
+            (loss := model(**{name: values.to(device) for name, values in batch.items()})["loss"]).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            session.step(tokens=batch["labels"].numel(), loss=loss.detach())
+    torch.distributed.destroy_process_group()
+
+
+def _description(device: torch.device) -> dict[str, Any]:
+    memory = torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else None
+    return {
+        "device": str(device),
+        "name": describe(device),
+        "memory_gb": memory and round(memory / 1e9, 1),
+        "gpus": torch.cuda.device_count(),
+        "torch": torch.__version__,
+        "cuda": torch.version.cuda,
+    }
+
+
 def _step_s(model: Model, batch: dict[str, torch.Tensor]) -> float:
     began = time.monotonic()
     (loss := model(**batch)["loss"]).backward()
@@ -94,8 +131,7 @@ def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
     heldout = {name: values.to(device) for name, values in examples(BATCH, length).datasets.items()}
     if kind == "probe":
         count, step_s = sum(one.numel() for one in model.parameters()), min(_step_s(model, heldout) for _ in range(3))
-        shown = f"{describe(device)}, torch {torch.__version__}"
-        return {"device": str(device), "shown": shown, "parameters": count, "step_s": step_s}
+        return _description(device) | {"parameters": count, "step_s": step_s}
     shapes: set[int] = set()
     times: list[float] = []
 
@@ -124,4 +160,7 @@ def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    save_result(main(sys.argv[1], sys.argv[2], sys.argv[3], int(sys.argv[4])))
+    if sys.argv[1] == "island":
+        as_island(sys.argv[2], sys.argv[3], int(sys.argv[4]))
+    else:
+        save_result(main(sys.argv[1], sys.argv[2], sys.argv[3], int(sys.argv[4])))
