@@ -61,8 +61,11 @@ def test_a_worker_that_skips_and_repeats_steps_after_a_kill_is_right_or_stops(sc
         assert "has ended without handing it over" in refusal, (change, loop)
     else:
         assert not refusal, (change, loop)
-        assert of("saved", events).get("best") in (None, of("weights", events).get(BEST)), (change, loop)
-        assert all(of("saved", events).get(key) == of("saved", alone).get(key) for key in ("scores", "fixed"))
+        saved, expected = of("saved", events), of("saved", alone)
+        assert saved.keys() == expected.keys(), (change, loop)
+        if "best" in expected:
+            assert saved["best"] == of("weights", events)[BEST], (change, loop)
+        assert all(saved.get(key) == expected.get(key) for key in ("scores", "fixed"))
 
 
 @pytest.mark.parametrize("name", REFUSED)
