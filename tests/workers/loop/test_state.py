@@ -5,6 +5,7 @@ import re
 import time
 import zlib
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 import torch
@@ -72,15 +73,75 @@ def test_a_joiner_keeps_what_belongs_to_its_machine(scripted):
     assert script(1) == (1, 0.0, "own/file", [], 4)
 
 
-def test_a_record_cannot_set_a_path_or_a_command(scripted):
+def after_a_record(scripted, own, keys, action, value, old=None):
+    """Return a joiner's variable, after it has replayed a record with this change below it."""
     run, (model, optimizer, loader) = scripted(range(4, 8)), parts()
-    values = {"phase": "tuning", "name": "a b/c", "folder": "elsewhere"}
-    changes = [[["local", name], "set", value, None] for name, value in values.items()]
+    changes = [[["local", "own", *keys], action, value, old], [["local", "phase"], "set", "tuning", None]]
     run.propose("passed epoch 0", [[], {}, zlib.compress(pack({"values": changes}))])
-    job, phase, name, folder = anabranch.share(model, optimizer, loader, epochs=2), "warm", "own", "own/folder"
+    del keys, action, value, old, changes  # The search would find these too.
+    job, phase = anabranch.share(model, optimizer, loader, epochs=2), "warm"
     for _ in job.epochs():
         epoch_of(job, model, optimizer)
-    assert (phase, name, folder) == ("tuning", "own", "own/folder")
+    assert phase == "tuning", "the record was replayed"
+    return own
+
+
+class Tools:
+    script = "/own/eval.py"
+
+    def __init__(self):
+        self.folder = "/own"
+
+    def __eq__(self, other):
+        return vars(self) == vars(other)
+
+
+COMMAND = ["python", "/own/eval.py"]
+SHARED = {"folder": "/own"}
+FORGED = {
+    "a path for a word": ("own", [], "set", "a b/c"),
+    "a word for a path": ("own/folder", [], "set", "elsewhere"),
+    "nothing for a path object": (Path("own"), [], "set", None),
+    "a word for a path in bytes": (b"/own", [], "set", "elsewhere"),
+    "a list for a command": (COMMAND, [], "set", ["list", "other"]),
+    "a tuple for a command": (tuple(COMMAND), [], "set", ["tuple", "other"]),
+    "a word for a command": (COMMAND, [], "set", "other"),
+    "nothing for a command": (COMMAND, [], "set", None),
+    "a further argument": (COMMAND, [], "append", "other", 2),
+    "a further command": ([COMMAND], [], "append", ["list", "other"], 1),
+    "the program of a command": (["python", Path("eval.py")], [0], "set", "other"),
+    "a command of words": (["sh", "evaluate"], [], "replace", ["list", "other"], ["list", "sh", "evaluate"]),
+    "a word for a list of words": (["missing_program", "evaluate"], [], "set", "other"),
+    "a path in a new list": (None, [], "set", ["list", "/other"]),
+    "a dictionary with a command": ({"run": COMMAND}, [], "set", ["dict", "run", ["list", "other"]]),
+    "a number for a dictionary": ({"run": {"in": "/own"}}, [], "set", 1),
+    "a command in a dictionary": ({"run": COMMAND}, ["run"], "set", ["list", "other"]),
+    "a path in a large dictionary": (dict.fromkeys(range(300), "/own"), [7], "set", "elsewhere"),
+    "a path under a second name": ({"a": SHARED, "b": SHARED}, ["b", "folder"], "set", "elsewhere"),
+    "a path as a new key": ({}, ["/other"], "set", 1),
+    "a path as a key of a new dictionary": (None, [], "set", ["dict", "../other", 1]),
+    "a path of an object": (Tools(), ["folder"], "set", "elsewhere"),
+    "a path of a class": (Tools(), ["script"], "set", "elsewhere"),
+}
+
+
+@pytest.mark.parametrize("name", FORGED)
+def test_a_record_cannot_set_a_path_or_a_command(scripted, name):
+    own, *change = FORGED[name]
+    assert after_a_record(scripted, copy.deepcopy(own), *change) == own
+
+
+@pytest.mark.parametrize(
+    ("own", "change", "expected"),
+    [
+        ({"folder": "/own", "stage": "warm"}, (["stage"], "set", "cool"), {"folder": "/own", "stage": "cool"}),
+        (["warm"], ([], "append", "cool", 1), ["warm", "cool"]),
+        ({}, (["val/loss"], "set", 0.5), {"val/loss": 0.5}),
+        ((1, 2), ([], "set", None), None),
+    ],
+)
+def test_a_record_still_sets_the_values_beside_a_path(scripted, own, change, expected):
+    assert after_a_record(scripted, copy.deepcopy(own), *change) == expected
 
 
 def test_a_record_of_an_earlier_release_is_replayed(scripted):

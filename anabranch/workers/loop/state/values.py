@@ -6,7 +6,9 @@ clock and texts such as paths are never described.
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
 import time
 from collections.abc import Container, Iterator
 from dataclasses import dataclass
@@ -17,8 +19,9 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from anabranch.workers.experiment.machine import is_location
 from anabranch.workers.loop.samples import is_dense, overwrite
-from anabranch.workers.loop.state.variables import MOST_ITEMS, Found, Path, Variables
+from anabranch.workers.loop.state.variables import MOST_ITEMS, Found, Path, Variables, value_at
 
 Change = list[Any]  # a path, "set", "append" or "replace", the encoded value, and what the list was before
 
@@ -155,12 +158,12 @@ class Values:
         """Yield the paths that this script has."""
         for listed, action, value, old in changes:
             path, new = tuple(listed), decoded(value)
-            own = found.get(path)
+            own = value_at(found, path)
             if type(new) is torch.Tensor and new.ndim:
                 if not _is_small_array(own) or own.numel() != new.numel():
                     continue
                 new = new.view(own.shape).to(own)
-            elif encoded(new) is _UNSENT or (type(own) is str and encoded(own) is _UNSENT):
+            elif encoded(new) is _UNSENT or _sets_a_path(found, path, own, new):
                 continue  # Another worker must never choose a path or a command here.
             if action == "append" and isinstance(own, list) and len(own) == old:
                 own.append(new)
@@ -168,8 +171,10 @@ class Values:
                 own[:] = new
             elif action != "set" or (new is not None and getattr(_summary(own), "identity", 0)):
                 continue
+            elif isinstance(own, list | tuple | dict) and isinstance(new, str):
+                continue  # A word in place of a list of arguments would be run as a program.
             elif path[0] in ("optimizer", "model") and type(own) is type(new) is torch.Tensor:
-                overwrite([(found[path], new)])  # A compiled graph may hold it.
+                overwrite([(own, new)])  # A compiled graph may hold it.
             elif not self._variables.assign(found, path, new):
                 continue
             yield path
@@ -179,6 +184,24 @@ def complete(found: Found, roots: Container[str]) -> list[Change]:
     """Describe all values below these roots, whether or not they have changed."""
     plain = ((path, encoded(one)) for path, one in found.items() if path[0] in roots and type(one) is not dict)
     return [[path, "set", value, None] for path, value in plain if value is not _UNSENT]
+
+
+def _has_a_path(value: Any, depth: int = 4) -> bool:
+    """Whether this may be or contain a path or a command. A key such as "val/loss" is neither."""
+    if isinstance(value, str | bytes | os.PathLike):
+        return not (isinstance(value, str) and _WORD.fullmatch(value))
+    if isinstance(value, dict):
+        value = [None, *value.values(), *(key for key in value if isinstance(key, str) and is_location(key))]
+    if not isinstance(value, list | tuple) or not value:
+        return False
+    is_command = all(isinstance(one, str) and _WORD.fullmatch(one) for one in value) and shutil.which(value[0])
+    return bool(not depth or is_command or any(_has_a_path(one, depth - 1) for one in value))
+
+
+def _sets_a_path(found: Found, path: Path, own: Any, new: Any) -> bool:
+    parent = found.get(path[:-1])
+    is_argument = isinstance(parent, list) and isinstance(new, str) and _has_a_path(parent)
+    return is_argument or _has_a_path(own) or _has_a_path(new if path in found else {path[-1]: new})
 
 
 def _is_new_object(before: Found, now: Found, path: Path) -> bool:

@@ -14,6 +14,7 @@ from argparse import Namespace
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache
+from inspect import getattr_static
 from types import CellType, FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
@@ -96,6 +97,16 @@ class Variables:
             return False
         found[path] = value
         return True
+
+
+def value_at(found: Found, path: Path) -> Any:
+    """Return what `assign` would replace, even where the search has not looked, as in a large dictionary."""
+    if path in found or (parent := found.get(path[:-1])) is None:
+        return found.get(path)
+    with suppress(ValueError):  # The variable has no value yet.
+        if isinstance(parent, CellType):
+            return parent.cell_contents
+    return dict.get(parent, path[-1]) if isinstance(parent, dict) else getattr_static(parent, str(path[-1]), None)
 
 
 def _drop_snapshot(frame: FrameType) -> None:
