@@ -48,6 +48,7 @@ _GROUPS = {
     "installation": "transformers_version peft_version hf_token wandb_api_key",
 }
 NAMES = frozenset(name for names in _GROUPS.values() for name in names.split())
+_EXCUSED = frozenset(name for group, names in _GROUPS.items() if "compared" not in group for name in names.split())
 
 _IDENTITY = re.compile(
     r"(\w+_)?(MACHINE|HOST|HOSTNAME|NODE|NODENAME|USER)|RANK|SLURM_(JOB_?ID|PROCID|LOCALID|NODEID)"
@@ -57,7 +58,7 @@ _LOCATION = re.compile(r"(/|~/|\.\.?/|[A-Za-z]:\\|\w+://)[^\n<>]+")
 _RELATIVE = re.compile(r"([\w.-]+)[/\\][^\s<>]*")
 _HOST = socket.gethostname()
 
-PATH, HARDWARE = "a path", "this machine's"
+PATH, HARDWARE, WITHHELD = "a path", "this machine's", "an excused value"
 
 
 def plain_name(name: str) -> str:
@@ -67,6 +68,10 @@ def plain_name(name: str) -> str:
 
 def is_local(name: str) -> bool:
     return plain_name(name) in NAMES
+
+
+def is_excused(name: str, ignored: list[str]) -> bool:
+    return plain_name(name) in _EXCUSED or plain_name(name) in map(plain_name, ignored)
 
 
 def names_the_machine(variable: str) -> bool:
