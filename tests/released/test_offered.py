@@ -1,10 +1,15 @@
-"""What earlier releases offered to people and programs is still there: commands with their options, what documents
-import with its parameters, the page's routes, settings. `offered_1.json` has them as of 0.1.0 (commit a6aec53),
-and the files 2, 4 and 7 have the entries that were new or changed at commits 2068a87, 4597efd and 82296c0.
+"""What earlier releases offered to people and programs is still there, and asks for nothing more.
+
+`offered_N.json` belongs to the release that wrote format N. It has the commands with their options, the documented
+imports with their parameters, the page's routes and the settings. An entry that an earlier file has is not repeated.
+
+| format | 1       | 2       | 4       | 5       | 7       | 8       |
+| commit | a6aec53 | 2068a87 | 4597efd | 6a51937 | 82296c0 | 706191b |
 """
 
 import inspect
 import json
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 
@@ -15,63 +20,121 @@ from anabranch.cli import app
 from anabranch.orchestrator.web import app as page
 from anabranch.spec import RunSpec
 
-OFFERED = [json.loads(path.read_text()) for path in sorted(Path(__file__).parent.glob("offered_*.json"))]
-ROUTES = json.loads(Path(page.__file__).with_name("openapi.json").read_text())["paths"]
+FORMATS = [1, 2, 4, 5, 7, 8]
 
 
-def offered(section):
-    return [pytest.param(*entry, id=entry[0]) for release in OFFERED for entry in release.get(section, {}).items()]
-
-
-def command(path):
-    found = typer.main.get_command(app)
-    for name in path.split()[1:]:
-        found = found.commands[name]
+def commands_below(command, path):
+    options = {}
+    for parameter in command.params:
+        for name in (*parameter.opts, *parameter.secondary_opts):
+            described = {"required": parameter.required, "flag": bool(getattr(parameter, "is_flag", False))}
+            options[name if name.startswith("-") else f"<{name}>"] = described
+    found = {path: options}
+    for name, below in getattr(command, "commands", {}).items():
+        found |= commands_below(below, f"{path} {name}")
     return found
 
 
-@pytest.mark.parametrize(("path", "options"), offered("commands"))
-def test_every_command_has_its_options(path, options):
-    parameters = command(path).params
-    names = {
-        name if name.startswith("-") else f"<{name}>" for p in parameters for name in (*p.opts, *p.secondary_opts)
-    }
-    assert set(options) <= names
-    required = {name for p in parameters if p.required for name in p.opts}
-    assert required <= {name.strip("<>") for name in options}, "a new one that has to be given"
+@cache
+def commands():
+    return commands_below(typer.main.get_command(app), "anabranch")
 
 
-@pytest.mark.parametrize(("path", "parts"), offered("imports"))
-def test_every_import_has_its_parameters(path, parts):
-    module, _, name = path.rpartition(".")
-    thing = getattr(import_module(module), name)
-    for part, wanted in parts.items():
-        found = getattr(thing, part) if part else thing
-        if wanted is None:
-            continue
-        parameters = inspect.signature(found).parameters
-        anything = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
-        assert anything or set(wanted) <= parameters.keys(), part
-        new = {
-            n
-            for n, p in parameters.items()
-            if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
+def parameters_of(function):
+    try:
+        parameters = inspect.signature(function).parameters
+    except (TypeError, ValueError):  # It is not callable, or is built in.
+        return None
+    return {
+        name: {
+            "kind": one.kind.name,
+            "required": one.default is one.empty and one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD),
         }
-        assert new - {"self"} <= set(wanted), f"{part}: a new one that has to be given"
+        for name, one in parameters.items()
+        if name != "self"
+    }
 
 
-@pytest.mark.parametrize(("name", "names"), offered("modules"))
-def test_every_module_that_loops_import_has_its_names(name, names):
-    assert set(names) <= vars(import_module(name)).keys()
+def signature_of(thing):
+    if inspect.isclass(thing):
+        members = {name: parameters_of(one) for name, one in inspect.getmembers(thing) if not name.startswith("_")}
+        return {"class": members, "init": parameters_of(thing)}
+    return {"call": parameters_of(thing)} if callable(thing) else {}
 
 
-def test_every_route_answers():
-    described = {f"{method.upper()} {path}" for path, methods in ROUTES.items() for method in methods}
-    assert {route for release in OFFERED for route in release["routes"]} <= described
+def api(paths):
+    found = {}
+    for path in paths:
+        module, _, name = path.rpartition(".")
+        if hasattr(imported := import_module(module), name):
+            found[path] = signature_of(getattr(imported, name))
+    return found
 
 
-def test_every_setting_is_known():
-    for key in (key for release in OFFERED for key in release["settings"]):
-        section, _, name = key.partition(".")
-        field = RunSpec.model_fields[section]
-        assert not name or name in field.annotation.model_fields, key
+def routes():
+    paths = json.loads(Path(page.__file__).with_name("openapi.json").read_text())["paths"]
+    return [f"{method.upper()} {path}" for path, methods in paths.items() for method in methods]
+
+
+def settings():
+    for section, field in RunSpec.model_fields.items():
+        yield section
+        yield from (f"{section}.{name}" for name in getattr(field.annotation, "model_fields", ()))
+
+
+def breaks(old, new, path=""):
+    """Yield whatever would stop a program that was written for `old`."""
+    for key, then in old.items():
+        here = f"{path} {key}".strip()
+        if key not in new:
+            yield f"gone: {here}"
+        elif isinstance(then, dict):
+            yield from breaks(then, new[key], here) if isinstance(new[key], dict) else [f"changed: {here}"]
+        elif key == "required" and new[key] and not then:
+            yield f"now required: {path}"
+        elif key in ("flag", "kind") and then is not None and new[key] not in (then, "POSITIONAL_OR_KEYWORD"):
+            yield f"passed differently: {path}"
+    for key, now in new.items():
+        if key not in old and isinstance(now, dict) and now.get("required") is True:
+            yield f"new and required: {path} {key}"
+
+
+def released(number, *sections):
+    offered = json.loads(Path(__file__).with_name(f"offered_{number}.json").read_text())
+    return {section: offered.get(section, {}) for section in sections}
+
+
+@pytest.mark.parametrize("number", FORMATS, ids="format_{}".format)
+def test_the_commands_routes_and_settings_of_a_release_are_still_offered(number):
+    today = {
+        "commands": commands(),
+        "routes": {one: {} for one in routes()},
+        "settings": {one: {} for one in settings()},
+    }
+    assert list(breaks(released(number, *today), today)) == []
+
+
+@pytest.mark.slow  # It imports torch and transformers.
+@pytest.mark.parametrize("number", FORMATS, ids="format_{}".format)
+def test_the_imports_of_a_release_are_still_offered(number):
+    then = released(number, "api", "modules")
+    modules = {name: {one: {} for one in vars(import_module(name))} for name in then["modules"]}
+    assert list(breaks(then, {"api": api(then["api"]), "modules": modules})) == []
+
+
+OPTIONAL, REQUIRED = ({"kind": "POSITIONAL_OR_KEYWORD", "required": one} for one in (False, True))
+
+
+@pytest.mark.parametrize(
+    ("parameters", "expected"),
+    [
+        ({"a": OPTIONAL, "b": OPTIONAL}, []),
+        ({"b": OPTIONAL}, ["gone: call a"]),
+        ({"a": REQUIRED}, ["now required: call a"]),
+        ({"a": OPTIONAL, "b": REQUIRED}, ["new and required: call b"]),
+        ({"a": OPTIONAL | {"kind": "KEYWORD_ONLY"}}, ["passed differently: call a"]),
+        (None, ["changed: call"]),
+    ],
+)
+def test_the_comparison_names_what_breaks_a_program(parameters, expected):
+    assert list(breaks({"call": {"a": OPTIONAL}}, {"call": parameters})) == expected

@@ -1,4 +1,8 @@
-"""`format_7.tar.xz` was written by commit 82296c0. `programs/half_loop.py` has done one job and a half."""
+"""A host's folder of an earlier release, in which a plain loop has done one job and a half, serves both jobs.
+
+`format_7.tar.xz` was written by commit 82296c0 with `programs/half_loop.py`, and `format_8.tar.xz` by 706191b with
+`programs/half_loop_8.py`. A job is known by its script's code, so each folder needs its own script, unchanged.
+"""
 
 import json
 import subprocess
@@ -16,22 +20,19 @@ HERE = Path(__file__).parent
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_each_script_gets_its_job(tmp_path):
-    with tarfile.open(HERE / "format_7.tar.xz") as stored:
+@pytest.mark.parametrize(
+    ("archive", "script", "loss"),
+    [("format_7.tar.xz", "half_loop.py", 0.2257), ("format_8.tar.xz", "half_loop_8.py", 0.2248)],
+    ids=["format_7", "format_8"],
+)
+def test_each_script_gets_its_job(tmp_path, archive, script, loss):
+    with tarfile.open(HERE / archive) as stored:
         stored.extractall(tmp_path, filter="data")
     for file in (tmp_path / "run").glob("*port"):  # Another test may have them by now.
         file.unlink()
 
     def launch(rate):
-        command = [
-            sys.executable,
-            "-m",
-            "anabranch",
-            "launch",
-            host.url,
-            sys.executable,
-            HERE / "programs/half_loop.py",
-        ]
+        command = [sys.executable, "-m", "anabranch", "launch", host.url, sys.executable, HERE / "programs" / script]
         done = subprocess.run([*command, rate], capture_output=True, text=True, timeout=180)
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout.splitlines()[-1])
@@ -39,5 +40,5 @@ def test_each_script_gets_its_job(tmp_path):
     with up(tmp_path / "run", "--stay") as host:
         continued, served = launch("0.02"), launch("0.01")
         assert host.end() == 0
-    assert (len(continued["examples"]), continued["last_step"], served["loss"]) == (1600, 200, 0.2257)
+    assert (len(continued["examples"]), continued["last_step"], served["loss"]) == (1600, 200, loss)
     assert [job["state"] for job in jobs_in(tmp_path / "run")] == ["finished"] * 2
