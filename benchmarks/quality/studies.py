@@ -74,19 +74,6 @@ def skew() -> Comparison:
     return Comparison(rows, by_accuracy=True)
 
 
-def scratch() -> Comparison:
-    four = Trial(speeds=UNEQUAL, steps=3000)
-    rows = {
-        "fastest alone": Row(Trial("gpt-muon", "sync", steps=3000)),
-        "balanced DDP": Row(Trial("gpt-muon", "sync", UNEQUAL, steps=3000)),
-        "DDP at equal tokens": Row(Trial("gpt-muon-large-batch", "sync", (1,) * 4, steps=1500)),
-        "four workers": Row(four, "balanced DDP"),
-        "DDP on eight": Row(Trial("gpt-muon-large-batch", "sync", EIGHT, steps=3000)),
-        "eight workers": Row(replace(four, speeds=EIGHT), "DDP on eight"),
-    }
-    return Comparison(rows)
-
-
 def poisoning() -> Comparison:
     honest = replace(SMALL, speeds=EIGHT)
     by_one = {
@@ -102,15 +89,6 @@ def poisoning() -> Comparison:
     for count, absent, attacks in ((1, "one absent", by_one), (3, "three absent", by_three)):
         rows[absent] = Row(replace(honest, speeds=EIGHT[count:]), "all honest")
         rows |= {label: Row(replace(honest, attack=name, attackers=count), absent) for label, name in attacks.items()}
-    return Comparison(rows)
-
-
-def slow_merges() -> Comparison:
-    rows = {
-        "fastest alone": Row(Trial(method="sync")),
-        "fastest alone with Muon": Row(Trial("gpt-muon", "sync")),
-        "four workers, merges of 8 steps": Row(Trial(speeds=UNEQUAL, merge_steps=8), "fastest alone with Muon"),
-    }
     return Comparison(rows)
 
 
@@ -206,8 +184,7 @@ def networks() -> Comparison:
 STUDIES: dict[str, Comparison | Jobs | Rates | Staleness] = {
     study.__name__: study()
     for study in (
-        jobs, hard_fleets, rates, skew, scratch, poisoning, slow_merges, rules, truncation, momentum, settings,
-        fleets, networks, staleness,
+        jobs, hard_fleets, rates, skew, poisoning, rules, truncation, momentum, settings, fleets, networks, staleness,
     )
 }  # fmt: skip
 PUBLISHED = ("jobs", "hard_fleets", "rates", "skew", "networks", "staleness")  # The others are only printed.

@@ -113,11 +113,11 @@ class ByteGPT(Workload):
     steps, batch, step_s, shared = 1000, 2, 0.009, True
     layers, width, context, windows = 3, 64, 64, 2048
 
-    def __init__(self, folders: Folders, optimizer: str = "adamw", learning_rate: float = 3e-3) -> None:
+    def __init__(self, folders: Folders, learning_rate: float = 3e-3) -> None:
         super().__init__(folders)
         self.learning_rate = learning_rate
         shape = {"layers": self.layers, "width": self.width, "heads": 4, "lookback": 4, "context": self.context}
-        self._task = GPTTask({**shape, "batch": 1, "optimizer": optimizer})
+        self._task = GPTTask({**shape, "batch": 1})
 
     def model(self) -> nn.Module:
         return self._task.build_model()
@@ -305,8 +305,6 @@ class Fashion(Workload):
 
 WORKLOADS: dict[str, Callable[[Folders], Workload]] = {
     "gpt": ByteGPT,
-    "gpt-muon": partial(ByteGPT, optimizer="muon"),
-    "gpt-muon-large-batch": partial(ByteGPT, optimizer="muon", learning_rate=4.5e-3),
     "gpt-small": SmallGPT,
     "gpt-wide": partial(WideGPT, learning_rate=1e-3),
     "experts": Experts,
