@@ -26,7 +26,7 @@ from anabranch.spec import RunSpec, parse_spec
 RUN = "gpu-check"
 RANKS = 2  # of the island
 LONGEST_S = 120.0  # of one check, so that a hung one leaves time for the others
-END_S = 15.0  # for a member to exit
+END_S = 15.0  # for the run to stop, and at least for a member to exit
 
 
 def _spec(quick: bool) -> RunSpec:
@@ -91,7 +91,9 @@ class LiveRun:
         await asyncio.wait_for(self.up.synchronizer.stopped.wait(), END_S)
         await members_left(self.up.synchronizer)
         for child in self.started:
-            if not await asyncio.to_thread(child.wait, END_S) or child.process.returncode:
+            if not await asyncio.to_thread(child.wait, max(END_S, self._deadline - time.monotonic())):
+                raise failure(child, "did not exit after the run had stopped")
+            if child.process.returncode:
                 raise failure(child, f"ended with status {child.process.returncode}")
         return current_status(self.up.synchronizer)
 

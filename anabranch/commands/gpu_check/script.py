@@ -11,6 +11,7 @@ import os
 import sys
 import tempfile
 import time
+import warnings
 from itertools import cycle, pairwise
 from statistics import median
 from typing import Any
@@ -81,6 +82,7 @@ def as_island(kind: str, size: str, steps: int) -> None:
     """One rank of a worker whose model FSDP2 shards over GPUs, or over processes on the CPU."""
     from torch.distributed.fsdp import fully_shard
 
+    warnings.filterwarnings("ignore", ".*returned a view tensor")  # The model changes no output in place.
     rank = int(os.environ["LOCAL_RANK"])
     make_current(device := torch.device("cuda", rank) if kind == "cuda" else torch.device("cpu"))
     torch.distributed.init_process_group("nccl" if kind == "cuda" else "gloo")
