@@ -7,12 +7,12 @@ argument, may differ only with evidence that the training cannot depend on it.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
 from anabranch.queue.protocol.host import Input, Outline
-from anabranch.workers.experiment.machine import WITHHELD, is_local, plain_name, short_digest
+from anabranch.workers.experiment.machine import is_local, plain_name
 from anabranch.workers.model.samples import are_two_draws, unequal
 
 #: - `experiment`: the script would train another model.
@@ -80,10 +80,6 @@ def other_inputs(ours: Outline, theirs: Outline) -> dict[str, tuple[Input | None
         for name, a, b in pairs
         if a is None or b is None or a.digest != b.digest or _are_other_files(a, b)
     }
-
-
-def is_ignored(setting: str, ignored: Iterable[str]) -> bool:
-    return plain_name(setting.rpartition("'s ")[2]) in map(plain_name, ignored)
 
 
 def _are_other_files(here: Input, there: Input) -> bool:
@@ -199,7 +195,7 @@ class _Comparison:
             (one.configuration if self._is_current else {}) | one.settings for one in (self._ours, self._theirs)
         )
         for name in _changed(ours, theirs):
-            if not is_ignored(name, self._ignored):
+            if plain_name(name.rpartition("'s ")[2]) not in self._ignored:
                 is_scaled = name.startswith(("learning rate", "learning_rate", "lr")) and self._scales_its_rate()
                 is_excused = is_scaled or (name == "seed" and self._is_site)
                 text = _contrast(name, ours[name], theirs[name])
@@ -288,9 +284,7 @@ class _Comparison:
                 yield Difference("experiment", "input", text)
             elif roles[name] == "label":
                 yield Difference("doubt", "input", text)
-        # An ignored value that was withheld may differ unseen.
-        unseen = {self._role(one, one) for one in ours.inputs.values() if one.digest == short_digest(WITHHELD)}
-        if {"value", "place", "ignored"}.isdisjoint({*roles.values(), *unseen}) and not self._resumes:
+        if {"value", "place", "ignored"}.isdisjoint(roles.values()) and not self._resumes:
             yield from self._of_unexplained(telling, set(roles.values()))
 
     def _of_unexplained(self, held: Mapping[str, str], causes: set[_Cause]) -> Iterator[Difference]:
@@ -309,9 +303,9 @@ class _Comparison:
         ours, theirs, found = self._ours.held, self._theirs.held, {}
         for name in ours | theirs:
             here, there = ours.get(name, ""), theirs.get(name, "")
-            is_named = plain_name(name.removesuffix(" (tensors)").removeprefix("the dataset's ")) in self._ignored
+            is_ignored = plain_name(name.removesuffix(" (tensors)").removeprefix("the dataset's ")) in self._ignored
             is_own_data = self._is_site and name.startswith("the dataset's ")
-            if here[1:] != there[1:] and (here[1:], there[1:]) not in excused and not is_named and not is_own_data:
+            if here[1:] != there[1:] and (here[1:], there[1:]) not in excused and not is_ignored and not is_own_data:
                 found[name] = (here or there)[0] if len({*here[:1], *there[:1]}) == 1 else "?"
         return {name: grade for name, grade in found.items() if grade == "!" or not self._is_site}
 

@@ -17,7 +17,7 @@ import threading
 import time
 from argparse import Namespace
 from collections import defaultdict, deque
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import cache, partial
@@ -29,7 +29,7 @@ import numpy as np
 import torch
 
 from anabranch.workers.common.library_types import library_types
-from anabranch.workers.experiment.machine import NAMES, WITHHELD, portable, short_digest
+from anabranch.workers.experiment.machine import NAMES, portable, short_digest
 from anabranch.workers.experiment.source import file_of, is_project
 from anabranch.workers.model.fingerprint import is_readable, sample
 
@@ -135,11 +135,10 @@ class Held:
         self.is_complete &= other.is_complete
         return self
 
-    def digests(self, withheld: Container[str] = ()) -> dict[str, str]:
-        """Each digest begins with its grade, which `Outline.held` explains. None depends on a `withheld` text."""
+    def digests(self) -> dict[str, str]:
+        """Each digest begins with its grade, which `Outline.held` explains."""
         texts, grades = defaultdict[str, list[str]](list), {}
-        for place, found in self._values.items():
-            values = [_without(withheld, value) for value in found]
+        for place, values in self._values.items():
             texts[place.key] += values if len(set(values)) > 1 else values[:1]  # Several modules may import it.
             is_plain = all(_CHOICE.fullmatch(value) or _is_number(value) for value in values)
             grades[place.key] = "!" if place.name and place.name in self._names and is_plain else "?"
@@ -341,11 +340,6 @@ def _slots(value: object, kind: type) -> Iterator[tuple[str, Any]]:
         with suppress(AttributeError):
             if not name.startswith("__"):
                 yield name, object.__getattribute__(value, name)
-
-
-def _without(withheld: Container[str], text: str) -> str:
-    words = text.split(" ") if text.startswith("argv: ") else [text]
-    return " ".join(WITHHELD if word in withheld or word.partition("=")[2] in withheld else word for word in words)
 
 
 def _is_number(text: str) -> bool:

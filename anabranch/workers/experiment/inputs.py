@@ -1,7 +1,6 @@
 """Lists what a script was given: its arguments, the environment variables that it names, and its settings files.
 
-Any of them may be a secret, so only digests and short numbers leave the machine. A digest confirms a guess, so the
-values that are excused from the comparison are withheld altogether.
+Any of them may be a secret, so only digests and short numbers leave the machine.
 """
 
 from __future__ import annotations
@@ -17,11 +16,10 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.queue.protocol.host import Input, Role
-from anabranch.workers.experiment import machine
 from anabranch.workers.experiment.configuration import flattened
 from anabranch.workers.experiment.machine import HARDWARE, PATH, is_local, names_the_machine, portable, short_digest
 from anabranch.workers.experiment.source import is_project
-from anabranch.workers.launch.options import files_seen, launched, with_launch_options
+from anabranch.workers.launch.options import files_seen, launched
 from anabranch.workers.launch.startup.sitecustomize import SETTINGS
 
 MOST_FILES = 32
@@ -34,36 +32,20 @@ _ASSIGNMENT = re.compile(r"([-+~]*[A-Za-z_][\w./-]*)=(.*)", re.DOTALL)
 _WORD = re.compile(r"[A-Za-z][\w-]*")
 
 
-def inputs_of(texts: Collection[str], local: Mapping[str, Any], withheld: set[str]) -> dict[str, Input]:
-    """`texts` are the project's string constants. `local` has this machine's settings, such as its micro-batch.
-
-    The excused values are added to `withheld`, so that the script's copies of them are not digested either.
-    """
+def inputs_of(texts: Collection[str], local: Mapping[str, Any]) -> dict[str, Input]:
+    """`texts` are the project's string constants. `local` has this machine's settings, such as its micro-batch."""
     found = {}
     for name, value in arguments(sys.argv[1:]).items():
         role: Role = "word" if name.isdecimal() and _WORD.fullmatch(value) else "value"
-        found[f"argument {name}"] = _input(name, value, local, withheld, role)
+        found[f"argument {name}"] = _input(name, value, local, role)
     for name in sorted(os.environ.keys() & texts):
         if not name.startswith("ANABRANCH_"):
             role = "machine" if names_the_machine(name) else "value"
-            found[f"the environment variable {name}"] = _input(name, os.environ[name], local, withheld, role)
+            found[f"the environment variable {name}"] = _input(name, os.environ[name], local, role)
     for file, settings in _settings_files():
         for name, value in settings.items():
-            found[f"{name} in {file}"] = _input(name, value, local, withheld, "value", file)
+            found[f"{name} in {file}"] = _input(name, value, local, "value", file)
     return found
-
-
-def command_line() -> list[str] | dict[str, str]:
-    """Without a withheld value this is the plain list, whose digest earlier releases have stored."""
-    kept = {name: value for name, value in arguments(sys.argv[1:]).items() if not _is_withheld(name, value)}
-    return sys.argv[1:] if kept == arguments(sys.argv[1:]) else kept
-
-
-def _is_withheld(name: str, value: str, file: str = "") -> bool:
-    """Short numbers, flags and the names of devices are no secrets, and show that two machines differ."""
-    ignored = with_launch_options(ignore=[])["ignore"]
-    is_excused = machine.is_excused(name, ignored) or (file != "" and file in ignored)
-    return is_excused and not _SHOWN.fullmatch(value) and portable(value) != HARDWARE
 
 
 def arguments(words: Sequence[str]) -> dict[str, str]:
@@ -84,10 +66,7 @@ def arguments(words: Sequence[str]) -> dict[str, str]:
     return {name: " ".join(values) or "True" for name, values in found.items()}
 
 
-def _input(name: str, value: str, local: Mapping[str, Any], withheld: set[str], role: Role, file: str = "") -> Input:
-    if _is_withheld(name, value, file):
-        withheld.update(text for text in (value, *value.split()) if not _SHOWN.fullmatch(text))
-        value, role = machine.WITHHELD, "machine"
+def _input(name: str, value: str, local: Mapping[str, Any], role: Role, file: str = "") -> Input:
     text = portable(float(value) if _NUMBER.fullmatch(value) and not value.isdecimal() else value)
     if text == PATH:
         role, text = "path", value

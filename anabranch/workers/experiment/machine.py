@@ -48,7 +48,6 @@ _GROUPS = {
     "installation": "transformers_version peft_version hf_token wandb_api_key",
 }
 NAMES = frozenset(name for names in _GROUPS.values() for name in names.split())
-_EXCUSED = frozenset(name for group, names in _GROUPS.items() if "compared" not in group for name in names.split())
 
 _IDENTITY = re.compile(
     r"(\w+_)?(MACHINE|HOST|HOSTNAME|NODE|NODENAME|USER)|RANK|SLURM_(JOB_?ID|PROCID|LOCALID|NODEID)"
@@ -58,7 +57,7 @@ _LOCATION = re.compile(r"(/|~/|\.\.?/|[A-Za-z]:\\|\w+://)[^\n<>]+")
 _RELATIVE = re.compile(r"([\w.-]+)[/\\][^\s<>]*")
 _HOST = socket.gethostname()
 
-PATH, HARDWARE, WITHHELD = "a path", "this machine's", "an excused value"
+PATH, HARDWARE = "a path", "this machine's"
 
 
 def plain_name(name: str) -> str:
@@ -68,10 +67,6 @@ def plain_name(name: str) -> str:
 
 def is_local(name: str) -> bool:
     return plain_name(name) in NAMES
-
-
-def is_excused(name: str, ignored: list[str]) -> bool:
-    return plain_name(name) in _EXCUSED or plain_name(name) in map(plain_name, ignored)
 
 
 def names_the_machine(variable: str) -> bool:

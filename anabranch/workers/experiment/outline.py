@@ -18,7 +18,6 @@ from torch.utils.data import Subset
 
 from anabranch.queue.protocol.host import OUTLINE_REVISION, Input, Outline
 from anabranch.workers.common.notes import rank_and_size
-from anabranch.workers.experiment.comparison import is_ignored
 from anabranch.workers.experiment.configuration import (
     configuration_of,
     group_settings,
@@ -27,7 +26,7 @@ from anabranch.workers.experiment.configuration import (
 )
 from anabranch.workers.experiment.data import Content, Summary, summary_of
 from anabranch.workers.experiment.held import Held
-from anabranch.workers.experiment.inputs import command_line, inputs_of
+from anabranch.workers.experiment.inputs import inputs_of
 from anabranch.workers.experiment.machine import short_digest
 from anabranch.workers.experiment.probe import probed_loss
 from anabranch.workers.experiment.script import Script
@@ -54,10 +53,8 @@ def outline_of(
     loader, ranks, source = plain_loader(script.loader), rank_and_size()[1], Source()
     micro = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or 1
     local = {"micro-batch": micro, "accumulation": script.accumulation, "loader processes": loader.num_workers}
-    ignored, withheld = with_launch_options(ignore=[])["ignore"], set[str]()
-    inputs = inputs_of(source.texts, local | {"devices": ranks * script.devices} | dict(script.local), withheld)
+    inputs = inputs_of(source.texts, local | {"devices": ranks * script.devices} | dict(script.local))
     description = described(model)
-    configuration = _configuration(script, description, optimizers) | _dropout(model)
     return Outline(
         revision=OUTLINE_REVISION,
         steps=max(1, script.steps),
@@ -68,14 +65,14 @@ def outline_of(
         resumes=script.start > 0,
         own_data=script.own_data,
         settings=_bounded(_settings(script, optimizers)),
-        configuration=_bounded({name: one for name, one in configuration.items() if not is_ignored(name, ignored)}),
+        configuration=_bounded(_configuration(script, description, optimizers) | _dropout(model)),
         details=_bounded(_details(description)),
-        arguments=digest(command_line()),
+        arguments=digest(sys.argv[1:]),
         code=_bounded(source.digests),
         inputs=_bounded_inputs(inputs),
-        ignored=ignored,
+        ignored=with_launch_options(ignore=[])["ignore"],
         **_weights(model, script.precision),
-        **_behavior(script, model, optimizers, batches, withheld),
+        **_behavior(script, model, optimizers, batches),
     )
 
 
@@ -121,7 +118,7 @@ def _weights(model: torch.nn.Module, precision: str) -> dict[str, Any]:
 
 
 def _behavior(
-    script: Script, model: torch.nn.Module, optimizers: Sequence[Any], batches: Sequence[Any], withheld: set[str]
+    script: Script, model: torch.nn.Module, optimizers: Sequence[Any], batches: Sequence[Any]
 ) -> dict[str, Any]:
     """Describe the data, the values that the training can read, and its loss."""
     loader = plain_loader(script.loader)
@@ -129,7 +126,7 @@ def _behavior(
     roots = {"the model": model, "the optimizer": list(optimizers), "the loader": loader, **script.holds}
     held = Held(roots, without=[dataset, *model.parameters()])
     of_data = Held({"content": script.draws or dataset}, without=model.parameters())
-    digests = held.digests(withheld) | {f"the dataset's {key}": one for key, one in of_data.digests(withheld).items()}
+    digests = held.digests() | {f"the dataset's {key}": one for key, one in of_data.digests().items()}
     layers = [type(one).__name__ for one in model.modules() if type(one).__module__.startswith("torch.nn.modules")]
     digests["the model's layers"] = f"!{short_digest(str(layers))}"
     unchecked = [] if held.is_complete and of_data.is_complete else ["all of the script's objects"]

@@ -3,8 +3,6 @@
 import hashlib
 import json
 import random
-import sys
-from unittest.mock import patch
 
 import datasets
 import pytest
@@ -145,83 +143,14 @@ def test_a_rate_may_follow_the_number_of_gpus_and_nothing_else():
     assert [kinds(outline(batch=16, devices=2, rate=rate))[0] for rate in (0.02, 0.03)] == ["doubt", "experiment"]
 
 
-def ignoring(names, value, **more):
-    with (
-        patch("anabranch.workers.experiment.outline.with_launch_options", return_value={"ignore": names}),
-        patch.object(inputs, "with_launch_options", return_value={"ignore": names}),
-    ):
-        return holding(value, **more)
-
-
-def unkeyed_digests(text):
-    """Return the beginnings of the digests with which a host could confirm a guess."""
-    return [hashlib.new(name, text.encode()).hexdigest()[:10] for name in ("md5", "sha1", "sha256", "blake2b")]
-
-
-def test_a_compared_secret_is_not_sent_as_text():
-    """Its digest is sent, and has no key, so a host can confirm a guess (docs/security.md)."""
+def test_a_secret_is_sent_as_an_unkeyed_digest_and_never_as_text():
+    """The digest lets a host confirm a guess, and docs/security.md must say so for as long as that is true."""
     options = configuration_of({"swanlab_token": "hunter", "address": "hunter22"})
     described = holding(
         {"hunter": "hunter"}, words="--token hunter --pin 424242", environment={"KEY": "hunter"}, options=options
     )
     assert not [secret for secret in ("hunter", "424242") if secret in described.model_dump_json()]
-
-
-@pytest.mark.parametrize(
-    ("words", "variable"),
-    [
-        ("--hub_token {}", ""),
-        ("--trainer.hub-token={}", ""),
-        ("--run_name {}", ""),
-        ("--pin {}", ""),
-        ("--pin 1 {}", ""),
-        ("", "HF_TOKEN"),
-        ("", "PIN"),
-    ],
-)
-def test_an_excused_secret_is_sent_neither_as_text_nor_in_a_digest(words, variable):
-    """This holds for the script's copies of it too. `pin` is excused by `launch --ignore`."""
-
-    def sent(secret):
-        copies = {"alone": reader(secret), "nested": reader([{"a": secret}, {secret}]), "all": lambda: sys.argv}
-        return ignoring(
-            ["pin"],
-            copies,
-            words=f"--depth 3 {words.format(secret)}",
-            environment={variable: secret} if variable else {},
-            configuration=configuration_of({"hub_token": secret, "pin": secret}),
-        ).model_dump_json()
-
-    first = sent("424242")
-    assert [trace for trace in ("424242", *unkeyed_digests("424242")) if trace in first] == []
-    assert first == sent("hunter22"), "a digest of something that contains the secret"
-
-
-def test_an_excused_entry_of_a_settings_file_is_not_digested(monkeypatch):
-    def sent(secret):
-        monkeypatch.setattr(inputs, "_settings_files", lambda: [("a.yaml", {"hub.hub_token": secret})])
-        return outline()
-
-    assert sent("424242").inputs.keys() == {"hub.hub_token in a.yaml"}
-    assert sent("424242") == sent("hunter22")
-
-
-@pytest.mark.parametrize("words", ["--hub_token hunter22", "--output_dir /mnt/a"])
-def test_a_job_that_was_stored_with_the_digest_of_an_excused_value_is_still_the_scripts_job(words):
-    with patch.object(inputs, "_is_withheld", return_value=False):  # Release 0.8.1 has digested every value.
-        stored = holding(words.split()[1], words=words)
-    assert unkeyed_digests(words.split()[1])[2] in stored.model_dump_json()
-    assert kinds(holding(words.split()[1], words=words), stored) == []
-
-
-def test_an_ignored_text_still_explains_what_the_script_derives_from_it():
-    assert kinds(ignoring(["site"], 1, words="--site north"), ignoring(["site"], 2, words="--site south")) == []
-
-
-def test_an_excused_text_does_not_hide_a_compared_one_that_is_equal():
-    first = holding("dpo", words="--run_name dpo --loss dpo")
-    assert kinds(holding("ipo", words="--run_name dpo --loss ipo"), first) == ["experiment"]
-    assert kinds(holding("dpo", words="--run_name other --loss dpo"), first) == []
+    assert hashlib.sha256(b"424242").hexdigest().startswith(described.inputs["argument --pin"].digest)
 
 
 def test_arguments_do_not_depend_on_their_spelling():
