@@ -26,7 +26,7 @@ _OURS = (str(Path(__file__).parents[2]) + os.sep, sysconfig.get_path("stdlib") +
 @cache
 def is_project(file: str) -> bool:
     """Whether code from this file is the user's. Libraries generate code in strings and in hidden cache folders."""
-    parts = set(Path(file).parts)
+    parts = set(file.replace("/", os.sep).split(os.sep))  # `Path` is slow for a trainer's 5,000 modules.
     return not (file.startswith(_OURS) or file == "<string>" or parts & {"site-packages", "dist-packages", ".cache"})
 
 
