@@ -26,8 +26,8 @@ Only = Annotated[
     ),
 ]
 # Only scripts/gpu_check.sh passes these two.
-ReportPath = Annotated[Path | None, typer.Option(hidden=True)]
-RequireGpu = Annotated[bool, typer.Option("--require-gpu", hidden=True)]
+ReportPath = Annotated[Path | None, typer.Option(hidden=True, help="Write the results to this JSON file.")]
+RequireGpu = Annotated[bool, typer.Option("--require-gpu", hidden=True, help="Fail instead of using the CPU.")]
 
 
 @app.command("gpu-check")
