@@ -13,14 +13,14 @@ from pathlib import Path
 
 VARIABLE = "PYTEST_RARE_COLLECTIONS"
 THRESHOLD = 50_000  # new objects between two collections
+_CALLS = f"gc.set_threshold({THRESHOLD}), atexit.register(gc.freeze)"
+START_UP = f"import atexit, gc, os; {VARIABLE!r} in os.environ and ({_CALLS})\n"  # the file's text
 
 
 def install():
     """Write the file, but only into a virtual environment."""
-    calls = f"gc.set_threshold({THRESHOLD}), atexit.register(gc.freeze)"
     if sys.prefix != sys.base_prefix:
-        file = Path(sysconfig.get_path("purelib"), "anabranch-tests.pth")
-        file.write_text(f"import atexit, gc, os; {VARIABLE!r} in os.environ and ({calls})\n")
+        Path(sysconfig.get_path("purelib"), "anabranch-tests.pth").write_text(START_UP)
 
 
 def enable():

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import rare_collections
+from tests.support import rare_collections, warm_starts
 
 REQUIRE_VARIABLE = "ANABRANCH_REQUIRE_TOOLS"
 PROGRAMS = Path(__file__).parents[2] / ".venv" / "programs"  # the Makefile puts its `bin` last on PATH
@@ -244,6 +244,7 @@ def main() -> int:
     arguments = parser.parse_args()
     if arguments.install:
         rare_collections.install()
+        warm_starts.install()
     complete = install(slow=arguments.slow) if arguments.install else not missing(slow=arguments.slow)
     if not arguments.install:
         for name, path in TOOLS.items():

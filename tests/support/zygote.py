@@ -6,9 +6,10 @@ streams, session and signals, and it ends as one does. What differs: modules are
 at the end, `/proc` shows the zygote's command line and environment, and it is killed when the test's process dies.
 
 The zygote has one thread and no event loop. Each process of tests starts its own when it first needs one, as
-`python -m tests.support.zygote DESCRIPTOR`: a socket on which every message names modules to import first and brings
-a child's standard streams, with one end of a line of its own. From that line the child reads what it is to be; the
-zygote writes numbers into it: the child's pid and, later, its wait status.
+`python -m tests.support.zygote CONTROL PROXIES`. Both are sockets on which a message names modules to import first,
+and may bring a child's standard streams, with one end of a line of its own. From that line the child reads what it is
+to be; the zygote writes numbers into it: the child's pid and, later, its wait status. If the other end of the line is
+closed, the child is killed. The second socket has a path, and serves `warm_starts.py`.
 """
 
 from __future__ import annotations
@@ -18,24 +19,29 @@ import contextlib
 import functools
 import gc
 import importlib
+import importlib.machinery
+import importlib.util
 import json
 import logging
 import os
 import runpy
 import select
+import shutil
 import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 from pathlib import Path
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, NamedTuple
 
 from anabranch.queue.server._watchdog import _die_with_parent
-from tests.support import stalls
+from tests.support import proxy, stalls
+from tests.support.proxy import WORD
 
 ROOT = Path(__file__).parents[2]
-WORD = 8  # bytes of a number on a line
 FOREVER_S = 3600.0
 TRAINS = {
     "evaluator",
@@ -46,9 +52,13 @@ TRAINS = {
     "torch.distributed.run",
     "worker",
 }
-LIGHT = "anabranch.commands.remote.operate anabranch.commands.up"  # for programs without torch
-HEAVY = "torch._dynamo anabranch.workers.evaluator anabranch.workers.process.run anabranch.workers.export.sample"
-TRAINERS = "transformers.trainer pytorch_lightning anabranch.workers.integrations.attach"
+# The modules that a zygote imports for its children. The first are for programs without torch.
+LIGHT = "uvloop anabranch.cli anabranch.commands.remote.operate anabranch.commands.up anabranch.commands.host.host"
+HEAVY = f"""{LIGHT} torch._dynamo anabranch.workers.evaluator anabranch.workers.process.run
+    anabranch.workers.export.sample anabranch.workers.loop.launched"""
+WITH_TRAINERS = f"""{HEAVY} transformers.trainer pytorch_lightning anabranch.workers.integrations.attach
+    anabranch.workers.integrations.huggingface anabranch.workers.integrations.huggingface_job
+    anabranch.workers.integrations.lightning anabranch.workers.integrations.lightning_job"""
 
 
 # --- in the test's process ------------------------------------------------------------------------------------
@@ -59,7 +69,7 @@ class Forked(subprocess.Popen[Any]):
 
     def _parent(self, words: list[str]) -> tuple[socket.socket, str]:
         """The zygote to fork, and the modules that it imports first."""
-        return _zygote(), HEAVY if words[0] != "-m" or TRAINS & set(words[1:3]) else LIGHT
+        return _zygote().control, HEAVY if words[0] != "-m" or TRAINS & set(words[1:3]) else LIGHT
 
     def _execute_child(
         self, args: Any, executable: Any, preexec_fn: Any, close_fds: Any, pass_fds: Any, cwd: Any, env: Any,
@@ -149,14 +159,14 @@ class ForkedTrainer(Forked):
         super().__init__(command, env={**env, "PYTHONPATH": self._path}, **options)
 
     def _parent(self, words: list[str]) -> tuple[socket.socket, str]:
-        return _zygote(PYTHONPATH=self._path), f"{HEAVY} {TRAINERS}"
+        return _zygote(PYTHONPATH=self._path).control, WITH_TRAINERS
 
 
 class ForkedWithTrainers(Forked):
     """A fork of that second zygote with the path of its own environment, for commands that load transformers."""
 
     def _parent(self, words: list[str]) -> tuple[socket.socket, str]:
-        return _zygote(PYTHONPATH=str(ROOT)), f"{HEAVY} {TRAINERS}"
+        return _zygote(PYTHONPATH=str(ROOT)).control, WITH_TRAINERS
 
 
 def run(
@@ -171,59 +181,73 @@ def run(
     return subprocess.CompletedProcess(command, child.returncode, out, errors)
 
 
+class _Zygote(NamedTuple):
+    control: socket.socket  # our end
+    address: str  # for proxies
+
+
+def address(modules: str, **variables: str) -> str:
+    """Return the path at which proxies reach a zygote, which imports the `modules` before it serves them."""
+    zygote = _zygote(**variables)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        sender.sendto(modules.encode(), zygote.address)
+    return zygote.address
+
+
 @functools.cache
-def _zygote(**variables: str) -> socket.socket:
-    """Our end of its socket. It ends with us: a closed socket ends it, and its children with it."""
+def _zygote(**variables: str) -> _Zygote:
+    """It ends with us: a closed control socket ends it, and its children with it."""
     ours, its = socket.socketpair()
-    process = subprocess.Popen(
-        [sys.executable, "-m", "tests.support.zygote", str(its.fileno())],
-        cwd=ROOT,
-        env={**os.environ, **variables, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},  # forks copy no threads
-        pass_fds=[its.fileno()],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,
-        start_new_session=True,  # Ctrl-C is for us alone
-    )
-    its.close()
+    folder = tempfile.mkdtemp(prefix="zygote-")  # Other users cannot enter it.
+    environment = {name: value for name, value in os.environ.items() if name != proxy.VARIABLE}
+    with its, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as proxies:
+        proxies.bind(path := f"{folder}/socket")
+        process = subprocess.Popen(
+            [sys.executable, "-m", "tests.support.zygote", str(its.fileno()), str(proxies.fileno())],
+            cwd=ROOT,
+            env={**environment, **variables, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},  # forks copy none
+            pass_fds=[its.fileno(), proxies.fileno()],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            start_new_session=True,  # Ctrl-C is for us alone
+        )
 
     @atexit.register
     def end() -> None:
         ours.close()
         process.wait()
+        shutil.rmtree(folder)
 
-    return ours
+    return _Zygote(ours, path)
 
 
 # --- in the zygote --------------------------------------------------------------------------------------------
 
 
-def serve(control: socket.socket) -> dict[str, Any]:
+def serve(control: socket.socket, proxies: socket.socket) -> dict[str, Any]:
     """Fork a child for each message. Returns in the children only: what this one is to be."""
-    wakeup, wakeup_end = os.pipe()
-    os.set_blocking(wakeup_end, False)
-    signal.set_wakeup_fd(wakeup_end)
+    wakeup, wakeup_end = socket.socketpair()
+    wakeup_end.setblocking(False)
+    signal.set_wakeup_fd(wakeup_end.fileno())
     signal.signal(signal.SIGCHLD, lambda *_: None)
     lines: dict[int, socket.socket] = {}  # of those that live, by pid
+    zygote = os.getpid()
     while True:
-        ready, _, _ = select.select([control, wakeup], [], [])
-        if wakeup in ready:
-            os.read(wakeup, 4096)
+        source = _next_ready([wakeup, control, proxies], lines)
+        if source is wakeup:
+            wakeup.recv(4096)
             _bury(lines)
-        if control not in ready:
             continue
-        modules, descriptors, _, _ = socket.recv_fds(control, 4096, 4)
-        if not descriptors:
+        modules, descriptors, _, _ = socket.recv_fds(source, 4096, 4)
+        if not modules:
             break
-        gc.disable()  # Imports leave little garbage, and searching for it slows them down.
-        for module in modules.decode().split():
-            importlib.import_module(module)
-        gc.enable()
-        gc.collect()
-        gc.freeze()  # no child looks through all that, or copies it by doing so
+        _preload(modules.decode().split())
+        if not descriptors:
+            continue
         line = socket.socket(fileno=descriptors.pop())
-        zygote = os.getpid()
         if pid := os.fork():
-            line.sendall(pid.to_bytes(WORD, "little"))
+            with contextlib.suppress(OSError):  # A proxy may have been killed already.
+                line.sendall(pid.to_bytes(WORD, "little"))
             lines[pid] = line
             for descriptor in descriptors:
                 os.close(descriptor)
@@ -234,9 +258,7 @@ def serve(control: socket.socket) -> dict[str, Any]:
         for own, descriptor in enumerate(descriptors):
             os.dup2(descriptor, own)
             os.close(descriptor)
-        for inherited in (wakeup, wakeup_end):
-            os.close(inherited)
-        for other in (control, *lines.values()):
+        for other in (wakeup, wakeup_end, control, proxies, *lines.values()):
             other.close()
         with line, line.makefile("rb") as said:
             order: dict[str, Any] = json.loads(said.readline())
@@ -245,6 +267,32 @@ def serve(control: socket.socket) -> dict[str, Any]:
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
     os._exit(0)
+
+
+def _next_ready(sources: list[socket.socket], lines: dict[int, socket.socket]) -> socket.socket:
+    """Wait until one of the `sources` can be read, and meanwhile kill each child whose line is closed."""
+    poll, children = select.poll(), {line.fileno(): pid for pid, line in lines.items()}
+    for source in sources:
+        poll.register(source, select.POLLIN)
+    for descriptor in children:
+        poll.register(descriptor, select.POLLHUP)
+    while True:
+        ready = dict(poll.poll())
+        for descriptor in ready.keys() & children.keys():
+            os.kill(children[descriptor], signal.SIGKILL)
+            poll.unregister(descriptor)
+        for source in sources:
+            if source.fileno() in ready:
+                return source
+
+
+def _preload(modules: list[str]) -> None:
+    gc.disable()  # Imports leave little garbage, and searching for it slows them down.
+    for module in modules:
+        importlib.import_module(module)
+    gc.enable()
+    gc.collect()
+    gc.freeze()  # no child looks through all that, or copies it by doing so
 
 
 def _bury(lines: dict[int, socket.socket]) -> None:
@@ -275,12 +323,27 @@ def become(order: dict[str, Any]) -> None:
     importlib.invalidate_caches()
     if numpy := sys.modules.get("numpy"):
         numpy.random.seed()  # every child had the same state otherwise
+    if order.get("proxy"):
+        sys.stdout.reconfigure(line_buffering=True)  # torchrun passes -u
+        _customize()
     if first == "-m":
         sys.argv = words
         runpy.run_module(words[0], run_name="__main__", alter_sys=True)
     else:
         sys.argv = [first, *words]
         runpy.run_path(first, run_name="__main__")
+
+
+def _customize() -> None:
+    """Run the `sitecustomize` of `anabranch launch`, and show it the imports that it has come too late for."""
+    if (spec := importlib.machinery.PathFinder.find_spec("sitecustomize", _given_paths())) is None:
+        return
+    sys.modules["sitecustomize"] = hook = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(hook)
+    loader = hook._Loader(SimpleNamespace(exec_module=lambda _: None))
+    for name in (hook.OPTIMIZERS, *hook.TRAINERS):
+        if name in sys.modules:
+            loader.exec_module(sys.modules[name])
 
 
 def _given_paths() -> list[str]:
@@ -304,7 +367,7 @@ def main() -> None:
     statuses: list[int] = []
     atexit.register(_exit_early, statuses)
     try:
-        become(serve(socket.socket(fileno=int(sys.argv[1]))))
+        become(serve(*(socket.socket(fileno=int(word)) for word in sys.argv[1:])))
     except SystemExit as ended:
         statuses += [ended.code or 0] if isinstance(ended.code, int | None) else []
         raise
