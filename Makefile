@@ -3,8 +3,10 @@ PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
 CORES  := $(shell getconf _NPROCESSORS_ONLN)
-JOBS   ?= $(shell echo $$(($(CORES) + $(if $(filter test,$@),$(CORES),1)))) # quick tests wait for half of their time
+# Tests with processes wait for half of their time. In `make test`, one extra process runs all of them.
+JOBS   ?= $(shell echo $$(($(CORES) + $(if $(filter test,$@),1,$(CORES)))))
 PYTEST = -q -n $(strip $(JOBS)) --maxprocesses 4 --dist loadscope --no-loadscope-reorder --max-worker-restart 4
+SINCE  ?= HEAD
 RUNS   ?= 10
 KINDS  ?= order,shuffled,one-core,busy,stalls
 INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt
@@ -17,13 +19,13 @@ DEMO   := $(VENV)/.installed-demo # without linters, tests' tools and transforme
 export PYTHONDONTWRITEBYTECODE :=
 
 # Add the programs that tests/support/tools.py installs, including the server that the tests use.
-test test-slow test-oldest flaky: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
+test test-slow test-changed test-oldest cases flaky: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup demo test test-slow test-all test-oldest audit flaky soak promises lint docs format bench bench-steps bench-clock bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
+.PHONY: help setup demo test test-slow test-changed test-all test-oldest cases audit flaky soak promises lint docs format bench bench-steps bench-clock bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-11s %s\n", $$1, $$2}'
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-15s %s\n", $$1, $$2}'
 
 $(BIN)/python:
 	$(PYTHON) -c 'import sys; sys.exit("Anabranch needs Python >= 3.11, this is " + sys.version if sys.version_info < (3, 11) else 0)'
@@ -42,13 +44,19 @@ setup: $(STAMP)  ## create .venv with the pinned dependencies
 demo: $(DEMO)  ## train with three unequal workers for two minutes
 	$(BIN)/anabranch demo
 
-test: $(STAMP)  ## quick tests, with a real server, processes and browser
+test: $(STAMP)  ## quick tests: those without processes, and about 20 with a real server, trainers and a browser
 	$(BIN)/python -m tests.support.tools --install
 	$(BIN)/python -m pytest $(PYTEST) -m 'not slow and not soak'
 
-test-slow: $(STAMP)  ## slow tests, including every command in the manual
+test-slow: $(STAMP)  ## all other tests, including every command in the manual
 	$(BIN)/python -m tests.support.tools --install --slow
 	$(BIN)/python -m pytest $(PYTEST) -m 'slow and not soak'
+
+# Status 5 means that the chosen files have no slow test.
+test-changed: $(STAMP)  ## the slow tests that concern the files changed since the commit SINCE (HEAD)
+	$(BIN)/python -m tests.support.tools --install --slow
+	@files=$$($(BIN)/python -m scripts.changed_tests '$(SINCE)') && \
+	  { test -z "$$files" || $(BIN)/python -m pytest $(PYTEST) -m 'slow and not soak' $$files || test $$? = 5; }
 
 test-all: test test-slow  ## quick and slow tests
 
@@ -60,10 +68,13 @@ test-oldest: $(TOOLS)/bin/uv  ## core tests with the oldest dependencies that py
 	$(TOOLS)/bin/uv pip install --quiet --python $(OLDEST)/bin/python -r $(OLDEST).txt \
 	  $$(grep -E '^(PyYAML|jsonschema|psutil|hypothesis|pytest.*)==' constraints.txt)
 	$(OLDEST)/bin/python -m tests.support.tools --install
-	PYTHONPATH=$(CURDIR) $(OLDEST)/bin/python -m pytest $(PYTEST) -m 'not slow and not soak' \
+	PYTHONPATH=$(CURDIR) $(OLDEST)/bin/python -m pytest $(PYTEST) -m 'not soak' \
 	  tests/queue tests/merge tests/orchestrator tests/fundamentals tests/security tests/cli/test_cli.py tests/test_spec.py \
 	  tests/workers/distributed tests/workers/model tests/workers/session/test_session.py tests/workers/process/test_fit.py \
 	  --ignore tests/workers/model/test_hidden_matrices.py --ignore tests/orchestrator/web/test_page.py
+
+cases: $(STAMP)  ## run the scripts in the folders CASES, two at a time, and list the wrong ones
+	$(BIN)/python -m scripts.cases $(CASES)
 
 audit: $(TOOLS)/bin/uv  ## check the pinned dependencies for vulnerabilities (needs pypi.org)
 	$(TOOLS)/bin/pip-audit --strict --disable-pip --no-deps -r constraints.txt
@@ -85,7 +96,7 @@ promises: $(STAMP)  ## long fault tests (15 minutes); writes docs/results, or AN
 lint: $(STAMP)  ## ruff and strict type checking
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy
+	$(BIN)/mypy -p anabranch -m scripts.cases -m scripts.changed_tests
 
 bench: $(STAMP)  ## speed benchmarks; writes benchmarks/speed/README.md
 	$(BIN)/python -m benchmarks
@@ -96,7 +107,7 @@ bench-steps: $(STAMP)  ## the time and the waits that `launch` adds to a step (7
 bench-clock: $(STAMP)  ## whole jobs compared with one machine and DDP on slow links (DATA=folder; an hour, as root); writes docs/speed.md
 	$(BIN)/python -m benchmarks.clock --data '$(or $(DATA),data)'
 
-bench-quality: $(STAMP)  ## model quality compared with one machine, DDP and FedAvg (DATA=folder; hours, resumable); writes docs/quality.md
+bench-quality: $(STAMP)  ## model quality compared with one machine and FedAvg (DATA=folder; hours, resumable); writes docs/quality.md
 	$(BIN)/python -m benchmarks.quality $(if $(DATA),--data '$(DATA)') $(if $(FASHION_MNIST),--fashion-mnist '$(FASHION_MNIST)')
 
 chaos: $(STAMP)  ## a real fleet under kill -9 and SIGSTOP, compared with barriers (15 minutes); writes docs/goodput.md

@@ -22,8 +22,10 @@ import redis
 from hypothesis import HealthCheck, settings
 
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
-from tests.support import rare_collections, stalls
+from tests.support import rare_collections, stalls, warm_starts
 from tests.support.leaks import changes, look
+
+pytest_plugins = ["tests.support.tiers"]
 
 rare_collections.enable()
 stalls.enable_if_asked()
@@ -70,7 +72,12 @@ def pytest_terminal_summary(terminalreporter: Any, exitstatus: int, config: pyte
         terminalreporter.write_line(pytest_report_header(config))
 
 
-def pytest_itemcollected(item: pytest.Item) -> None:
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        _limit_time(item)
+
+
+def _limit_time(item: pytest.Item) -> None:
     """An async test that takes too long is cancelled from within its loop. An alarm's exception may be raised in any
     task, and then ends that one and not the test."""
     if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
@@ -117,7 +124,7 @@ def seed(pytestconfig: pytest.Config) -> int:
 
 
 @pytest.fixture(scope="session")
-def valkey_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmbeddedServer]:
+def valkey_server(processes: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmbeddedServer]:
     """One server for the whole session, on a loopback port, with an append-only file."""
     server = EmbeddedServer(ServerOptions(tmp_path_factory.mktemp("valkey")))
     server.start()
@@ -126,7 +133,7 @@ def valkey_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Embedded
 
 
 @pytest.fixture
-def server_factory(tmp_path: Path) -> Iterator[ServerFactory]:
+def server_factory(processes: None, tmp_path: Path) -> Iterator[ServerFactory]:
     """Started servers of the test's own, to kill and restart: `server_factory(password="x", ...)`."""
     servers: list[EmbeddedServer] = []
 
@@ -140,6 +147,13 @@ def server_factory(tmp_path: Path) -> Iterator[ServerFactory]:
     yield start
     for server in servers:
         server.stop()
+
+
+@pytest.fixture
+def warm(processes: None) -> Iterator[None]:
+    """Python programs that the product or torchrun starts find torch and the trainers imported: see `warm_starts`."""
+    with warm_starts.enabled():
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -11,10 +11,9 @@ from benchmarks import __main__ as bench
 from benchmarks.common.rows import Row, line, published, ratio
 from benchmarks.speed import slow_links
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("part", bench.PARTS)
+@pytest.mark.usefixtures("warm")
 def test_every_part_gives_its_rows(part: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "bench.json"
     bench.main(["--quick", "--only", part, "--out", str(out)])
@@ -27,6 +26,7 @@ def test_every_part_gives_its_rows(part: str, tmp_path: Path, capsys: pytest.Cap
         assert row["name"] in said
 
 
+@pytest.mark.usefixtures("warm")
 def test_slow_links_compare_both_methods():
     [point] = slow_links.points([20e6], 32, 2, 5)
     assert point.decoupled > 0 < point.data_parallel

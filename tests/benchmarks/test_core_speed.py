@@ -9,8 +9,6 @@ import pytest
 
 from benchmarks.speed import core_speed
 
-pytestmark = pytest.mark.slow
-
 
 def test_the_fleet_trains_and_is_merged_without_a_complaint() -> None:
     fleet = core_speed.Fleet(6)

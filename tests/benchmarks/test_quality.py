@@ -45,11 +45,13 @@ def test_a_run_and_its_baseline_train_on_equally_many_tokens():
     assert short(speeds=UNEQUAL)["tokens"] == short(speeds=UNEQUAL, method="sync")["tokens"] == 2 * 16 * 64
 
 
+@pytest.mark.slow
 def test_the_seed_alone_decides_the_result():
     first, again, other = (short(speeds=(1, 1), jitter=0.1, seed=seed)["loss"] for seed in (1, 1, 2))
     assert first == again != other
 
 
+@pytest.mark.slow
 def test_a_worker_that_poisons_shared_data_is_quarantined():
     assert short(speeds=(1,) * 4, steps=64, attack="sign", attackers=1)["quarantines"] == 1
 

@@ -12,8 +12,6 @@ import pytest
 from benchmarks.serving import policies as serving
 from benchmarks.serving.blocks import random_times
 
-pytestmark = pytest.mark.slow
-
 KEYS = {
     *("tier", "trace", "policy", "seed", "block", "violations_pct", "sync_violations_pct", "p50_ms", "p95_ms"),
     *("p99_ms", "tokens", "syncs_per_min", "bytes_per_min"),
@@ -21,6 +19,7 @@ KEYS = {
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.usefixtures("warm")
 def test_both_tiers_give_their_rows(tmp_path: Path) -> None:
     out = tmp_path / "serving.json"
     serving.main(["--quick", "--out", str(out)])

@@ -10,9 +10,8 @@ import pytest
 from anabranch.spec import RoundsSpec
 from benchmarks.quality import starvation
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.slow
 @pytest.mark.parametrize(("inner_steps", "fragments"), [(24, 8), (4, 1)])
 @pytest.mark.parametrize("slower", [2, 13, 23, 32])
 def test_with_rebase_nobodys_work_is_lost(inner_steps: int, fragments: int, slower: int) -> None:
@@ -20,6 +19,7 @@ def test_with_rebase_nobodys_work_is_lost(inner_steps: int, fragments: int, slow
     assert min(row["merged_share"], row["fast_merged_share"]) >= 0.9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slower", [2, 13, 32])
 def test_by_default_nobodys_work_is_lost(slower: int) -> None:
     default = RoundsSpec()
@@ -27,12 +27,14 @@ def test_by_default_nobodys_work_is_lost(slower: int) -> None:
     assert min(row["merged_share"], row["fast_merged_share"]) >= 0.9
 
 
+@pytest.mark.slow
 def test_with_overwrite_a_slow_worker_is_starved() -> None:
     row = starvation.run(32, 24, 8, {"adoption": "overwrite"})
     assert row["merged_share"] == row["rounds_share"] == 0
     assert row["fast_merged_share"] > 0.9
 
 
+@pytest.mark.slow
 def test_it_writes_a_row_for_each(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(starvation, "LEAST", 60.0)
     starvation.main(["--slower", "2", "--out", str(tmp_path / "s.json")])

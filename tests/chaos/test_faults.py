@@ -145,7 +145,7 @@ async def test_a_killed_worker_is_back_when_work_of_its_successor_is_merged(
     assert storm.samples[0] == Sample(1.0, 900, 6, 2, 1, 2.5)
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 async def test_a_short_storm_is_survived_by_everybody(tmp_path: Path) -> None:
     said: list[str] = []
     options = Options(tmp_path, workers=3, minutes=0.25, faults_per_hour=1000.0, seed=4)
@@ -159,7 +159,7 @@ async def test_a_short_storm_is_survived_by_everybody(tmp_path: Path) -> None:
     assert "killed workers came back" in describe(found)
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 async def test_lines_that_are_cut_and_slow_and_bad_numbers_are_survived(tmp_path: Path) -> None:
     said: list[str] = []
     options = Options(

@@ -58,6 +58,7 @@ def test_the_version() -> None:
     assert invoke("--version") == f"anabranch {VERSION}\n"
 
 
+@pytest.mark.processes
 def test_it_can_be_run_as_a_module() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "anabranch", "--version"],
@@ -69,6 +70,7 @@ def test_it_can_be_run_as_a_module() -> None:
     assert done.stdout == f"anabranch {VERSION}\n"
 
 
+@pytest.mark.processes
 def test_a_terminal_that_lacks_a_character_gets_the_rest() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "anabranch", "report", "--help"],
@@ -170,6 +172,7 @@ def failing(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str])
         signal.signal(number, handler)
 
 
+@pytest.mark.processes
 def test_a_log_of_objects_has_no_other_lines(nobody: str) -> None:
     def last_line(*command: str) -> dict[str, Any]:
         done = subprocess.run([sys.executable, *command], capture_output=True, text=True, timeout=PATIENCE_S)
@@ -366,6 +369,7 @@ def test_without_a_terminal_watching_prints_a_line_at_a_time(monkeypatch: pytest
     assert len(others) == 2, "a finding is said once"
 
 
+@pytest.mark.processes
 def test_with_debug_an_error_has_its_traceback(monkeypatch: pytest.MonkeyPatch, nobody: str) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "anabranch", "--debug", "status", nobody],
@@ -375,6 +379,7 @@ def test_with_debug_an_error_has_its_traceback(monkeypatch: pytest.MonkeyPatch, 
     assert "Traceback" in done.stderr
 
 
+@pytest.mark.processes
 def test_lines_for_log_collectors_are_json(capsys: pytest.CaptureFixture[str]) -> None:
     program = (
         "import logging; from anabranch.cli import logs; logs.begin('json', debug=False); logs.about(run='mine');"
@@ -503,6 +508,7 @@ def test_an_unknown_fault_point_is_one_line(failing: Fail, monkeypatch: pytest.M
     assert "fault point 'somewhere' is unknown" in failing("status", nobody)
 
 
+@pytest.mark.processes
 def test_one_line_in_a_process_of_its_own() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "anabranch", "status", "ftp://x"],
@@ -546,6 +552,7 @@ for command in sys.argv[1:]:
 """
 
 
+@pytest.mark.processes
 def test_a_plain_installation_says_what_a_command_needs_before_anything_starts(tmp_path: Path) -> None:
     away = "redis://127.0.0.1:0/0?run=x"  # no port: nothing is reached
     commands = [f"demo --dir {tmp_path}/run", f"worker {away}", f"evaluator {away}", f"sample {tmp_path}"]
@@ -592,6 +599,7 @@ def test_a_fault_of_ours_keeps_its_traceback() -> None:
     assert one_line(ModuleNotFoundError("No module named 'anabranch.x'", name="anabranch.x")) is None
 
 
+@pytest.mark.processes
 def test_a_folder_that_cannot_be_used_ends_up_in_one_line(tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "tape.jsonl").mkdir()  # a folder where a file has to be

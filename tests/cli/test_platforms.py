@@ -45,7 +45,7 @@ def succeeds(*words):
         pass
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_a_windows_machine_trains_evaluates_and_exports(tmp_path):
     text, samples = tmp_path / "a.txt", tmp_path / "samples"
     text.write_text("a few words " * 2000)

@@ -26,6 +26,7 @@ with ThreadPoolExecutor(1) as pool:
 """
 
 
+@pytest.mark.processes
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other allocators are left alone")
 @pytest.mark.parametrize(
     ("variables", "reused"),

@@ -15,6 +15,7 @@ from tests.support.wait import wait_until_sync
 SAYS = "import os; print(os.environ['MARK'], os.environ['OMP_NUM_THREADS'], flush=True)"
 
 
+@pytest.mark.processes
 def test_a_child_works_with_what_it_was_given_until_it_is_ended(tmp_path: Path) -> None:
     log = tmp_path / "log"
     child = start("a", ["timeit", "-n1", "-r1", "-s", SAYS, "import time; time.sleep(600)"], log, {"MARK": "mine"})

@@ -20,6 +20,7 @@ from anabranch.commands.gpu_check.runs import SCRIPT, Runs
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.merge.names import Codec
 from anabranch.workers.model.torch_store import TorchStore
+from tests.support import warm_starts, zygote
 from tests.support.training import standin
 
 RIGHT = {"loss": 1.0, "weights": "a", "shapes": [32]}
@@ -44,12 +45,13 @@ def report_in(folder):
     return json.loads((folder / "cpu.json").read_text())
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 @pytest.mark.timeout(900)
 def test_a_loop_passes_on_the_simulated_device(tmp_path, monkeypatch):
     monkeypatch.setattr("anabranch.commands.gpu_check.check.LIMIT_S", math.inf)  # Other tests share the cores.
-    monkeypatch.setenv("PYTHONPATH", standin.environment(tmp_path)["PYTHONPATH"])
-    result = CliRunner().invoke(app, ["gpu-check", "--device", "standin", "--quick", "--only", "share"])
+    monkeypatch.setenv("PYTHONPATH", path := standin.environment(tmp_path)["PYTHONPATH"])
+    with warm_starts.enabled(zygote.HEAVY, path):  # Torch looks for the device when it is imported.
+        result = CliRunner().invoke(app, ["gpu-check", "--device", "standin", "--quick", "--only", "share"])
     assert result.exit_code == 0, result.output
     assert re.search(r"peak memory +[\d.]+ MB alone, \+[\d.]+ MB launched", result.output)
 
@@ -68,6 +70,7 @@ def test_a_difference_from_the_script_alone_is_a_fault(change, words):
     assert words in fault
 
 
+@pytest.mark.processes
 def test_a_script_that_fails_or_hangs_is_reported(tmp_path):
     runs = Runs(tmp_path, math.inf)
     with pytest.raises(AnabranchError, match=r"status 1\n.*No module named missing"):

@@ -11,6 +11,8 @@ from tests.support.training.sessions import equal, parameters, tiny
 from tests.support.up import up
 from tests.support.wait import PATIENCE_S, wait_until_sync
 
+pytestmark = pytest.mark.processes
+
 
 def train(url, seed):
     """Return the number of steps, and the best model."""
@@ -30,7 +32,6 @@ def train(url, seed):
     return steps, parameters(model)
 
 
-@pytest.mark.slow
 def test_a_late_script_gets_the_best_model_and_the_result_is_printed_once(tmp_path):
     with up(tmp_path / "run", "--stay") as run:
         steps, best = train(run.url, 0)
@@ -47,7 +48,6 @@ def cli(*words):
     return result.stdout
 
 
-@pytest.mark.slow
 def test_status_gives_the_result_after_up_has_exited(tmp_path):
     with up(tmp_path / "run") as run:
         train(run.url, 0)
@@ -60,7 +60,6 @@ def test_status_gives_the_result_after_up_has_exited(tmp_path):
     assert "continues it" in str(CliRunner().invoke(app, ["status", str(run.directory)]).exception)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "command"), [([], "launch -- python train.py"), (["--set=task.name=synthetic"], "worker")]
 )

@@ -34,6 +34,7 @@ def test_each_of_them_asks(number: signal.Signals) -> None:
     assert asked == [number.name]
 
 
+@pytest.mark.processes
 def test_forks_are_asked_nothing() -> None:
     """A pool ends its workers by SIGTERM; a terminal's signals reach them as well as us."""
     asked: list[str] = []
@@ -49,6 +50,7 @@ async def test_each_of_them_sets_an_event(number: signal.Signals) -> None:
         await wait_until(ending.is_set, "it was heard")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     "install", ["call_on_signals(print)", "held = set_on_signals(asyncio.Event()); held.__enter__()"]
 )

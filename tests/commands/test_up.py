@@ -116,7 +116,7 @@ def spec(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory, spec: Path) -> Iterator[Running]:
+def running(processes: None, tmp_path_factory: pytest.TempPathFactory, spec: Path) -> Iterator[Running]:
     """One `up` that the tests below look at, as it is started by hand."""
     folder = tmp_path_factory.mktemp("up") / "deep" / "run"
     with up(folder, "--name", "mine", "--spec", str(spec), popen=subprocess.Popen) as made:
@@ -147,6 +147,7 @@ def test_the_join_line_is_printed_again(running: Running) -> None:
     assert (done.returncode, done.stdout) == (0, f"{running.join}\n"), done.stderr
 
 
+@pytest.mark.processes
 def test_where_nothing_was_brought_up_there_is_no_url(tmp_path: Path) -> None:
     done = anabranch("url", "--dir", str(tmp_path / "nothing"))
     assert done.returncode == 2
@@ -164,6 +165,7 @@ def test_it_is_quiet_and_says_how_it_stands(running: Running) -> None:
     assert all(re.fullmatch(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d", stamp) for stamp in stamps), stamps
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("kind", ["a file", "below a file", "no permission"])
 def test_a_directory_that_cannot_be_used_is_one_line(tmp_path: Path, kind: str) -> None:
     (tmp_path / "file").write_text("")
@@ -227,7 +229,7 @@ def test_status_for_people_names_the_run(running: Running) -> None:
     assert "run mine:" in result.output
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_it_ends_on_a_signal_and_continues_under_the_same_address(tmp_path: Path, spec: Path) -> None:
     directory = tmp_path / "run"
     with up(directory, "--name", "mine", "--spec", str(spec)) as first:
@@ -247,6 +249,7 @@ def test_it_ends_on_a_signal_and_continues_under_the_same_address(tmp_path: Path
     assert len(complete_checkpoints(directory)) == 1
 
 
+@pytest.mark.processes
 def test_another_definition_for_a_stored_run_is_one_line(tmp_path: Path, spec: Path) -> None:
     directory = tmp_path / "run"
     with up(directory, "--name", "mine", "--spec", str(spec)) as first:
@@ -342,6 +345,7 @@ runpy.run_module("anabranch", run_name="__main__")
 """
 
 
+@pytest.mark.processes
 def test_the_run_exists_when_its_url_is_printed(tmp_path):
     def with_slow_writes(command, **options):
         return subprocess.Popen([sys.executable, "-c", SLOW_WRITES, *command[3:]], **options)
@@ -352,6 +356,7 @@ def test_the_run_exists_when_its_url_is_printed(tmp_path):
         assert running.end() == 0
 
 
+@pytest.mark.processes
 async def test_what_is_up_is_down_after_the_block(tmp_path: Path) -> None:
     async with bring_up(tmp_path / "run", make_spec("r"), "r", LeadOptions()) as running:
         await wait_until(lambda: running.synchronizer.has_stored, "it leads")
@@ -363,6 +368,7 @@ async def test_what_is_up_is_down_after_the_block(tmp_path: Path) -> None:
     again.unlock()
 
 
+@pytest.mark.processes
 async def test_contributions_by_a_server_of_their_own(tmp_path: Path) -> None:
     """Which writes nothing to disk, and is found again under the same port."""
     spec, ports = make_spec("run", leader={"lease_s": 0.3}), set[int]()
@@ -380,6 +386,7 @@ async def test_contributions_by_a_server_of_their_own(tmp_path: Path) -> None:
     assert not (tmp_path / "payloads" / "appendonlydir").exists()
 
 
+@pytest.mark.processes
 async def test_a_run_that_rests_goes_back_to_an_older_checkpoint(tmp_path: Path) -> None:
     directory, options = tmp_path / "run", LeadOptions(page=None, drain_s=PATIENCE_S)
     for _ in range(2):
@@ -401,6 +408,7 @@ async def test_a_run_that_rests_goes_back_to_an_older_checkpoint(tmp_path: Path)
         assert running.synchronizer.core.state.tokens == older["tokens"]
 
 
+@pytest.mark.processes
 async def test_the_servers_file_is_bounded_by_the_model(tmp_path: Path) -> None:
     name = "auto-aof-rewrite-min-size"
     async with bring_up(tmp_path, make_spec("run"), "run", LeadOptions(page=None)) as running:
@@ -455,6 +463,7 @@ def _server_pid(running: Running) -> int:
         return int(info["process_id"])
 
 
+@pytest.mark.processes
 def test_it_says_so_when_its_server_dies(tmp_path: Path, spec: Path) -> None:
     with up(tmp_path / "run", "--name", "mine", "--spec", str(spec)) as running:
         wait_until_sync(lambda: running.status()["leader"], "the synchronizer leads")
@@ -463,7 +472,7 @@ def test_it_says_so_when_its_server_dies(tmp_path: Path, spec: Path) -> None:
         assert "the embedded server exited unexpectedly" in running.log.read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_a_machine_of_a_thirtieth_of_the_speed_counts(tmp_path: Path) -> None:
     """Real processes, default settings, a smaller model: who is that slow has nearly all of its work merged."""
     tiny = [f"--set=task.options.{size}" for size in ("layers=1", "width=32", "batch=1", "context=16")]
@@ -485,7 +494,7 @@ def test_a_machine_of_a_thirtieth_of_the_speed_counts(tmp_path: Path) -> None:
         assert found["complaint"] is None, found
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_the_advice_to_measure_works_as_it_is_printed(tmp_path: Path) -> None:
     tiny = [f"--set=task.options.{size}" for size in ("layers=1", "width=32", "batch=1", "context=16")]
     with (
@@ -506,6 +515,7 @@ def test_the_advice_to_measure_works_as_it_is_printed(tmp_path: Path) -> None:
             wait_until_sync(lambda: bool(mine.status().get("heldout")), "it measures", PATIENCE_S)
 
 
+@pytest.mark.processes
 async def test_others_reach_it_again_although_nobody_repeats_the_host(tmp_path):
     directory, hosts, lines = tmp_path / "run", [], []
     for host in ("127.0.0.2", None, "127.0.0.1", None):
@@ -516,6 +526,7 @@ async def test_others_reach_it_again_although_nobody_repeats_the_host(tmp_path):
     assert lines[0] == lines[1] != lines[2] == lines[3]
 
 
+@pytest.mark.processes
 async def test_a_host_on_which_it_cannot_listen_is_not_kept(tmp_path, caplog):
     elsewhere = "192.0.2.1"  # an address for documents: no machine has it
     with pytest.raises(ServerError, match=f"cannot listen on {elsewhere}"):
@@ -528,6 +539,7 @@ async def test_a_host_on_which_it_cannot_listen_is_not_kept(tmp_path, caplog):
     assert Remembered(tmp_path).text("host") == elsewhere, "it may come back there"
 
 
+@pytest.mark.processes
 async def test_it_comes_back_under_the_address_that_others_know(tmp_path):
     addresses = []
     for _ in range(2):

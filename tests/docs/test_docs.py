@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import tomllib
+from functools import cache
 from itertools import takewhile
 from pathlib import Path
 
@@ -75,16 +76,21 @@ def _commands() -> list[tuple[str, str]]:
     return found
 
 
+@cache
+def help_of(*command):
+    return CliRunner().invoke(app, [*command, "--help"])
+
+
 @pytest.mark.parametrize(("document", "line"), _commands())
 def test_every_command_in_the_documents_exists(document: str, line: str) -> None:
     words = [word for word in shlex.split(line) if not word.startswith("ANABRANCH_URL=")]
     if words[0] == "make":
         targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
-        assert set(words[1:]) <= set(targets), f"{document}: {line}"
+        assert {word for word in words[1:] if "=" not in word} <= set(targets), f"{document}: {line}"
         return
     assert words[0] == "anabranch", f"{document}: {line}"
     named = words[1:3] if words[1] == "replay" else words[1:2]  # it has commands of its own
-    result = CliRunner().invoke(app, [*named, "--help"])
+    result = help_of(*named)
     assert result.exit_code == 0, f"{document}: {line}"
     for option in (word for word in takewhile("--".__ne__, words[2:]) if word.startswith("--")):
         assert option in result.output, f"{document}: {option} in {line}"

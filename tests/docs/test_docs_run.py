@@ -385,7 +385,7 @@ class _Told:
         """What the document takes for granted, and what has to be true in the end."""
         yield
 
-    @pytest.mark.slow
+    @pytest.mark.usefixtures("warm")
     @pytest.mark.timeout(900)
     def test_every_command_does_what_it_says(
         self, stage: Path, tmp_path: Path, server_factory: ServerFactory

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from tests.support import rare_collections
 from tests.support.documents import lines_of
 from tests.support.wait import wait_until_sync
 
@@ -66,7 +67,7 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
         os.killpg(process.pid, signal.SIGKILL)
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 @pytest.mark.timeout(900)
 def test_the_quick_start_trains_two_experiments_from_an_installed_wheel(tmp_path):
     lines = lines_of(ROOT / "docs/join.md")
@@ -78,7 +79,7 @@ def test_the_quick_start_trains_two_experiments_from_an_installed_wheel(tmp_path
         terminals.run(venv.replace("python3", sysconfig.get_config_var("BINDIR") + "/python3"))
         # The dependencies are the tests' own, which saves 3 GB of downloads.
         [packages] = clone.glob(".venv/lib/*/site-packages")
-        (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
+        (packages / "dependencies.pth").write_text(f"{sysconfig.get_path('purelib')}\n{rare_collections.START_UP}")
         terminals.run(install)
         terminals.setup = path
         (clone / "anabranch").rename(tmp_path / "source")

@@ -1,12 +1,9 @@
 """The generated reference is complete and current."""
 
-import pytest
-
 import anabranch
 from scripts import reference
 
 
-@pytest.mark.slow
 def test_the_reference_matches_the_code():
     stale = [block for page, block, text in reference.sections() if text not in (reference.DOCS / page).read_text()]
     assert not stale, "run `make docs`"

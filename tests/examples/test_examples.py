@@ -33,7 +33,6 @@ def global_model(run: Bench) -> dict[str, Any]:
     return unflatten(global_model.layout, [version.theta for version in global_model.versions])
 
 
-@pytest.mark.slow
 async def test_the_loop_learns_and_an_evaluator_measures_and_samples_it(
     run_url: str, run_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -64,7 +63,6 @@ async def test_the_loop_learns_and_an_evaluator_measures_and_samples_it(
     assert len(text) > 10
 
 
-@pytest.mark.slow
 async def test_a_custom_task_trains_on_what_the_run_hands_out(run_url: str, run_name: str) -> None:
     """`anabranch worker` with custom_task.py. Its model and the plain loop's are the same, as the layout tells."""
     async with bench(run_url, spec_of(run_name)) as run:
@@ -91,7 +89,7 @@ def ranks_of(launcher: subprocess.Popen[str]) -> list[int]:
     return [child for child in children if b"ddp_island" in Path(f"/proc/{child}/cmdline").read_bytes()]
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("warm")
 async def test_a_sharded_island_comes_back_after_one_of_its_ranks_has_died(
     run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,7 +124,7 @@ async def test_a_sharded_island_comes_back_after_one_of_its_ranks_has_died(
 # --- Hugging Face ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("warm")
 async def test_a_trainer_that_shards_its_model_is_one_worker(run_url: str, run_name: str, tmp_path: Path) -> None:
     """hf_trainer.py --shard on two ranks."""
     with in_process("hf_trainer") as hf_trainer:
@@ -142,8 +140,8 @@ async def test_a_trainer_that_shards_its_model_is_one_worker(run_url: str, run_n
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")  # by PEFT
+@pytest.mark.usefixtures("warm")
 async def test_trainers_under_torchrun_with_adapters_are_one_worker(
     run_url: str, run_name: str, tmp_path: Path
 ) -> None:

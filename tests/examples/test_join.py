@@ -75,6 +75,7 @@ def test_what_skypilot_starts_is_a_command() -> None:
     assert task["secrets"] == {"ANABRANCH_URL": None}, "asked for, and nowhere in the file"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("worker", "status"), [("exit 0", 0), ("exit 2", 2), ('sh -c "$last"  # a notice', 0)])
 def test_skypilot_does_not_take_a_notice_for_the_end(tmp_path: Path, worker: str, status: int) -> None:
     """A task that ended with status 0 is not given another machine."""
@@ -97,6 +98,7 @@ def test_both_sides_have_a_unit() -> None:
     assert [path.name for path in UNITS] == ["anabranch-up.service", "anabranch-worker@.service"]
 
 
+@pytest.mark.processes
 def test_the_host_unit_signals_only_up_and_waits_for_it():
     [line] = re.findall(r"^ExecStop=(.+)$", UNITS[0].read_text(), re.MULTILINE)
     stop = shlex.split(line.replace("$$", "$"))
@@ -123,7 +125,6 @@ def test_the_gpu_container_has_its_devices_and_a_writable_cache():
     assert "[worker,hf]" in image
 
 
-@pytest.mark.slow
 async def test_a_slurm_task_requeues_before_its_limit_and_loses_nothing(run_url, run_name, tmp_path):
     """Shell scripts stand in for Slurm's commands, and the test sends the signal that a requeue causes."""
     calls = tmp_path / "calls"

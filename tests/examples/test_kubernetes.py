@@ -89,7 +89,7 @@ def ask(url: str, content: dict[str, Any] | None = None) -> str:
         return f"{error}"
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_an_api_server_takes_every_object(tmp_path):
     with api_server(tmp_path) as url:
         wait_until_sync(lambda: ask(f"{url}/readyz") == "ok", "the API server is ready")
@@ -124,7 +124,7 @@ def started(name: str, here: dict[str, str]) -> tuple[list[str], dict[str, str]]
     return [filled(word) for word in container["args"]], variables
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 @pytest.mark.parametrize("worker", ["Deployment anabranch-worker", "Job anabranch-spot"])
 def test_its_containers_start_and_answer_their_probes(tmp_path, worker):
     server, page, metrics = (str(free_port()) for _ in range(3))
@@ -151,6 +151,7 @@ def test_its_containers_start_and_answer_their_probes(tmp_path, worker):
             wait_until_sync(answers, f"{name} is ready")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("ends", "status"), [("exit 0", 0), ("exit 2", 2), ("evicted", 1)])
 def test_a_worker_of_the_job_is_replaced_if_its_pod_is_evicted(tmp_path, ends, status):
     """It leaves in order all the same. Status 0 completes its place in the job."""

@@ -22,7 +22,7 @@ SHORT = ["--examples", "256", "--epochs", "1"]
 LONG_S = 240.0
 ENVIRONMENT = {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.usefixtures("warm"), pytest.mark.timeout(600)]
 
 
 def start(stack: ExitStack, command: list[str], folder: Path, *programs: Path, **variables: str) -> subprocess.Popen:

@@ -17,7 +17,7 @@ from tests.support.up import up
 LIMIT_S = 200
 PLAIN, ACCELERATE = (str(EXAMPLES / f"shared_{name}.py") for name in ("loop", "accelerate"))
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 
 
 def accuracy(folder, *words, url=None):
@@ -32,13 +32,11 @@ def accuracy(folder, *words, url=None):
     return float(re.findall(r"accuracy (\d\.\d+)", ended.stdout)[-1])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("script", [PLAIN, ACCELERATE], ids=["plain", "accelerate"])
 def test_an_example_learns_alone(script, tmp_path):
     assert accuracy(tmp_path, script) > 0.9
 
 
-@pytest.mark.slow
 def test_the_plain_example_learns_in_a_run_and_gets_the_model_again_without_training(tmp_path):
     with up(tmp_path / "run", "--stay", "--set", "workers.heartbeat_s=5") as run:
         assert accuracy(tmp_path, PLAIN, url=run.url) > 0.8
@@ -48,14 +46,13 @@ def test_the_plain_example_learns_in_a_run_and_gets_the_model_again_without_trai
     torch.testing.assert_close(torch.load(tmp_path / "model.pt"), trained, rtol=0, atol=0)
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("warm")
 def test_the_accelerate_example_learns_in_a_run_under_torchrun(tmp_path):
     with up(tmp_path / "run", "--set", "workers.heartbeat_s=5") as run:
         assert accuracy(tmp_path, *TORCHRUN, ACCELERATE, url=run.url) > 0.8
     assert (tmp_path / "model.pt").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_joined", [False, True])
 def test_a_launched_program_that_has_not_joined_is_told_once_at_its_first_step_and_continues(has_joined, tmp_path):
     program = f"""

@@ -149,9 +149,7 @@ class PlainRun:
         return True
 
 
-@pytest.mark.parametrize(
-    "above", [pytest.param(0.0, id="all of it", marks=pytest.mark.slow), pytest.param(0.1, id="by default")]
-)
+@pytest.mark.parametrize("above", [pytest.param(0.0, id="all of it"), pytest.param(0.1, id="by default")])
 @pytest.mark.usefixtures("no_push_mode")  # The plain loop knows only answers to calls.
 async def test_bits_equal_a_plain_loop(run_url: str, run_name: str, above: float) -> None:
     spec = make_spec(run_name, workers={"adoption": "rebase", "rebase_above": above, "broadcast": "fp32"})

@@ -93,7 +93,7 @@ async def _thousand_names(attacker: Attacker) -> None:
 
 ATTACKS = [
     _absurd_figures, _mass_of_lost_tokens, _claim_of_a_key_that_is_no_chunk, _streams_that_are_none,
-    _step_time_of_a_century, _huge_gradient, pytest.param(_thousand_names, marks=pytest.mark.slow),
+    _step_time_of_a_century, _huge_gradient, _thousand_names,
 ]  # fmt: skip
 
 

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-import pytest
 import torch
 
 import anabranch
@@ -88,7 +87,6 @@ def plain(run: str) -> Any:
     return make_spec(run, task={"name": "x:Y", "options": {}}, workers={"heartbeat_s": HEARTBEAT_S})
 
 
-@pytest.mark.slow
 async def test_a_worker_busy_in_one_long_step_stays_live(run_url: str, run_name: str) -> None:
     """A step of Python code that lasts many heartbeats and never lets go by itself."""
     done = threading.Event()
@@ -112,7 +110,6 @@ async def test_a_worker_busy_in_one_long_step_stays_live(run_url: str, run_name:
             await asyncio.to_thread(loop.end)
 
 
-@pytest.mark.slow
 async def test_a_worker_that_hangs_is_shown_as_stuck_and_not_waited_for(run_url: str, run_name: str) -> None:
     async with bench(run_url, plain(run_name)) as run:
         other, hung = await asyncio.to_thread(Loop, run, "other"), await asyncio.to_thread(Loop, run, "hung")
@@ -135,7 +132,6 @@ async def test_a_worker_that_hangs_is_shown_as_stuck_and_not_waited_for(run_url:
             await asyncio.to_thread(other.end)
 
 
-@pytest.mark.slow
 async def test_a_line_of_ten_megabits_keeps_its_worker_live(run_url: str, run_name: str) -> None:
     """2 MB per contribution and as much per version: 1.7 s each, while three heartbeats are 1.8 s."""
     spec = make_spec(
@@ -183,7 +179,6 @@ async def test_work_from_a_slow_network_is_merged_and_nobody_waits_for_it(run_ur
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
 
-@pytest.mark.slow
 async def test_fifty_who_join_in_the_same_second_do_not_hurt_those_at_work(run_url: str, run_name: str) -> None:
     """All in one process, so it is the protocol that is tried, not this machine."""
     spec = make_spec(

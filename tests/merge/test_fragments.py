@@ -153,6 +153,7 @@ json_like = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(json_like, json_like)
 def test_any_garbage_is_malformed_or_a_layout(tensors: object, fragments: object) -> None:

@@ -222,7 +222,6 @@ async def test_memory_that_is_used_up(server_factory: ServerFactory, run_name: s
         await well_again(run)
 
 
-@pytest.mark.slow
 async def test_a_disk_that_takes_nothing(server_factory: ServerFactory, run_name: str, tmp_path: Path) -> None:
     server = server_factory()
     async with bench(f"{server.url}?run={run_name}", busy(run_name)) as run:

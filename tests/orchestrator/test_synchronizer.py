@@ -497,8 +497,9 @@ def test_who_joins_a_full_run_is_heard() -> None:
 
 def test_every_fault_point_is_somewhere_in_the_code() -> None:
     passed: list[str] = []
-    for path in (ROOT / "anabranch").rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
+    sources = (path.read_text() for path in (ROOT / "anabranch").rglob("*.py"))
+    for source in (source for source in sources if "fail_at" in source):
+        for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "fail_at":
                 [argument] = node.args
                 assert isinstance(argument, ast.Constant)
@@ -506,7 +507,6 @@ def test_every_fault_point_is_somewhere_in_the_code() -> None:
     assert sorted(passed) == sorted(POINTS), "each exactly once"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("point", sorted(p for p in POINTS if not p.startswith("worker")))
 async def test_whatever_point_it_dies_at_the_run_continues_with_the_same_bits(
     run_url: str, run_name: str, tmp_path: Path, point: str

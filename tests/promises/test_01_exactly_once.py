@@ -52,7 +52,7 @@ COMMIT = b"\xa1t\xa6merged"  # the broadcast's envelope in the script call of a 
 
 
 @pytest.fixture(scope="module")
-def mother() -> Iterator[Zygote]:
+def mother(processes: None) -> Iterator[Zygote]:
     with lives.zygote() as made:
         yield made
 
@@ -177,7 +177,6 @@ async def test_killed_at_a_point(
     await scripted_story(mother, RunUrl.parse(run_url), spec_for(run_name, point), tmp_path, faults)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("codec", get_args(Codec))
 async def test_killed_with_every_codec_and_payloads_apart(
     mother: Zygote, server_factory: ServerFactory, run_name: str, tmp_path: Path, seed: int, codec: Codec
@@ -284,7 +283,7 @@ async def test_the_books_balance_after_a_hundred_deaths(
 
 @pytest.mark.parametrize(
     "losses",
-    [pytest.param(1, id="retried by redis-py"), pytest.param(6, id="retried by us, too", marks=pytest.mark.slow)],
+    [pytest.param(1, id="retried by redis-py"), pytest.param(6, id="retried by us, too")],
 )
 async def test_a_commit_whose_reply_was_lost_is_recognised_as_done(
     run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch, losses: int

@@ -92,7 +92,6 @@ async def said(directory: Path, words: str) -> None:
     await wait_until(lambda: words in lives.last_words(directory), f"it says {words!r}")
 
 
-@pytest.mark.slow
 async def test_nobody_is_thought_dead_after_a_stall_without_a_standby(
     run_url: str, run_name: str, tmp_path: Path
 ) -> None:

@@ -48,7 +48,6 @@ async def term(mother: Zygote, url: RunUrl, directory: Path, run: str) -> AsyncI
 # --- nothing is lost --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_with_always_nothing_acknowledged_is_lost(
     server_factory: ServerFactory, run_name: str, tmp_path: Path, seed: int
 ) -> None:
@@ -100,7 +99,7 @@ def cut_short(server: EmbeddedServer, generator: random.Random) -> int:
     return cut
 
 
-@pytest.mark.parametrize("define", [shipped_spec, pytest.param(make_spec, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("define", [shipped_spec, make_spec])
 @pytest.mark.parametrize("leader", ["lives", "dies, too"])
 async def test_with_everysec_lost_writes_are_made_good(
     server_factory: ServerFactory, run_name: str, tmp_path: Path, seed: int, leader: str, define
@@ -280,7 +279,6 @@ async def fill(run: Bench, share: float) -> None:
             return
 
 
-@pytest.mark.slow
 async def test_a_standby_takes_over_while_the_server_is_full(server_factory: ServerFactory, run_name: str) -> None:
     server = server_factory(maxmemory_bytes=LIMIT)
     spec = shipped_spec(run_name, workers={"heartbeat_s": 1.0})

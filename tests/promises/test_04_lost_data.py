@@ -163,7 +163,6 @@ async def test_workers_that_live_through_it_adopt_again(
             assert again.state.tokens > 0
 
 
-@pytest.mark.slow
 async def test_an_older_copy_of_the_data_is_noticed(
     server_factory: ServerFactory, run_name: str, tmp_path: Path
 ) -> None:

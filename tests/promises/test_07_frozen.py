@@ -159,7 +159,6 @@ async def hours_pass(run: Bench, name: str) -> None:
     await wait_until(trimmed, "the broadcast is trimmed past what it has read")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("heartbeat_s", [0.3, 60.0], ids=["given up", "still a member"])
 async def test_a_laptop_that_slept_takes_part_again(
     run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch, heartbeat_s: float

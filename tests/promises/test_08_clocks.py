@@ -113,7 +113,6 @@ def _without_timing(event: dict[str, Any], names: dict[int, str]) -> list[Any]:
     return [event["fragment"], event["version"], event["closed"], sorted(verdicts), sorted(weights)]
 
 
-@pytest.mark.slow
 async def test_clocks_a_minute_fast_and_slow_change_no_decision(run_url: str, run_name: str) -> None:
     server = RunUrl.parse(run_url).server
     right, wrong = await asyncio.gather(

@@ -13,7 +13,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-import pytest
 from redis.asyncio import Redis
 
 from anabranch.checkpoints.reading import read_checkpoint
@@ -109,7 +108,6 @@ async def test_below_the_quorum_farewell_contributions_wait_for_the_others(run_u
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
 
-@pytest.mark.slow
 async def test_a_step_that_is_longer_than_the_drain_is_dropped(run_url: str, run_name: str, tmp_path: Path) -> None:
     task = {"name": "tests.support.faults.long_step:LongStep", "options": {"marker": str(tmp_path / "in it")}}
     async with bench(run_url, make_spec(run_name, task=task, workers={"heartbeat_s": 5.0})) as run:

@@ -128,7 +128,6 @@ async def cancel_often(url: RunUrl, seed: int) -> Tally:
         await redis.aclose()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loops", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def test_a_cancelled_command_leaves_its_reply_to_nobody(run_url: str, seed: int, loops: Loops) -> None:
     with asyncio.Runner(loop_factory=loops) as runner:

@@ -104,7 +104,6 @@ def check_every_item(times: Counter[tuple[int, int]], redone: list[dict[str, Any
     assert set(times) == {(0, item) for item in range(ITEMS)}, "nothing else"
 
 
-@pytest.mark.slow
 async def test_a_storm_of_killing_and_joining_over_one_epoch(
     run_url: str, run_name: str, tmp_path: Path, seed: int
 ) -> None:
@@ -234,7 +233,6 @@ async def test_a_restored_run_trains_again_on_what_the_model_has_lost(
         assert set(rest.times.values()) == {1}
 
 
-@pytest.mark.slow
 async def test_fast_workers_take_more(run_url: str, run_name: str) -> None:
     spec, fast, slow = spec_of(run_name), Plate(), Plate()
     async with bench(run_url, spec) as run:

@@ -64,7 +64,6 @@ async def is_let_in(http: ClientSession, address: str) -> bool:
     return False
 
 
-@pytest.mark.slow
 async def test_who_never_reads_makes_room(run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(page, "MOST_STREAMS", 4)
     monkeypatch.setattr(page, "REFRESH_S", 0.002)

@@ -43,7 +43,7 @@ MANY = 2 * INLINE_BYTES // 128  # a contribution of half of them has a connectio
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def whole(processes: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
         yield cluster
 
@@ -110,7 +110,6 @@ async def test_a_run_goes_on_when_its_node_is_killed(cluster: Cluster, run_name:
         assert await owner_of(cluster, run_name) is not gone
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("trouble", TROUBLE)
 async def test_nothing_is_lost_and_nothing_merged_twice(
     cluster: Cluster, run_name: str, tmp_path: Path, trouble: str
@@ -123,7 +122,6 @@ async def test_nothing_is_lost_and_nothing_merged_twice(
             await heal(cluster, before)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("trouble", TROUBLE)
 async def test_payloads_that_travel_arrive(cluster: Cluster, run_name: str, tmp_path: Path, trouble: str) -> None:
     """They have connections of their own, which do not look for the run themselves."""
@@ -133,7 +131,6 @@ async def test_payloads_that_travel_arrive(cluster: Cluster, run_name: str, tmp_
         await heal(cluster, before)
 
 
-@pytest.mark.slow
 async def test_a_merger_dies_with_the_node(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     """What the run's node knows of who merges may be lost with it."""
     async with scripted_run(cluster, run_name, tmp_path, MANY) as run:
@@ -166,7 +163,7 @@ def encrypted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 async def test_all_of_it_goes_by_tls(encrypted: Cluster, run_name: str, tmp_path: Path) -> None:
     url = RunUrl.parse(encrypted.url(run_name))
     async with scripted_run(encrypted, run_name, tmp_path, MANY) as run:
@@ -203,7 +200,6 @@ async def test_payloads_that_nodes_lost_are_uploaded_again(cluster: Cluster, run
         await nothing_lacks(run)
 
 
-@pytest.mark.slow
 async def test_a_replica_that_lacks_payloads_is_given_them(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     """It takes over with what it had before the versions of now."""
     async with scripted_run(cluster, run_name, tmp_path, MANY) as run:
@@ -248,7 +244,6 @@ async def nothing_lacks(run: Bench) -> None:
     await run.command("resume")
 
 
-@pytest.mark.slow
 async def test_a_silent_payload_node_is_named(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     url = RunUrl.parse(cluster.url(run_name))
     async with scripted_run(cluster, run_name, tmp_path, MANY) as run:
@@ -318,7 +313,6 @@ def payload_nodes(cluster: Cluster, run: str) -> list[Node]:
     return [node for node in cluster.primaries() if any(node.ask("KEYS", pattern) for pattern in patterns)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", [0, 1], ids=["the run's node", "a payload node"])
 async def test_what_is_lost_with_node_and_leader_is_made_good(
     cluster: Cluster, run_name: str, tmp_path: Path, place: int

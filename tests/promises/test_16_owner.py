@@ -20,7 +20,7 @@ def check(folder, seed, mode):
     assert done.returncode == 0, f"seed {seed}:\n{done.stdout}\n{done.stderr}"
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mode", ["on", "suspended"])
 def test_confirmations_hold_with_the_append_only_file(tmp_path, mode):

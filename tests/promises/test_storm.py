@@ -35,7 +35,6 @@ async def weather(plan: Plan, server_factory: ServerFactory, run: str, folder: P
         return made
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shipped", [True, False], ids=["defaults", "fp32 with momentum"])
 async def test_a_short_storm(server_factory, run_name, tmp_path, seed, shipped):
     """Always the same plan unless ANABRANCH_SEED names another: new ones are the long form's business."""

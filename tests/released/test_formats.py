@@ -30,6 +30,8 @@ from tests.support.network.secured_runs import connected
 from tests.support.wait import PATIENCE_S, wait_until
 from tests.support.zygote import run
 
+pytestmark = pytest.mark.processes
+
 
 class Release(NamedTuple):
     archive: str

@@ -25,13 +25,14 @@ def folder(tmp_path):
     return tmp_path / "run"
 
 
+@pytest.mark.processes
 def test_its_decisions_replay(folder):
     done = run([sys.executable, "-m", "anabranch", "replay", "decisions", str(folder)], timeout=120, text=True)
     assert (done.returncode, "identical: " in done.stdout) == (0, True), done.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
+@pytest.mark.usefixtures("warm")
 def test_the_job_finishes_with_the_examples_that_were_left(folder, tmp_path):
     with up(folder) as host:
         program = [sys.executable, HERE / "programs/half_job.py", tmp_path / "out"]

@@ -114,7 +114,7 @@ def test_the_commands_routes_and_settings_of_a_release_are_still_offered(number)
     assert list(breaks(released(number, *today), today)) == []
 
 
-@pytest.mark.slow  # It imports torch and transformers.
+@pytest.mark.slow
 @pytest.mark.parametrize("number", FORMATS, ids="format_{}".format)
 def test_the_imports_of_a_release_are_still_offered(number):
     then = released(number, "api", "modules")

@@ -12,7 +12,7 @@ from tests.support.wait import wait_until
 PROGRAMS = Path(__file__).with_name("programs")
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("warm")
 async def test_a_loop_an_island_and_a_task_train_one_model(run_url, run_name):
     """nanogpt_loop.py, ddp_island.py under torchrun, and custom_task.py in `anabranch worker`."""
     async with bench(run_url, spec_of(run_name)) as run:
@@ -27,7 +27,6 @@ async def test_a_loop_an_island_and_a_task_train_one_model(run_url, run_name):
             await asyncio.gather(*map(output, (loop, island, worker)))
 
 
-@pytest.mark.slow
 async def test_a_trainer_trains(run_url, run_name, tmp_path):
     """hf_trainer.py, which makes its own small model."""
     async with bench(run_url, spec_of(run_name, task="hf")) as run:

@@ -18,13 +18,13 @@ from tests.support.up import up
 HERE = Path(__file__).parent
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("archive", "script", "loss"),
     [("format_7.tar.xz", "half_loop.py", 0.2257), ("format_8.tar.xz", "half_loop_8.py", 0.2248)],
     ids=["format_7", "format_8"],
 )
+@pytest.mark.usefixtures("warm")
 def test_each_script_gets_its_job(tmp_path, archive, script, loss):
     with tarfile.open(HERE / archive) as stored:
         stored.extractall(tmp_path, filter="data")

@@ -22,8 +22,6 @@ from tests.support.faults.lives import at_work, check_versions, stored_run
 from tests.support.harness import bench, shipped_spec
 from tests.support.wait import wait_until
 
-pytestmark = pytest.mark.slow
-
 ROOT = Path(__file__).parents[2]
 
 

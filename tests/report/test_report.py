@@ -48,7 +48,6 @@ def _quick_curves(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "RUN_EVERY_S", 0.01)
 
 
-@pytest.mark.slow
 @pytest.mark.browser
 async def test_two_runs_stand_side_by_side_in_one_file(run_url: str, run_name: str, tmp_path: Path) -> None:
     folder = tmp_path / "first"

@@ -18,7 +18,7 @@ def run(folder, *words):
     return cases.main([str(folder), "--logs", str(folder.parent / "logs"), *words])
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_the_wrong_cases_are_listed_with_what_would_be_right(tmp_path, capsys):
     scripts = {
         "support.py": "STATUS = 0",
@@ -40,7 +40,7 @@ def test_the_wrong_cases_are_listed_with_what_would_be_right(tmp_path, capsys):
     assert (logs / "bad.py.log").read_text() == "on stdout\non stderr\n"
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_two_cases_run_at_a_time_and_one_that_was_not_set_up_is_no_failure(tmp_path, capsys):
     os.mkfifo(pipe := tmp_path / "pipe")  # Opening it waits for the other end.
     scripts = {"a.sh": f"echo > '{pipe}'", "b.sh": f"read < '{pipe}'", "c.sh": "exit 2"}
@@ -48,13 +48,13 @@ def test_two_cases_run_at_a_time_and_one_that_was_not_set_up_is_no_failure(tmp_p
     assert capsys.readouterr().out.endswith("2 right, 0 wrong, 0 timed out, 1 could not be set up\n")
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_a_case_that_hangs_has_timed_out(tmp_path, capsys):
     assert run(folder_with(tmp_path / "some", {"a.sh": "# It ends.\nexec sleep 600"}), "--timeout-s", "0.1") == 1
     assert "Timed out:\n  some/a.sh: It ends.\n" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_what_a_case_leaves_behind_is_killed_even_if_it_ignores_sigterm(tmp_path, monkeypatch):
     monkeypatch.setattr(cases, "GRACE_S", 0.1)
     os.mkfifo(pipe := tmp_path / "pipe")

@@ -20,7 +20,7 @@ def wrapper(options, **environment):
     return done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("options", "out", "added"),
     [

@@ -38,6 +38,7 @@ class Listener(Relay):
         return data
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("tls", [True, False])
 async def test_a_listener_on_the_network_learns_nothing_if_it_is_encrypted(tmp_path, tls):
     async with open_run(tmp_path / "run", tls=tls) as running:
@@ -50,6 +51,7 @@ async def test_a_listener_on_the_network_learns_nothing_if_it_is_encrypted(tmp_p
                 assert (secret in listener.heard) is not tls
 
 
+@pytest.mark.processes
 async def test_members_join_by_an_encrypted_line_and_by_no_other(tmp_path):
     async with open_run(tmp_path / "run", tls=True) as running:
         guest = await invited(running.url, "guest")
@@ -123,6 +125,7 @@ async def test_another_server_after_the_right_one_is_an_outage(tmp_path):
             assert server.heard == b""
 
 
+@pytest.mark.processes
 async def test_what_encrypts_is_started_again_and_workers_come_back(tmp_path):
     async with open_run(tmp_path / "run", tls=True) as running, training(running.url, "worker") as (_, task):
         core, front = running.synchronizer.core, running.front
@@ -137,6 +140,7 @@ async def test_what_encrypts_is_started_again_and_workers_come_back(tmp_path):
         assert not task.done()
 
 
+@pytest.mark.processes
 async def test_if_what_encrypts_cannot_be_started_it_is_said_everywhere(tmp_path, caplog):
     folder = tmp_path / "run"
     async with open_run(folder, tls=True) as running:
@@ -190,6 +194,7 @@ async def test_what_encrypts_is_started_until_it_starts(tmp_path, monkeypatch):
     assert slept == [0.1, 0.2, 0.3]
 
 
+@pytest.mark.processes
 async def test_a_port_that_is_taken_is_an_error_at_the_start(tmp_path):
     async with Eavesdropper(tmp_path / "other") as other:
         with pytest.raises(

@@ -59,6 +59,7 @@ async def is_refused(redis, command):
     return False
 
 
+@pytest.mark.processes
 async def test_who_is_invited_takes_part_beside_those_with_the_runs_password(tmp_path):
     async with open_run(tmp_path / "run") as running:
         guest = await invited(running.url, "guest")
@@ -75,6 +76,7 @@ async def test_who_is_invited_takes_part_beside_those_with_the_runs_password(tmp
             assert not users, "nobody was refused anything by the server for payloads"
 
 
+@pytest.mark.processes
 async def test_who_is_invited_can_do_nothing_else(tmp_path):
     async with open_run(tmp_path / "run") as running:
         guest = await invited(running.url, "guest")
@@ -85,6 +87,7 @@ async def test_who_is_invited_can_do_nothing_else(tmp_path):
                 assert not allowed
 
 
+@pytest.mark.processes
 async def test_no_secret_stands_in_what_members_may_read(tmp_path):
     folder = tmp_path / "run"
     async with open_run(folder, page=True) as running:
@@ -106,6 +109,7 @@ async def test_no_secret_stands_in_what_members_may_read(tmp_path):
             assert not any(secret in data for data in read)
 
 
+@pytest.mark.processes
 async def test_a_revoked_member_is_cut_off_at_once_and_told_why(tmp_path):
     async with open_run(tmp_path / "run") as running:
         guest, other = await invited(running.url, "guest"), await invited(running.url, "other")
@@ -121,6 +125,7 @@ async def test_a_revoked_member_is_cut_off_at_once_and_told_why(tmp_path):
             await revoke(running.url, "guest")
 
 
+@pytest.mark.processes
 async def test_an_invitation_that_has_expired_is_ended_by_whoever_leads(tmp_path):
     async with open_run(tmp_path / "run") as running:
         guest = await invited(running.url, "guest", lasts_s=1.0)
@@ -137,6 +142,7 @@ async def test_an_invitation_that_has_expired_is_ended_by_whoever_leads(tmp_path
             await wait_until(gone, "it is ended on the server for payloads, too")
 
 
+@pytest.mark.processes
 async def test_invitations_hold_after_everything_was_started_again(tmp_path):
     async with open_run(tmp_path / "run") as running:
         guest = await invited(running.url, "guest", lasts_s=1000.0)
@@ -148,6 +154,7 @@ async def test_invitations_hold_after_everything_was_started_again(tmp_path):
             assert await second.ping()
 
 
+@pytest.mark.processes
 async def test_another_invitation_of_a_name_ends_the_first(tmp_path):
     async with open_run(tmp_path / "run") as running:
         first = await invited(running.url, "guest", lasts_s=1000.0)

@@ -81,6 +81,7 @@ async def flood(redis, name, stop):
                 await redis.set(Keys("run").blob(name, "f", number), b"x" * 2**20, px=600_000)
 
 
+@pytest.mark.processes
 async def test_who_fills_the_server_is_held_back_and_rounds_go_on(tmp_path, monkeypatch):
     monkeypatch.setattr(payload_quotas, "LEAST_BYTES", 10 * 2**20)
     monkeypatch.setattr(payload_quotas, "LOOK_EVERY_S", 0.1)

@@ -48,7 +48,7 @@ class Place:
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory):
+def place(processes, tmp_path_factory):
     program, folder = require(redis_server_path(), "redis-server"), tmp_path_factory.mktemp("redis")
     authority = Authority(folder)
     certificate, key = authority.certify("server", x509.DNSName("localhost"))

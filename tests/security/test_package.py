@@ -12,7 +12,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_the_wheel_has_the_source_of_the_package_and_nothing_else(tmp_path):
     tree = tmp_path / "tree"  # a build writes beside the source
     subprocess.run(["git", "clone", "--quiet", str(ROOT), str(tree)], check=True)

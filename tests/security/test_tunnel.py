@@ -59,6 +59,7 @@ async def gateway(tmp_path, server_factory):
         yield SimpleNamespace(address=address, url=url, http=http, open=lambda: http.ws_connect(address + url.route))
 
 
+@pytest.mark.processes
 async def test_a_tunneled_worker_survives_a_gateway_crash_and_stops_when_revoked(tmp_path):
     async with published(tmp_path / "run") as (running, _, url):
         async with connected(url) as main, connected(url.beside("1")) as payloads:
@@ -102,6 +103,7 @@ async def test_a_proxy_cannot_impersonate_the_server(gateway):
             await redis.ping()
 
 
+@pytest.mark.processes
 async def test_the_tunnel_is_opt_in(tmp_path):
     async with open_run(tmp_path / "run", page=True) as running:
         with pytest.raises(OUTAGE, match=r"HTTP 404.*--public-url"):
@@ -151,6 +153,7 @@ async def test_an_idle_tunnel_is_pinged(gateway, monkeypatch):
         assert (await socket.receive()).type is aiohttp.WSMsgType.PING
 
 
+@pytest.mark.processes
 async def test_a_published_page_does_not_trust_loopback(tmp_path):
     browser = aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True))
     async with published(tmp_path / "run") as (running, address, _), browser:

@@ -60,6 +60,7 @@ def test_settings_that_would_have_hurt_less_than_random_ones(recorded: Loads) ->
     parse_spec({"serving": {"policy": "schedule", "schedule": found["schedule"]}})
 
 
+@pytest.mark.slow
 def test_a_short_recording_says_nothing(recorded: Loads) -> None:
     short = Loads(recorded.looks[: int(calibrating.LEAST_S / 2)], recorded.spec)
     with pytest.raises(UsageError, match="too short: 600 s"):
@@ -139,6 +140,7 @@ def test_an_hour_by_hand() -> None:
     assert calibrating._slope([LOOKS]) == pytest.approx(15 / 60 / 0.5)
 
 
+@pytest.mark.slow
 def test_hours_add_up_and_are_read_by_other_programs(recorded: Loads, tmp_path: Path) -> None:
     rows = by_hour(recorded, price_per_hour=2.0)
     assert [row["hour"] for row in rows] == [0]

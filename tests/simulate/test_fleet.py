@@ -50,6 +50,7 @@ def test_who_comes_late_and_leaves_early_is_merged_meanwhile() -> None:
     assert 0.9 < (goodput(world.state) or 0) <= 1.0
 
 
+@pytest.mark.slow
 def test_work_from_a_slow_network_is_merged_and_counts_as_long_as_it_helps():
     quick, slow, useless = (
         play(spec_of(), [Machine("a"), Machine("b", up_s=takes, down_s=takes)], 5 * STEPS) for takes in (0, 6, 16)
@@ -161,6 +162,7 @@ def test_a_table_has_a_row_for_each_value_of_the_first_setting(
     assert result["best"] == ["rounds.quorum=2", "rounds.inner_steps=40"]
 
 
+@pytest.mark.slow
 def test_of_a_large_fleet_everybody_is_counted() -> None:
     """Also those whose books the core added up with others' since they left."""
     stays, leave = Machine("stays"), [Machine(f"w{n}", leaves_at=12.0) for n in range(DEPARTED_KEPT + 1)]

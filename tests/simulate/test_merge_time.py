@@ -55,6 +55,7 @@ def test_spectral_rules_cost_more_per_parameter_on_wider_matrices():
     assert cost(1e8, "lift") > 5 * max(cost(1e8, "radial"), cost(1e8, "lift", rank=16))
 
 
+@pytest.mark.slow
 def test_a_simulated_day_pays_for_the_merges_of_its_model(monkeypatch):
     monkeypatch.setattr(plan, "STEPS", 1)
     fleet = {"parameters": 124e6, "workers": [{"name": "gpu", "count": 2, "tokens_per_s": 32_768}]}

@@ -11,6 +11,8 @@ import pytest
 
 from tests.support.wait import PATIENCE_S
 
+pytestmark = pytest.mark.processes
+
 SUITE = """
 import os
 
@@ -31,7 +33,6 @@ def flaky(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
-@pytest.mark.slow
 def test_every_kind_is_run_whatever_fails(tmp_path, monkeypatch):
     monkeypatch.delenv("TESTS_STALL", raising=False)
     done = flaky(tmp_path, "--runs", "5", "--seed", "7")

@@ -8,10 +8,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
+from tests.support import warm_starts
+from tests.support.tools import require
 from tests.support.wait import PATIENCE_S, wait_until_sync
-from tests.support.zygote import Forked, run
+from tests.support.zygote import LIGHT, Forked, run
+
+pytestmark = pytest.mark.processes
 
 SEEN = """
 import json, os, signal, sys, threading
@@ -34,7 +39,6 @@ def script(folder: Path, code: str) -> str:
     return str(folder / "script.py")
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("session", [False, True])
 def test_it_sees_what_a_fresh_process_sees(tmp_path: Path, session: bool) -> None:
@@ -83,7 +87,6 @@ def test_it_is_known_to_be_frozen(tmp_path: Path) -> None:
         assert child.wait(PATIENCE_S) == 5
 
 
-@pytest.mark.slow
 def test_it_dies_with_the_process_that_started_it(tmp_path: Path) -> None:
     waits = script(tmp_path, "print('here', flush=True); import time; time.sleep(600)")
     owner = f"""
@@ -106,3 +109,28 @@ os.kill(os.getpid(), 9)
         return False
 
     wait_until_sync(gone, "it is gone")
+
+
+PROXIED = """
+import os, signal, sys, time
+signal.signal(signal.SIGUSR1, lambda *_: sys.exit(7))
+print(os.getpid(), "anabranch.cli" in sys.modules, sys.argv[1], os.environ["WORD"], os.getcwd(), input())
+while True: time.sleep(0.01)
+"""
+
+
+@pytest.mark.parametrize(("number", "status"), [(signal.SIGUSR1, 7), (signal.SIGTERM, -15), (signal.SIGKILL, -9)])
+def test_a_proxy_passes_on_its_surroundings_and_signals_and_ends_with_its_program(tmp_path, number, status):
+    require(warm_starts.start_up_file(), "the start-up file for proxies")
+    command = ["env", "WORD=set", sys.executable, "-u", script(tmp_path, PROXIED), "given"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with warm_starts.enabled(LIGHT), subprocess.Popen(command, cwd=tmp_path, **pipes) as proxy:
+        try:
+            print("typed", file=proxy.stdin, flush=True)
+            pid, *seen = proxy.stdout.readline().split()
+            assert seen == ["True", "given", "set", str(tmp_path), "typed"]
+            proxy.send_signal(number)
+            assert proxy.wait(PATIENCE_S) == status
+        finally:
+            proxy.kill()
+    wait_until_sync(lambda: not psutil.pid_exists(int(pid)), "the program has ended")

@@ -82,6 +82,7 @@ def test_what_the_environment_cannot_mean_is_refused(text: str) -> None:
         arm_from_environment({"ANABRANCH_FAIL_AT": text})
 
 
+@pytest.mark.processes
 def test_stop_freezes_until_continued() -> None:
     code = "from anabranch._util.faults import *; arm_from_environment(); fail_at('after read')"
     environment = {"ANABRANCH_FAIL_AT": "after read:1:stop"}
@@ -93,6 +94,7 @@ def test_stop_freezes_until_continued() -> None:
     assert child.returncode == 0
 
 
+@pytest.mark.processes
 def test_kill_is_a_kill() -> None:
     code = (
         "from anabranch._util.faults import *; arm_from_environment(); fail_at('after read'); fail_at('after read')"

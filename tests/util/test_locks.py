@@ -33,6 +33,7 @@ def test_a_run_directory_is_used_by_one(tmp_path: Path) -> None:
     second.unlock()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("answer", [errno.ENOSYS, errno.ENOLCK], ids=["Lustre", "NFS"])
 def test_without_locks_everything_works_and_it_is_said_once(
     answer: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -37,6 +37,7 @@ async def test_who_is_cancelled_does_not_wait() -> None:
     release.set()
 
 
+@pytest.mark.processes
 def test_it_does_not_hold_up_the_end_of_the_process() -> None:
     code = (
         "import asyncio, threading\n"
@@ -108,12 +109,14 @@ run_async(talk())
 """
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
 def test_a_loop_runs_where_standard_streams_are_closed(closed: str) -> None:
     command = ["bash", "-c", f'exec "$0" -c "$1" {closed}', sys.executable, TALK]
     assert subprocess.run(command, timeout=PATIENCE_S).returncode == 0
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "<&- >&- 2>&-"])
 def test_a_command_says_what_is_wrong_where_standard_streams_are_closed(closed: str) -> None:
     command = ["bash", "-c", f'exec "$0" -m anabranch status nonsense {closed}', sys.executable]

@@ -64,7 +64,8 @@ class Running:
 def running(directory: Path, *arguments: str) -> Iterator[Running]:
     mark = secrets.token_hex(8)
     process = subprocess.Popen(
-        [sys.executable, "-m", "anabranch", "demo", "--dir", str(directory), *arguments],
+        # With -s, only the demo's children are handed to the zygote, which cannot reach the hub.
+        [sys.executable, "-s", "-m", "anabranch", "demo", "--dir", str(directory), *arguments],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -81,7 +82,7 @@ def running(directory: Path, *arguments: str) -> Iterator[Running]:
         wait_until_sync(lambda: not demo.family(), "nothing of the demo runs any more")
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("warm")
 def test_a_short_demo_with_a_worker_killed_in_the_middle(tmp_path: Path) -> None:
     with running(tmp_path / "run", "--minutes", "0.3", "--json") as demo:
         wait_until_sync(lambda: len(demo.contributors()) >= 3, "all workers have contributed")
@@ -110,8 +111,8 @@ def test_a_short_demo_with_a_worker_killed_in_the_middle(tmp_path: Path) -> None
     _sample(Path(summary["checkpoint"]))
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("warm")
 def test_a_model_that_people_know_learns_to_answer_briefly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is fetched from huggingface.co, once for each machine."""
     monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
@@ -138,7 +139,7 @@ def _sample(checkpoint: Path) -> None:
     assert len(done.stdout) >= 40
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("warm")
 def test_without_any_worker_left_it_ends_and_says_so(tmp_path: Path) -> None:
     with running(tmp_path / "run", "--minutes", "5", "--workers", "2") as demo:
         wait_until_sync(lambda: all("joined run" in demo.log(name) for name in ("full", "half")), "both joined")
@@ -158,7 +159,7 @@ def test_without_any_worker_left_it_ends_and_says_so(tmp_path: Path) -> None:
         pytest.param(signal.SIGHUP, 130, id="hup"),
     ],
 )
-@pytest.mark.slow
+@pytest.mark.usefixtures("warm")
 def test_nothing_keeps_running(tmp_path: Path, number: signal.Signals, status: int) -> None:
     with running(tmp_path / "run", "--minutes", "5", "--workers", "1") as demo:
         wait_until_sync(lambda: "joined run" in demo.log("full"), "a worker joined")
@@ -168,6 +169,7 @@ def test_nothing_keeps_running(tmp_path: Path, number: signal.Signals, status: i
         wait_until_sync(lambda: not demo.family(), "nothing keeps running")
 
 
+@pytest.mark.processes
 def test_children_that_end_because_the_demo_does_are_no_trouble(tmp_path: Path) -> None:
     shown: list[DemoState] = []
     demo = Demo(DemoOptions(tmp_path), shown.append, asyncio.Event())

@@ -146,6 +146,7 @@ def test_a_finished_job_of_an_earlier_release_is_told_by_its_length():
     assert ask(outline(steps=200), [job(1)], now)[0] == ask(outline(), [job(1)], now, again=True)[0] == "next"
 
 
+@pytest.mark.slow
 def test_the_outline_of_a_deep_model_fits_into_a_visit():
     model = torch.nn.Sequential(*(torch.nn.Linear(8, 8).requires_grad_(bool(n % 2)) for n in range(2000)))
     visit = Visit(request=Request(outline=outline(model), member="a"))

@@ -15,7 +15,7 @@ from tests.support.up import up
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import Forked
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 
 
 @pytest.fixture

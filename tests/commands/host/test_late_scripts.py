@@ -12,7 +12,7 @@ from tests.workers.comparison.runs import SETTINGS, Stage
 from tests.workers.comparison.scripts.options import Options
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_the_average_outlasts_its_blobs_and_its_job(tmp_path):
     options = Options("lightning", averaging="ema")

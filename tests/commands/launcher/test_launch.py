@@ -17,7 +17,7 @@ ECHO = [sys.executable, "-c", "import os, sys; print(*sys.argv[1:], os.environ['
 
 
 @pytest.fixture(scope="module")
-def url(tmp_path_factory):
+def url(processes, tmp_path_factory):
     with up(tmp_path_factory.mktemp("launch") / "run", "--tls") as run:
         yield run.url
         run.end()
@@ -82,6 +82,7 @@ def test_a_wrong_url_is_reported_in_one_line_before_the_program_starts(url, patt
     assert (done.returncode, done.stdout, complaint in line) == (2, "", True), line
 
 
+@pytest.mark.processes
 def test_a_host_that_is_down_is_awaited_for_a_limited_time(tmp_path):
     with up(tmp_path / "run") as run:
         run.end()

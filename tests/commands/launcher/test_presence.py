@@ -16,6 +16,7 @@ def test_a_program_is_idle_after_minutes_without_processor_time(share, idle):
     assert (any(seen[: int(IDLE_S / 2)]), seen[-1]) == (False, idle)
 
 
+@pytest.mark.processes
 def test_the_time_of_a_program_below_a_shell_counts():
     work = "import sys, time\nwhile time.process_time() < 0.3: pass\nprint(flush=True); sys.stdin.read()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}

@@ -16,6 +16,8 @@ from anabranch.commands.launcher import process_family
 from tests.support import signalled
 from tests.support.wait import wait_until_sync
 
+pytestmark = pytest.mark.processes
+
 LIMIT_S = 120
 TERM, INT = signal.SIGTERM, signal.SIGINT
 LAUNCH = """
@@ -91,7 +93,6 @@ def test_sigterm_reaches_the_trainer_once_and_first(launched, wrapper):
     assert not (launched.folder / "next").exists()
 
 
-@pytest.mark.slow
 def test_torchrun_lets_rank_0_send_its_work_after_the_other_has_exited(launched):
     torchrun = f"{PYTHON} -m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2 --no-python"
     launched.start(f"{torchrun} {{trainer}}; touch next", ranks=2)

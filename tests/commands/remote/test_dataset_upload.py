@@ -52,6 +52,7 @@ def contents(folder):
     return {str(file.relative_to(folder)): file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
 
+@pytest.mark.processes
 async def test_only_the_training_files_are_shared_and_only_on_request(text):
     async with hosted(text) as (owner, guest), connected(owner) as redis:
         with pytest.raises(UsageError, match=r"'on-the-host' is not on this machine.*anabranch share"):
@@ -69,6 +70,7 @@ async def test_only_the_training_files_are_shared_and_only_on_request(text):
         assert not await redis.keys(f"{KEYS.shared_data}*")
 
 
+@pytest.mark.processes
 async def test_local_choices_and_a_new_definition_override_the_shared_data(text):
     async with hosted(text) as (owner, guest):
         await dataset_upload.share(owner, text)
@@ -78,6 +80,7 @@ async def test_local_choices_and_a_new_definition_override_the_shared_data(text)
                 await data_of(guest, **choice)
 
 
+@pytest.mark.processes
 async def test_a_download_is_verified_resumed_and_cached(text):
     async with hosted(text) as (owner, guest), connected(owner) as redis:
         await dataset_upload.share(owner, text)
@@ -104,6 +107,7 @@ async def test_up_can_share_before_the_definition_is_stored(text, server_factory
     assert (await data_of(url)).read_text() == "text"
 
 
+@pytest.mark.processes
 async def test_a_worker_cannot_change_the_shared_data(text):
     async with hosted(text) as (_, guest), connected(guest) as redis:
         with pytest.raises(UsageError, match="an invitation cannot"):

@@ -25,6 +25,8 @@ from tests.support.harness import shipped_spec
 from tests.support.network.secured_runs import connected, invited, training
 from tests.support.wait import wait_until
 
+pytestmark = pytest.mark.processes
+
 
 async def train(running, name):
     """Merge some more, and return the exact model once it is at rest."""
@@ -66,7 +68,6 @@ def _small_replies(monkeypatch):
     monkeypatch.setattr(checkpoint_service, "MESSAGE_BYTES", 700)
 
 
-@pytest.mark.slow
 async def test_the_owner_gets_the_current_and_the_best_model_through_the_gateway(tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")
     monkeypatch.setattr(model_source, "_from_server", None)

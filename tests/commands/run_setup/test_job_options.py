@@ -99,7 +99,7 @@ def worker():
         child.wait()
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_a_job_ends_and_is_restored_with_a_lower_learning_rate(tmp_path, worker):
     folder = tmp_path / "job"
     with up(folder, "--data", "a.txt", "--epochs", "4", "--prompt", "the", "--set", "task.options.layers=1") as run:

@@ -36,7 +36,7 @@ def test_a_page_address_that_is_gone_does_not_stop_the_run(tmp_path, monkeypatch
     assert "cannot listen on old" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_a_published_run_keeps_its_addresses_and_data(tmp_path):
     folder, data = tmp_path / "run", tmp_path / "a.txt"
     data.write_text("text")

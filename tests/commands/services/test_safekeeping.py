@@ -49,7 +49,7 @@ async def exit_status(running):
     return await asyncio.to_thread(running.child.wait, PATIENCE_S)
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 async def test_a_final_checkpoint_that_fails_is_held_until_it_has_another_location(tmp_path):
     folder, other = tmp_path / "run", tmp_path / "other"
     async with trained(folder) as running:
@@ -67,7 +67,7 @@ async def test_a_final_checkpoint_that_fails_is_held_until_it_has_another_locati
     assert "no `anabranch up` answers" in (await cli("checkpoint", folder, "--to", other)).stderr
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 async def test_a_signal_to_every_process_writes_a_checkpoint_without_waiting_for_the_server(tmp_path):
     async with trained(tmp_path / "run", f"--drain-s={2 * PATIENCE_S}") as running:
         top = psutil.Process(running.child.pid)
@@ -108,6 +108,7 @@ async def test_a_new_location_needs_the_secret_in_the_run_directory(tmp_path):
             await local_socket.ask(tmp_path, "there")
 
 
+@pytest.mark.processes
 async def test_users_that_cannot_be_saved_are_reported_and_saved_later(tmp_path):
     async with open_run(tmp_path, payloads="") as running:
         for name in ("ada", "bo"):
@@ -126,6 +127,7 @@ async def test_users_that_cannot_be_saved_are_reported_and_saved_later(tmp_path)
     assert [line in file.read_text() for line in old] == [False, False]
 
 
+@pytest.mark.processes
 async def test_changes_to_the_shared_data_survive_a_crash_of_a_suspended_server(tmp_path):
     async def manifest():
         async with connected(running.url) as client:

@@ -49,7 +49,7 @@ def pid_of(url):
         return client.info("server")["process_id"]
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 @pytest.mark.parametrize("victim", ["up", "server", "watchdog", "payload server"])
 async def test_killing_one_process_loses_no_merge(tmp_path, victim):
     folder, spec = tmp_path / "run", tmp_path / "run.toml"
@@ -89,6 +89,7 @@ def quick(monkeypatch):
     monkeypatch.setattr(write_budget, "LOOK_S", 0.02)
 
 
+@pytest.mark.processes
 async def test_a_power_failure_goes_back_to_the_last_checkpoint(tmp_path):
     folder, disk = tmp_path / "run", tmp_path / "disk"
     async with training(folder, TINY_GB, leader={"lease_s": 1.0}) as running:
@@ -107,6 +108,7 @@ async def test_a_power_failure_goes_back_to_the_last_checkpoint(tmp_path):
         assert running.synchronizer.core.state.tokens == saved
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("budget_gb", "every_s"), [(None, 300.0), (0, 300.0), (TINY_GB, None)])
 async def test_every_merge_is_written_within_the_budget_or_without_checkpoints(tmp_path, budget_gb, every_s):
     async with training(tmp_path, budget_gb, checkpoint={"every_s": every_s}) as running:
@@ -115,6 +117,7 @@ async def test_every_merge_is_written_within_the_budget_or_without_checkpoints(t
     assert Remembered(tmp_path).pinned() == {"checkpoint.every_s"}
 
 
+@pytest.mark.processes
 async def test_a_merger_turns_the_append_only_file_back_on(tmp_path):
     async with training(tmp_path, TINY_GB) as running:
         await wait_until(lambda: not running.server.appending, "it is suspended")

@@ -40,6 +40,7 @@ def test_promises_hold_in_any_order_of_events(
     World(seed, quorum, in_flight, adoption).run(START + plan)
 
 
+@pytest.mark.slow
 @bounded
 @given(seed=st.integers(0, 2**16), plan=plans)
 def test_the_same_events_at_the_same_times_give_the_same_instructions_and_reasons(seed: int, plan: Plan) -> None:

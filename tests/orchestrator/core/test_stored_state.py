@@ -706,6 +706,7 @@ def test_fragments_that_are_not_numbered_from_0_are_damage() -> None:
         load(core_record(state, NOW), records()[1])
 
 
+@pytest.mark.slow
 def test_any_flipped_byte_gives_a_state_or_is_damage() -> None:
     dice, originals = random.Random(7), (*records(), image(a_state()))
     noticed = 0

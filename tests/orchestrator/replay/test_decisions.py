@@ -293,7 +293,6 @@ def test_where_nothing_can_be_read_nothing_is_the_same(tmp_path: Path) -> None:
 # --- a real run -------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_a_run_in_which_worker_leader_and_server_are_killed_is_decided_the_same_again(
     server_factory: ServerFactory, run_name: str, tmp_path: Path
 ) -> None:

@@ -137,10 +137,7 @@ async def each(stage: Stage, damage: Callable[[str], Awaitable[bool | None]], na
             await stage.stands_still(name)
 
 
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=[pytest.mark.slow] * (name not in ("core", "head"))) for name in (*NEEDED, *SPARE)],
-)
+@pytest.mark.parametrize("name", [*NEEDED, *SPARE])
 async def test_a_damaged_field_of_the_state(stage: Stage, name: str) -> None:
     async def damage(kind: str) -> bool | None:
         field = await stage.field(name)

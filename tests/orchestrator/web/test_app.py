@@ -380,7 +380,6 @@ async def test_what_is_asked_of_events_reaches_the_tape_and_why_it_cannot_be_rea
     assert "before = 'yesterday': expected the `older` value of a previous response" in found[6][1]
 
 
-@pytest.mark.slow
 async def test_events_are_read_back_to_the_first(run_url: str, run_name: str) -> None:
     async with served(run_url, run_name) as shown:
         await shown.run.reach(30)

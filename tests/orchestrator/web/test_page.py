@@ -43,7 +43,7 @@ LONG = "a-worker-with-a-long-name-that-goes-on-and-on-42.example.org"
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def browser() -> AsyncIterator[Browser]:
+async def browser(processes: None) -> AsyncIterator[Browser]:
     """Starting one takes longer than a test; every test has a context (cookies, cache, pages) of its own."""
     async with launched() as browser:
         yield browser
@@ -137,7 +137,6 @@ async def test_rounds_members_and_heldout_loss_move(browser: Browser, run_url: s
         assert shown.complaints == []
 
 
-@pytest.mark.slow
 async def test_curves_are_read_by_pointer_and_by_keys(browser: Browser, run_url: str, run_name: str) -> None:
     """Together, where they have the same axis. With figures that stand still."""
     run = {
@@ -197,7 +196,6 @@ async def test_curves_are_read_by_pointer_and_by_keys(browser: Browser, run_url:
         assert shown.complaints == []
 
 
-@pytest.mark.slow
 async def test_the_measured_sync_interval_stands_beside_h(browser: Browser, run_url: str, run_name: str) -> None:
     async with bench(run_url, small(run_name)) as run:
         run.add("only", Pace(step_s=0.01))
@@ -208,7 +206,6 @@ async def test_the_measured_sync_interval_stands_beside_h(browser: Browser, run_
             assert shown.complaints == []
 
 
-@pytest.mark.slow
 async def test_the_tape_can_be_filtered_and_held(browser: Browser, run_url: str, run_name: str) -> None:
     async with bench(run_url, small(run_name)) as run:
         run.add("only", Pace(step_s=0.01))
@@ -242,7 +239,6 @@ async def test_the_tape_can_be_filtered_and_held(browser: Browser, run_url: str,
             assert shown.complaints == []
 
 
-@pytest.mark.slow
 async def test_older_events_can_be_asked_for_after_an_outage(browser: Browser, run_url: str, run_name: str) -> None:
     async with (
         bench(run_url, small(run_name)) as run,
@@ -258,7 +254,6 @@ async def test_older_events_can_be_asked_for_after_an_outage(browser: Browser, r
         await older.wait_for(state="hidden")
 
 
-@pytest.mark.slow
 async def test_what_is_wrong_stands_out(
     browser: Browser, run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -295,7 +290,6 @@ async def test_what_is_wrong_stands_out(
             assert shown.complaints == []
 
 
-@pytest.mark.slow
 async def test_the_diagnosis_says_what_is_wrong_and_nothing_of_a_healthy_run(
     browser: Browser, run_url: str, run_name: str
 ) -> None:
@@ -336,7 +330,6 @@ async def test_the_diagnosis_says_what_is_wrong_and_nothing_of_a_healthy_run(
         assert shown.complaints == []
 
 
-@pytest.mark.slow
 async def test_who_was_thrown_out_is_listed_with_the_reason(browser: Browser, run_url: str, run_name: str) -> None:
     async with (
         bench(run_url, small(run_name)) as run,
@@ -370,7 +363,6 @@ async def test_who_was_thrown_out_is_listed_with_the_reason(browser: Browser, ru
             assert all("401" in line for line in shown.complaints), "the browser's own remark"
 
 
-@pytest.mark.slow
 async def test_a_control_asks_for_some_seconds_whenever_it_was_pressed_before(
     browser: Browser, run_url: str, run_name: str
 ) -> None:
@@ -395,7 +387,6 @@ async def test_a_control_asks_for_some_seconds_whenever_it_was_pressed_before(
         assert await shown.read(pause) == "Pause"
 
 
-@pytest.mark.slow
 async def test_the_countdown_of_a_round_runs(browser: Browser, run_url: str, run_name: str) -> None:
     spec = small(run_name, quorum=2, deadline_min_s=600.0)
     async with bench(run_url, spec) as run, serve_page(run.synchronizer, PageOptions()) as address:
@@ -413,7 +404,6 @@ async def test_the_countdown_of_a_round_runs(browser: Browser, run_url: str, run
             await wait_until(falls, "less time is left")
 
 
-@pytest.mark.slow
 async def test_curves_are_whole_after_another_synchronizer_took_over(
     browser: Browser, run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -443,7 +433,6 @@ async def test_curves_are_whole_after_another_synchronizer_took_over(
 OVERLAPS = (Path(__file__).parent / "overlaps.js").read_text()
 
 
-@pytest.mark.slow
 async def test_no_two_texts_overlap_on_a_narrow_phone(browser: Browser, run_url: str, run_name: str) -> None:
     async with bench(run_url, small(run_name)) as run, serve_page(run.synchronizer, PageOptions()) as address:
         for name in (LONG, "b"):
@@ -459,7 +448,6 @@ async def test_no_two_texts_overlap_on_a_narrow_phone(browser: Browser, run_url:
                 assert await shown.ask(OVERLAPS) == []
 
 
-@pytest.mark.slow
 async def test_machines_that_also_serve_have_a_table(browser: Browser, run_url: str, run_name: str) -> None:
     spec = make_spec(run_name, serving={"policy": "fixed", "every_s": 1e6})
     async with bench(run_url, spec) as run, serve_page(run.synchronizer, PageOptions()) as address:
@@ -474,7 +462,6 @@ async def test_machines_that_also_serve_have_a_table(browser: Browser, run_url: 
             assert shown.complaints == []
 
 
-@pytest.mark.slow
 async def test_what_members_write_stays_text_and_fits_a_phone(browser: Browser, run_url: str, run_name: str) -> None:
     async with bench(run_url, small(run_name)) as run:
         evil = run.add("evil", Pace(step_s=0.01))
@@ -508,7 +495,6 @@ async def test_what_members_write_stays_text_and_fits_a_phone(browser: Browser, 
             assert shown.complaints == []
 
 
-@pytest.mark.slow
 async def test_it_says_when_it_shows_old_data_and_recovers(browser: Browser, run_url: str, run_name: str) -> None:
     async with bench(run_url, small(run_name)) as run:
         run.add("only", Pace(step_s=0.01))
@@ -537,7 +523,6 @@ async def test_it_says_when_it_shows_old_data_and_recovers(browser: Browser, run
         assert all("Failed to load resource" in line for line in shown.complaints), "the browser's own remark"
 
 
-@pytest.mark.slow
 async def test_more_windows_than_a_browser_has_connections(browser: Browser, run_url: str, run_name: str) -> None:
     """Chromium has six to a host. All are in one context, since each of these has connections of its own."""
     async with (

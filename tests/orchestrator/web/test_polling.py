@@ -11,7 +11,6 @@ from tests.support.browser import launched, opened
 from tests.support.harness import bench, make_spec
 
 
-@pytest.mark.slow
 @pytest.mark.browser
 async def test_the_page_stays_current_behind_a_buffering_proxy(run_url, run_name):
     async def forward(request):

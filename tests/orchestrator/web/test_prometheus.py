@@ -36,12 +36,14 @@ def test_only_metrics_and_labels_that_there_are(file: Path) -> None:
     assert set(re.findall(r'tone=\\?"(\w+)', text)) <= set(KINDS.values())
 
 
+@pytest.mark.processes
 def test_the_rules_are_rules() -> None:
     require(prometheus_path(), "prometheus")
     done = subprocess.run(["promtool", "check", "rules", RULES], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr + done.stdout
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("saved", "merged", "fires"),
     [("_x400", "0+100x400", False), ("0x400", "7+0x400", False), ("0x400", "0+100x400", True)],
@@ -66,7 +68,6 @@ def test_a_checkpoint_is_old_if_something_was_merged_since(
     assert done.returncode == 0, done.stderr + done.stdout
 
 
-@pytest.mark.slow
 async def test_prometheus_scrapes_a_run_and_an_alert_fires(run_url: str, run_name: str, tmp_path: Path) -> None:
     program, port = require(prometheus_path(), "prometheus"), free_port()
     rules = re.sub(r"for: \w+", "for: 0s", RULES.read_text())

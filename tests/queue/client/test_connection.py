@@ -289,6 +289,7 @@ def debians_redis(directory: Path) -> Iterator[str]:
         server.wait(PATIENCE_S)
 
 
+@pytest.mark.processes
 async def test_a_whole_run_works_on_redis_7(tmp_path: Path) -> None:
     with debians_redis(tmp_path) as url:
         info = await check(url)

@@ -72,7 +72,6 @@ async def starting(server: EmbeddedServer) -> AsyncIterator[RunUrl]:
         await asyncio.gather(task, return_exceptions=True)
 
 
-@pytest.mark.slow
 def test_a_start_ends_when_everything_is_read(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     server = slow_server(data, monkeypatch, loads_s=2)
     try:
@@ -146,7 +145,6 @@ async def answers(url: RunUrl) -> bool:
         await redis.aclose()
 
 
-@pytest.mark.slow
 async def test_the_doctor_says_how_far_it_is(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with starting(slow_server(data, monkeypatch, loads_s=30)) as url:
         await wait_until(lambda: answers(url), "it listens")

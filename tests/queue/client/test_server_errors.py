@@ -151,6 +151,7 @@ def test_that_a_cluster_takes_no_more_clients_passes() -> None:
     assert words(refusal) == "the server accepts no more clients (maxclients)"
 
 
+@pytest.mark.processes
 def test_what_a_cluster_answers_is_known(node: EmbeddedServer) -> None:
     here, there = "6915", "a"  # their slots are 22 and 15,495
     set_up(node, ("CLUSTER", "SETSLOT", 22, "MIGRATING", "b" * 40))
@@ -168,11 +169,13 @@ def test_what_a_cluster_answers_is_known(node: EmbeddedServer) -> None:
         assert "one node of a cluster; the URL's user needs" in said
 
 
+@pytest.mark.processes
 async def test_a_node_that_has_the_run_and_is_down_is_named(node: EmbeddedServer, nobody: str) -> None:
     with pytest.raises(ServerUnreachable, match=f"connecting to 127.0.0.1:{urlsplit(nobody).port}"):
         await Synchronizer(RunUrl.parse(f"{node.url}?run=r"), make_spec("r")).run()
 
 
+@pytest.mark.processes
 async def test_who_may_not_ask_for_the_node_is_told_which_right_is_missing(node: EmbeddedServer) -> None:
     set_up(node, ("ACL", "SETUSER", "few", "on", ">pw", "~*", "&*", "+@all", "-cluster"))
     with pytest.raises(CommandRefused, match=r"one node of a cluster.*\+cluster\|nodes"):

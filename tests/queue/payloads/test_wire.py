@@ -271,6 +271,7 @@ def tls_url(tmp_path: Path) -> Iterator[str]:
     server.wait(PATIENCE_S)
 
 
+@pytest.mark.processes
 async def test_under_tls(tls_url: str, payload: memoryview) -> None:
     async with client(tls_url) as redis:
         assert await by_wire(redis, wire.store("a", payload, 60_000))
@@ -279,6 +280,7 @@ async def test_under_tls(tls_url: str, payload: memoryview) -> None:
         assert into == payload
 
 
+@pytest.mark.processes
 async def test_a_certificate_that_is_not_trusted_is_named_with_the_options_for_it(tls_url: str) -> None:
     url = RunUrl.parse(re.sub(r"ssl_ca_certs=[^&]+&", "", tls_url))
     async with client(str(url)) as redis:

@@ -59,6 +59,7 @@ def repair(data: Path) -> aof.Repaired | None:
     return aof.repair(data, program_for(data).path)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("end", ENDS)
 def test_what_is_not_whole_is_cut_off_and_kept(tmp_path: Path, end: str) -> None:
     whole, rest = ENDS[end]
@@ -77,6 +78,7 @@ def test_what_is_not_whole_is_cut_off_and_kept(tmp_path: Path, end: str) -> None
         assert repair(data) is None
 
 
+@pytest.mark.processes
 def test_the_last_file_is_the_one_with_the_highest_number(tmp_path: Path) -> None:
     """Whatever the order of the manifest's lines."""
     data = folder(tmp_path / "data", ("a.1.incr.aof", SET + b"junk"), ("a.2.incr.aof", SET + b"junk"))
@@ -87,6 +89,7 @@ def test_the_last_file_is_the_one_with_the_highest_number(tmp_path: Path) -> Non
     assert repaired.file.name == "a.2.incr.aof"
 
 
+@pytest.mark.processes
 def test_no_copy_is_overwritten(tmp_path: Path) -> None:
     data = folder(tmp_path / "data", ("a.1.incr.aof", SET + b"junk"))
     copies = []
@@ -98,6 +101,7 @@ def test_no_copy_is_overwritten(tmp_path: Path) -> None:
     assert len(set(copies)) == 3
 
 
+@pytest.mark.processes
 def test_without_files_there_is_nothing_to_repair(tmp_path: Path) -> None:
     assert repair(tmp_path) is None
     assert repair(folder(tmp_path / "data")) is None

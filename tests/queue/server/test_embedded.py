@@ -99,6 +99,7 @@ def owner_process(directory: Path) -> Iterator[tuple[subprocess.Popen[str], int,
                 os.kill(bystander, signal.SIGKILL)
 
 
+@pytest.mark.processes
 async def test_it_answers_and_stops_with_its_context(tmp_path: Path) -> None:
     async with EmbeddedServer(ServerOptions(tmp_path)) as server:
         assert server.running
@@ -109,6 +110,7 @@ async def test_it_answers_and_stops_with_its_context(tmp_path: Path) -> None:
     server.stop()  # once more does no harm
 
 
+@pytest.mark.processes
 def test_a_unix_socket_needs_no_port(tmp_path: Path) -> None:
     deep = tmp_path / ("d" * 120)  # too long for a socket's path
     server = EmbeddedServer(ServerOptions(deep, unix_socket=True, password="pä ss"))
@@ -193,6 +195,7 @@ def test_the_password_shows_in_no_command_line(server_factory: ServerFactory) ->
     stranger.close()
 
 
+@pytest.mark.processes
 def test_it_dies_with_a_killed_owner(tmp_path: Path) -> None:
     with owner_process(tmp_path) as (owner, server, watchdog):
         assert alive(server)
@@ -201,6 +204,7 @@ def test_it_dies_with_a_killed_owner(tmp_path: Path) -> None:
         wait_until_sync(lambda: not alive(watchdog), "the watchdog is gone too")
 
 
+@pytest.mark.processes
 def test_a_dead_owners_directory_can_be_used_at_once(tmp_path: Path) -> None:
     with owner_process(tmp_path) as (owner, first, _):
         owner.kill()
@@ -212,6 +216,7 @@ def test_a_dead_owners_directory_can_be_used_at_once(tmp_path: Path) -> None:
             server.stop()
 
 
+@pytest.mark.processes
 def test_a_child_forked_off_the_owner_does_not_keep_the_server_alive(tmp_path: Path) -> None:
     """A forked child, unlike a spawned one, has the owner's pipe."""
     code = """
@@ -246,6 +251,7 @@ async def test_it_dies_with_a_killed_watchdog(server_factory: ServerFactory) -> 
     assert server._dead.result(10) == -signal.SIGKILL
 
 
+@pytest.mark.processes
 def test_ctrl_c_reaches_the_owner_only(tmp_path: Path) -> None:
     with owner_process(tmp_path) as (owner, server, _):
         os.killpg(owner.pid, signal.SIGINT)  # what a terminal does
@@ -272,6 +278,7 @@ def test_one_server_per_directory(server_factory: ServerFactory, monkeypatch: py
     assert first.running
 
 
+@pytest.mark.processes
 def test_it_ends_in_a_process_with_thousands_of_open_files(tmp_path: Path) -> None:
     """select() takes no descriptor above 1,023."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -289,12 +296,14 @@ def test_it_ends_in_a_process_with_thousands_of_open_files(tmp_path: Path) -> No
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
+@pytest.mark.processes
 def test_an_early_end_shows_the_log(tmp_path: Path) -> None:
     """The reason is the server's own words."""
     with pytest.raises(ServerError, match=r"127\.0\.0\.1:\d+ ended with status 1(.|\n)*must be a memory value"):
         EmbeddedServer(ServerOptions(tmp_path, maxmemory_bytes=-1)).start()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("code", "status"), [("raise SystemExit(7)", 7), ("import os; os.kill(os.getpid(), 9)", -9)])
 def test_the_watchdog_ends_like_its_child(code: str, status: int) -> None:
     command = watchdog_command([sys.executable, "-c", code])
@@ -302,6 +311,7 @@ def test_the_watchdog_ends_like_its_child(code: str, status: int) -> None:
         assert watchdog.wait(PATIENCE_S) == status
 
 
+@pytest.mark.processes
 def test_the_watchdog_passes_output_on_after_the_pid_line() -> None:
     command = watchdog_command([sys.executable, "-c", "import os; print(os.getpid(), os.read(0, 9))"])
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as watchdog:
@@ -310,6 +320,7 @@ def test_the_watchdog_passes_output_on_after_the_pid_line() -> None:
     assert printed == f"{reported} b''"
 
 
+@pytest.mark.processes
 def test_a_dead_servers_child_does_not_keep_its_end_a_secret(monkeypatch):
     """One that rewrites the append-only file may take minutes."""
     seconds = itertools.count()
@@ -325,7 +336,7 @@ def test_a_dead_servers_child_does_not_keep_its_end_a_secret(monkeypatch):
         reaping.join()
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_a_child_deaf_to_sigterm_is_killed_with_its_owner() -> None:
     code = "import signal, time; signal.signal(15, lambda *_: None); print('deaf', flush=True); time.sleep(60)"
     command = watchdog_command([sys.executable, "-c", code])

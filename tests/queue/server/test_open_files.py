@@ -14,6 +14,7 @@ from tests.support.wait import wait_until
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("gateway", [False, True])
 async def test_the_soft_limit_is_raised_and_a_shortage_is_named(tmp_path, monkeypatch, gateway):
     limited = ["sh", "-c", 'ulimit -Sn 100 && ulimit -Hn 200 && exec "$@"', "sh"]

@@ -61,6 +61,7 @@ def served(data: Path) -> Iterator[redis.Redis]:
         server.stop()
 
 
+@pytest.mark.processes
 def test_the_machines_own_is_preferred(path: Path, shipped: Path, tmp_path: Path) -> None:
     """By the name it has on PATH: Debian's is a link to a program that does what it is called."""
     (path / "valkey-server").symlink_to(shipped)
@@ -68,6 +69,7 @@ def test_the_machines_own_is_preferred(path: Path, shipped: Path, tmp_path: Path
         assert client.info("server")["executable"] == str(path / "valkey-server")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     "text",
     [
@@ -87,6 +89,7 @@ def test_what_cannot_serve_is_passed_over(
     assert program_for(tmp_path).path == shipped
 
 
+@pytest.mark.processes
 def test_one_that_is_for_another_machine_is_passed_over(path: Path, shipped: Path, tmp_path: Path) -> None:
     script(path, "").write_bytes(b"\x7fELF")
     assert program_for(tmp_path).path == shipped
@@ -124,6 +127,7 @@ def test_the_package_has_one_for_each_kind_of_machine(
         program_for(tmp_path)
 
 
+@pytest.mark.processes
 def test_no_folder_goes_back_to_an_older_release(path: Path, shipped: Path, tmp_path: Path) -> None:
     data = tmp_path / "data"
     newer = install(path, shipped, "99.1.3")
@@ -141,6 +145,7 @@ def test_no_folder_goes_back_to_an_older_release(path: Path, shipped: Path, tmp_
         assert client.get("kept") == "yes"
 
 
+@pytest.mark.processes
 def test_a_release_goes_with_the_files(path: Path, shipped: Path, tmp_path: Path) -> None:
     """Whoever moves them away, as the server's errors advise, may go on with any release."""
     data = tmp_path / "data"
@@ -152,6 +157,7 @@ def test_a_release_goes_with_the_files(path: Path, shipped: Path, tmp_path: Path
     assert program_for(data).path == shipped
 
 
+@pytest.mark.processes
 def test_folders_that_remember_nothing_are_of_the_packages_release(path: Path, shipped: Path, tmp_path: Path) -> None:
     install(path, shipped, "9.0.3")
     assert program_for(tmp_path).version == "9.0.3"
@@ -159,6 +165,7 @@ def test_folders_that_remember_nothing_are_of_the_packages_release(path: Path, s
     assert program_for(tmp_path).path == shipped
 
 
+@pytest.mark.processes
 def test_a_server_without_a_file_binds_nobody(path: Path, shipped: Path, tmp_path: Path) -> None:
     newer = install(path, shipped, "99.1.3")
     server = EmbeddedServer(ServerOptions(tmp_path, appendfsync="off"))
@@ -168,6 +175,7 @@ def test_a_server_without_a_file_binds_nobody(path: Path, shipped: Path, tmp_pat
     assert program_for(tmp_path).path == shipped
 
 
+@pytest.mark.processes
 def test_what_one_wrote_the_next_one_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The machine's own server and the package's, the older one first, and back if they are of one release."""
     folder = Path(require(valkey_server_path(), "valkey-server")).parent

@@ -74,7 +74,7 @@ async def test_a_start_waits_for_the_previous_server(server_factory):
     await waiting
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_the_watchdog_waits_for_a_slow_save(tmp_path):
     code = "import signal, time; signal.signal(15, signal.SIG_IGN); print(flush=True); time.sleep({})"
     command = embedded.watchdog_command([sys.executable, "-c", code.format(_watchdog.KILL_AFTER_S + 1)], tmp_path)

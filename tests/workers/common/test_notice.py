@@ -91,6 +91,7 @@ def test_after_a_session_signals_mean_what_they_did(nobody: str) -> None:
     assert [signal.getsignal(number) for number in ENDING] == [signal.SIG_DFL, signal.SIG_DFL]
 
 
+@pytest.mark.processes
 @pytest.mark.usefixtures("_without_handlers")
 def test_a_pool_can_end_its_workers_meanwhile() -> None:
     """It sends SIGTERM once, and then waits for them. What a terminal sends they leave to us."""

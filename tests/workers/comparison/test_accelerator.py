@@ -9,15 +9,17 @@ from tests.workers.comparison.runs import Script
 from tests.workers.comparison.scripts.options import Options
 from tests.workers.comparison.scripts.with_loop import LoopOptions
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 DEVICE = "standin:0"
 
 
+@pytest.mark.processes
 def test_a_fleet_does_what_the_script_does_alone(tmp_path):
     comparing.with_a_fleet(Options("transformers", device=DEVICE, accumulation=2, evaluation="epoch"), tmp_path)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     "options",
     [Options("transformers", precision="bfloat16"), Options("lightning"), LoopOptions()],

@@ -15,7 +15,6 @@ from tests.workers.comparison import runs
 from tests.workers.comparison.scripts.with_generated import GeneratedOptions
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.timeout(600),
     pytest.mark.parametrize("round_", range(int(os.environ.get("LOOP_ROUNDS", "1")))),
 ]
@@ -33,6 +32,7 @@ def assert_like_alone(loop, workers, finishers):
         assert of("end", worker.events)["step"] == STEPS
 
 
+@pytest.mark.processes
 def test_a_late_joiner_saves_the_same_as_a_worker_that_has_seen_another_die(tmp_path, round_):
     options = GeneratedOptions(draw=2 * round_, including=("average made with deepcopy", "best weights"))
     cues = {
@@ -48,6 +48,7 @@ def test_a_late_joiner_saves_the_same_as_a_worker_that_has_seen_another_die(tmp_
     assert_like_alone(options.loop, workers, [steady, late])
 
 
+@pytest.mark.processes
 def test_a_replacement_finishes_a_job_that_the_host_lists_and_exports(tmp_path, monkeypatch, round_):
     monkeypatch.setattr(runs, "SETTINGS", [*runs.SETTINGS, "--stay", "--set", "workers.heartbeat_s=20"])
     options = GeneratedOptions(draw=2 * round_ + 1, including=("average in a dictionary", "best model in an object"))

@@ -9,7 +9,7 @@ from tests.workers.comparison import comparing
 from tests.workers.comparison.runs import Script
 from tests.workers.comparison.scripts.options import Options
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 
 
 def test_the_incomplete_accumulation_at_the_end_of_a_stream_is_a_step_of_its_own(tmp_path):

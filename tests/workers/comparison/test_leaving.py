@@ -8,9 +8,10 @@ import pytest
 from tests.workers.comparison.runs import EXAMPLE_S, Script
 from tests.workers.comparison.scripts.options import Options
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("trainer", "cause", "status"),
     [

@@ -13,7 +13,7 @@ from tests.workers.comparison import runs
 from tests.workers.comparison.runs import Script
 from tests.workers.comparison.scripts.with_loop import LoopOptions
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 
 LOOPS = {
     "epochs": LoopOptions(schedule="epoch", averaging="ema", size=62, optimizer="sgd", rate=0.06),
@@ -25,10 +25,6 @@ LOOPS = {
     "stream": LoopOptions(outer="steps", length="steps", data="stream"),
     "draws": LoopOptions(outer="draws", length="steps", schedule="by_hand", accumulation=4),
 }
-
-
-def slow(*names):
-    return [pytest.param(name, marks=pytest.mark.slow) for name in names]
 
 
 @pytest.fixture
@@ -61,7 +57,6 @@ def assert_is_part_of(worker, alone):
     assert evaluations(worker) == [one for one in evaluations(alone) if one in evaluations(worker)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", LOOPS)
 def test_without_a_run_the_script_has_the_same_batches_rates_and_weights(name, tmp_path):
     script = Script(LOOPS[name], tmp_path)
@@ -69,7 +64,7 @@ def test_without_a_run_the_script_has_the_same_batches_rates_and_weights(name, t
     assert converted.events == original(script).events, converted.log
 
 
-@pytest.mark.parametrize("name", ["accelerate", *slow("early_stop", "scaler", "steps", "stream", "draws")])
+@pytest.mark.parametrize("name", ["accelerate", "early_stop", "scaler", "steps", "stream", "draws"])
 @pytest.mark.usefixtures("patient_run")
 def test_one_worker_makes_the_same_steps_and_evaluations(name, tmp_path):
     script = Script(options := LOOPS[name], tmp_path)
@@ -91,7 +86,7 @@ def test_one_worker_makes_the_same_steps_and_evaluations(name, tmp_path):
     assert worker.result["loss"] < 0.5  # from about 1
 
 
-@pytest.mark.parametrize("name", slow("accelerate", "draws"))
+@pytest.mark.parametrize("name", ["accelerate", "draws"])
 def test_a_fleet_with_a_stall_a_kill_and_a_late_joiner_ends_on_one_model(name, tmp_path):
     script = Script(options := LOOPS[name], tmp_path)
     alone, (stalled, killed, late) = original(script), script.fleet()
@@ -112,7 +107,7 @@ def test_a_fleet_with_a_stall_a_kill_and_a_late_joiner_ends_on_one_model(name, t
         assert len({str(worker.batches[0]) for worker in workers}) == len(workers)
 
 
-@pytest.mark.parametrize("name", slow("epochs", "early_stop"))
+@pytest.mark.parametrize("name", ["epochs", "early_stop"])
 @pytest.mark.usefixtures("patient_run")
 def test_a_worker_that_replaces_another_begins_at_the_jobs_step_and_repeats_no_evaluation(name, tmp_path):
     script = Script(options := replace(LOOPS[name], processes=0), tmp_path)

@@ -5,7 +5,7 @@ import pytest
 from tests.workers.comparison import comparing
 from tests.workers.comparison.matrix import draw, seeds
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 
 
 class TestTransformers:

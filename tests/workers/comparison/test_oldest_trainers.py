@@ -10,7 +10,7 @@ from tests.support.zygote import ForkedTrainer
 from tests.workers.comparison import comparing
 from tests.workers.comparison.matrix import draw, seeds
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 TRAINERS = ["transformers", "lightning"]
 
 

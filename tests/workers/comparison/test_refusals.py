@@ -8,7 +8,7 @@ from tests.support.wait import wait_until_sync
 from tests.workers.comparison.runs import EXAMPLE_S, LIMIT_S, Script
 from tests.workers.comparison.scripts.options import Options
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 TRAINERS = ["transformers", "lightning"]
 
 

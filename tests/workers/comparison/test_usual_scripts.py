@@ -6,6 +6,7 @@ from tests.workers.comparison import comparing
 from tests.workers.comparison.scripts.options import Options
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("trainer", ["transformers", "lightning"])
 def test_one_worker_does_what_the_script_does_alone(trainer, tmp_path):
     comparing.with_one_worker(Options(trainer, evaluation="epoch", save="epoch"), tmp_path)

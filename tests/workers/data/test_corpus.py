@@ -287,6 +287,7 @@ def test_an_encoding_that_is_none_is_refused(name: str) -> None:
     assert check_encoding("latin-1") is None
 
 
+@pytest.mark.processes
 def test_data_needs_no_torch() -> None:
     code = "import sys, anabranch.workers.data.corpus; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

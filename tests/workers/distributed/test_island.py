@@ -33,7 +33,7 @@ from tests.support.wait import wait_until
 
 
 @pytest.fixture(scope="module")
-def troupe() -> Iterator[list[tuple[Ranks, ExitStack]]]:
+def troupe(processes: None) -> Iterator[list[tuple[Ranks, ExitStack]]]:
     """Where `ranks` keeps its processes from test to test."""
     kept: list[tuple[Ranks, ExitStack]] = []
     yield kept
@@ -69,7 +69,6 @@ async def departed(run: Bench) -> Any:
     return run.state.departed[-1]
 
 
-@pytest.mark.slow
 async def test_two_ranks_are_one_worker_with_equal_bits(run_url: str, run_name: str, ranks: Ranks) -> None:
     async with bench(run_url, spec_of(run_name)) as run:
         ranks.begin("train", run_url, tokens=400)
@@ -154,7 +153,7 @@ async def test_an_island_that_skips_every_step_adopts_what_others_merge(
         assert zero == one, "to the bit"
 
 
-@pytest.mark.parametrize("replicas", [0, pytest.param(1, marks=pytest.mark.slow)], ids=["DDP", "FSDP2"])
+@pytest.mark.parametrize("replicas", [0, 1], ids=["DDP", "FSDP2"])
 async def test_an_island_that_diverged_goes_on_with_equal_bits(
     run_url: str, run_name: str, ranks: Ranks, replicas: int
 ) -> None:
@@ -226,7 +225,6 @@ async def test_shares_of_an_optimizer_state_are_taken_over_on_all_ranks_or_on_no
     assert zero["threads"] == one["threads"] == [], "nobody waits for a joiner that is gone"
 
 
-@pytest.mark.slow
 async def test_an_optimizer_state_goes_from_two_shares_to_two_replicas_of_two(
     run_url: str, run_name: str, ranks: Ranks, tmp_path: Path
 ) -> None:
@@ -292,7 +290,7 @@ async def test_an_island_packs_only_if_every_rank_can(nobody: str, ranks: Ranks,
     assert await ranks.play("choose_store", nobody, axis=axis) == [{"kind": kind, "mixed": False}] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 async def test_packed_shards_move_half_a_byte_between_device_and_host(nobody: str, tmp_path: Path) -> None:
     with started(tmp_path, 3) as ranks:  # The simulated device cannot be removed from a process.
         for packed, to_host, to_device in ((False, 4, 8), (True, 0.54, 0.54)):
@@ -349,7 +347,6 @@ async def test_a_rank_that_does_not_close_its_session_holds_up_nobody_for_long(
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
 
-@pytest.mark.slow
 async def test_two_replicas_of_two_shares_are_one_worker(run_url: str, run_name: str, tmp_path: Path) -> None:
     """HSDP, which joins while nothing is merged: it begins with what a single process adopts."""
     model = tiny(3)
@@ -420,7 +417,6 @@ async def test_all_that_a_sharded_island_trains_is_merged(
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
 
-@pytest.mark.slow
 async def test_islands_of_each_size_and_kind_train_one_model(run_url: str, run_name: str, tmp_path: Path) -> None:
     """A single process, a model in four shares, and two replicas of one in two."""
     async with bench(run_url, spec_of(run_name, workers={"rebase_above": 0.0})) as run:
@@ -514,6 +510,7 @@ async def test_an_error_of_rank_0s_session_ends_all_ranks(run_url: str, run_name
         await wait_until(lambda: bool(run.state.departed), "the run takes it for gone")
 
 
+@pytest.mark.processes
 async def test_ranks_that_do_not_find_each_other_say_so(nobody: str, tmp_path: Path) -> None:
     with started(tmp_path) as ranks:
         ranks.begin("stays_away", nobody)
@@ -524,7 +521,6 @@ async def test_ranks_that_do_not_find_each_other_say_so(nobody: str, tmp_path: P
     assert "start it again" in zero["text"]
 
 
-@pytest.mark.slow
 async def test_a_rank_that_dies_takes_the_island_with_it(run_url: str, run_name: str, tmp_path: Path) -> None:
     async with bench(run_url, spec_of(run_name)) as run:
         with started(tmp_path) as ranks:

@@ -22,7 +22,7 @@ from anabranch.queue.protocol.host import Outline, Request
 from anabranch.workers.launch.options import LaunchOptions
 from tests.support.zygote import ForkedTrainer
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 draws = random.Random(0)
 ROWS = [",".join(f"{draws.gauss():.5f}" for _ in range(5)) for _ in range(96)]
@@ -124,6 +124,7 @@ def decisions(ours, theirs):
     return [decide(request, jobs, Situation(phase, busy, has_trained=True, stays=True)) for phase, busy in states]
 
 
+@pytest.mark.processes
 @on_front_ends(ALTERING)
 def test_a_change_that_alters_the_model_gives_a_new_job(unchanged, front_end, name, tmp_path):
     (first, before), (outline, weights) = unchanged(front_end), tried(front_end, ALTERING[name], tmp_path / "project")
@@ -131,6 +132,7 @@ def test_a_change_that_alters_the_model_gives_a_new_job(unchanged, front_end, na
     assert [(one.action, one.job) for one in decisions(outline, first)] == [("wait", 0), ("next", 0), ("next", 0)]
 
 
+@pytest.mark.processes
 @on_front_ends(HARMLESS)
 def test_a_harmless_change_joins(unchanged, front_end, name, tmp_path):
     (first, before), (outline, weights) = unchanged(front_end), tried(front_end, HARMLESS[name], tmp_path / "project")

@@ -14,7 +14,7 @@ from tests.support.up import up
 from tests.support.wait import wait_until_sync
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_each_export_has_the_latest_merges(tmp_path):
     model = tiny()
 

@@ -22,10 +22,7 @@ from tests.support.harness import make_spec
 from tests.support.tools import llama_server_path, require
 from tests.support.wait import wait_until
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.filterwarnings("ignore::FutureWarning"),  # to PEFT, of what transformers will call otherwise
-]
+pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")  # to PEFT, of what transformers will rename
 
 MODEL = {
     "vocab_size": 64, "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 2, "num_attention_heads": 4,
@@ -137,6 +134,7 @@ SETTINGS = {
 }
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("kind", "settings"),
     [

@@ -16,7 +16,7 @@ from tests.workers.comparison.scripts.recording import digest
 from tests.workers.comparison.scripts.with_loop import LoopOptions
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "options",

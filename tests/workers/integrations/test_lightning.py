@@ -72,6 +72,7 @@ async def test_batches_of_one_step_count_together_until_the_run_stops(run_url, r
         assert run.state.departed[0].processed == 3 * ROWS * trainer.global_step
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("subprocesses", [0, 1])
 def test_workers_have_their_own_order_from_the_first_batch_and_after_a_reload(
     nobody, tmp_path, monkeypatch, subprocesses

@@ -21,7 +21,7 @@ LORA = {"r": 4, "target_modules": ["q_proj", "v_proj"], "task_type": "CAUSAL_LM"
 QUESTIONS = ["Where does the river go?", "What is an anabranch?"]
 ANSWER = "It leaves the river and comes back to it further down."
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # of other projects
+pytestmark = pytest.mark.filterwarnings("ignore")  # of other projects
 
 
 def chats():

@@ -74,11 +74,11 @@ def workers(tmp_path):
         yield Workers(tmp_path, stack)
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
 def test_two_workers_cover_each_epoch_once_and_end_on_one_model(workers, tmp_path, kind):
-    workers.forks = kind == "trainer"  # Other tests here start a Trainer as users do.
+    workers.forks = kind == "trainer"  # The quick start's test launches a Trainer in a fresh interpreter.
     arguments = {"eval_strategy": "epoch", "dataloader_num_workers": 1} if kind == "trainer" else {}
     with up(tmp_path / "run", *PATIENT) as run:
         workers.together(run.url, "ab", kind, example_s=0.03, arguments=arguments)
@@ -97,8 +97,8 @@ def test_two_workers_cover_each_epoch_once_and_end_on_one_model(workers, tmp_pat
         assert evaluated[-1]["eval_loss"] == pytest.approx(a["loss"], rel=1e-4), "the final model is evaluated"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("warm")
 def test_one_launched_worker_trains_the_batches_and_rates_of_the_script_alone(workers, tmp_path):
     with up(tmp_path / "run", *PATIENT) as run:
         workers.start(None, "alone")
@@ -109,8 +109,8 @@ def test_one_launched_worker_trains_the_batches_and_rates_of_the_script_alone(wo
     assert launched["history"][0]["loss"] == pytest.approx(alone["history"][0]["loss"], rel=0.05)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("warm")
 def test_a_killed_worker_and_a_restarted_host_lose_no_example(workers, tmp_path):
     with up(tmp_path / "run", *PATIENT) as run:
         workers.together(run.url, "ab", example_s=0.02, epochs=6)
@@ -130,7 +130,7 @@ def test_a_killed_worker_and_a_restarted_host_lose_no_example(workers, tmp_path)
     assert workers.steps("late") == []
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_early_stopping_and_the_best_model_hold_for_the_whole_job(workers, tmp_path):
     workers.forks = True
@@ -146,8 +146,8 @@ def test_early_stopping_and_the_best_model_hold_for_the_whole_job(workers, tmp_p
     assert a["loss"] < 0.7 * losses[-1], workers.log("a")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("warm")
 def test_the_ranks_of_torchrun_are_one_worker_of_the_job(workers, tmp_path):
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "2"]
     with up(tmp_path / "run", *PATIENT) as run:

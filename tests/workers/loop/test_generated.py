@@ -13,6 +13,7 @@ from tests.support.training.scripted_run import LeftError
 pytestmark = pytest.mark.parametrize("round_", range(int(os.environ.get("LOOP_ROUNDS", "1"))))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PATTERNS)
 def test_without_a_run_share_changes_nothing(name, round_):
     loop = GeneratedLoop.drawn(f"alone {name} {round_}", PATTERNS, [name], uniform=False)

@@ -571,7 +571,6 @@ async def test_a_run_that_was_defined_anew_meanwhile_is_another_one(nobody: str)
 # --- outages ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_workers_train_on_while_the_server_is_away(server_factory: ServerFactory) -> None:
     server = server_factory(appendfsync="always")
     heartbeat_s = 1.0  # members are given up after three; a busy machine keeps nobody waiting that long

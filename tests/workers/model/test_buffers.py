@@ -71,7 +71,6 @@ class NormTask(TinyTask):
         return model.get_buffer("1.running_mean").abs().sum()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["bf16", "fp16"])
 async def test_alone_a_workers_averages_become_the_runs(run_url: str, run_name: str, codec: str) -> None:
     """Exactly, whatever the codec and the outer step: an average of one is that one."""

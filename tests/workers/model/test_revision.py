@@ -73,7 +73,6 @@ def contributors(run):
     return {row["name"] for row in ledger_rows(view(run.state, run.synchronizer.clock.now)) if row["applied"]}
 
 
-@pytest.mark.slow
 async def test_late_workers_of_any_precision_train_on_the_same_commit(main, run_url, run_name, tmp_path, caplog):
     caplog.set_level("INFO", "anabranch.worker")
     (tmp_path / "a.txt").write_text("a few words " * 500)

@@ -43,7 +43,6 @@ def replayed(run: Path) -> tuple[int, dict[str, Any]]:
     return result.exit_code, json.loads(result.output) if result.output.startswith("{") else {"said": result.output}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sections", SECTIONS.values(), ids=list(SECTIONS))
 async def test_workers_that_come_go_and_die_trained_what_they_train_again(
     run_url: str, run_name: str, tmp_path: Path, sections: dict[str, Any]

@@ -285,7 +285,6 @@ def test_a_dataset_that_cannot_be_opened_has_no_size(tmp_path: Path) -> None:
     assert _dataset_size(GPTTask({"data": str(tmp_path / "missing")})) is None
 
 
-@pytest.mark.slow
 async def test_a_worker_and_an_evaluator_take_part_until_the_run_stops(
     run_url: str, run_name: str, tmp_path: Path
 ) -> None:

@@ -36,6 +36,7 @@ def test_the_rest_of_a_lease_is_filled_to_a_known_shape_and_a_refused_shape_to_t
     assert [source.is_ragged(position) for position in (32, 64, 96)] == [False, True, False]
 
 
+@pytest.mark.processes
 @pytest.mark.filterwarnings("ignore:.*pin_memory")
 def test_a_pinned_loader_does_not_start_as_a_persistent_one_but_keeps_its_processes_for_an_epoch():
     started = []
@@ -73,6 +74,7 @@ def test_a_subclass_that_ignores_its_sampler_is_named(batches):
         source_of(Unusual(list(range(70)), 32))
 
 
+@pytest.mark.processes
 @pytest.mark.filterwarnings("ignore:.*(fork|worker processes)")
 @pytest.mark.parametrize(("persistent", "seen"), [(False, [102]), (True, [2])])
 def test_loader_processes_see_a_change_between_epochs_as_they_do_alone(persistent, seen):

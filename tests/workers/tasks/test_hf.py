@@ -423,10 +423,8 @@ LEARNS: dict[str, dict[str, Any]] = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize(
-    "options",
-    [pytest.param(options, id=name, marks=[pytest.mark.slow] * (name != "lora")) for name, options in LEARNS.items()],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("options", LEARNS.values(), ids=list(LEARNS))
 def test_it_learns(folder: Path, text: Path, options: dict[str, Any]) -> None:
     task = task_of(folder, text, **options)
     torch.manual_seed(0)
@@ -456,7 +454,6 @@ def test_it_learns(folder: Path, text: Path, options: dict[str, Any]) -> None:
     assert said == task.sample(model, "def ", 5, 0.0, 1)
 
 
-@pytest.mark.slow
 async def test_workers_with_their_own_places_fine_tune_one_checkpoint(
     run_url: str, run_name: str, folder: Path, text: Path, tmp_path: Path
 ) -> None:
@@ -482,7 +479,7 @@ async def test_workers_with_their_own_places_fine_tune_one_checkpoint(
     assert written == ["adapter_config.json", "adapter_model.safetensors"]
 
 
-@pytest.mark.parametrize("optimizer", ["adamw", pytest.param("muon", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 async def test_a_whole_model_is_fine_tuned_measured_and_exported(
     run_url: str,
     run_name: str,

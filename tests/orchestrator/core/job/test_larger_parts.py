@@ -34,6 +34,7 @@ def notices(fleet):
     return [said for said in fleet.events("job") if "larger parts" in said]
 
 
+@pytest.mark.slow
 def test_eight_workers_on_slow_links_train_quarters_and_make_the_recipes_progress():
     fleet = started(steps=120)
     assert 4.5 < 8 * fleet.finish() < 6.2
@@ -80,6 +81,7 @@ def test_a_job_of_an_earlier_release_keeps_its_parts_under_a_new_leader():
     assert part_after(fleet, 35) == 3
 
 
+@pytest.mark.slow
 def test_the_parts_shrink_again_once_the_links_are_fast():
     fleet = started(steps=400)
     assert part_after(fleet, 35) == 6

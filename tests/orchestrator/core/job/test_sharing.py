@@ -30,6 +30,7 @@ def test_one_worker_makes_exactly_the_steps_of_the_recipe():
     assert fleet.world.sharing["a"].trained == list(range(320))
 
 
+@pytest.mark.slow
 def test_unequal_workers_divide_the_batch_by_speed_and_train_each_position_once():
     fleet = Fleet(steps=120, batch=16)
     for name, speed in {"a": 1, "b": 0.5, "c": 0.25, "d": 0.25}.items():
@@ -66,6 +67,7 @@ def test_the_unmerged_share_of_a_dead_worker_is_redone_and_the_batch_grows_back(
     assert fleet.scripts["a"].steps[-3][0] == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("exact", "passes", "sooner"), [(False, 2, 2), (True, 1, 4)])
 def test_an_indivisible_batch_is_discounted_unless_epochs_are_exact(exact, passes, sooner):
     fleet = Fleet(steps=120, job={"exact_epochs": exact})
@@ -85,6 +87,7 @@ def test_a_joiner_that_is_still_in_its_first_step_discounts_no_work():
     assert (len(fleet.world.state.job.batches), fleet.world.state.job.discount) == (2, 1)
 
 
+@pytest.mark.slow
 def test_a_micro_batch_is_not_divided_where_that_saves_no_time():
     fleet = Fleet(steps=200, batch=32)
     for name in "abcd":
@@ -136,6 +139,7 @@ def test_a_worker_that_hangs_but_sends_heartbeats_does_not_hold_up_the_end():
     assert set(fleet.trained) == set(range(480))
 
 
+@pytest.mark.slow
 def test_last_steps_that_miss_the_quorum_are_given_up_and_reported():
     fleet = Fleet(steps=41, rounds={"quorum": 2})
     fleet.join("a", least=8, grain=8)
@@ -166,6 +170,7 @@ def test_the_run_stops_once_its_workers_have_left_and_serves_the_model_when_rest
     assert not engine.state.stopped
 
 
+@pytest.mark.slow
 def test_the_status_estimates_the_speedup():
     fleet = Fleet(steps=200)
     for name, speed in {"a": 1, "b": 0.5, "c": 0.5}.items():
@@ -200,6 +205,7 @@ def test_extreme_reports_leave_the_job_finite():
         Recipe(steps=1, batch=1, start=2**53)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("revision", "ends"), [(5, False), (6, True)])
 def test_an_evaluation_that_hangs_holds_up_the_end_only_in_old_journals(revision, ends, monkeypatch):
     fleet = Fleet(steps=60)

@@ -53,6 +53,7 @@ def test_h_settles_within_a_few_steps_and_every_merge_has_all_workers(step_s, gi
     assert set(found) == {WORKERS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [2, 3])
 @pytest.mark.parametrize(("revision", "holds"), [(8, False), (REVISION, True)])
 def test_h_holds_although_steps_end_at_different_times(steps, revision, holds):
@@ -69,6 +70,7 @@ def test_waiting_for_the_end_of_a_long_step_is_not_a_missing_quorum():
     assert (world.state.inner_steps, phases) == (1, {"training"})
 
 
+@pytest.mark.slow
 def test_h_rises_while_synchronizing_costs_the_workers_too_much(monkeypatch):
     fleet = started()
     honest = fleet.world._vitals

@@ -54,6 +54,7 @@ def test_flaw_2_policies_have_the_same_rate_per_second_not_the_same_number_of_st
         assert abs(rates["workload-aware"] - 1800 / EVERY_S) <= 3, rates
 
 
+@pytest.mark.slow
 def test_flaw_3_load_windows_and_budget_are_on_one_clock() -> None:
     """A synchronization happens while the pressure is what it was decided by: low."""
     fleet = Fleet({"policy": "workload-aware"}).run()
@@ -137,6 +138,7 @@ def test_work_of_who_is_deferred_is_kept_and_merged(others: int) -> None:
     assert max(member.discarded) < 0.03 * member.processed, "what it made while its contributions were on their way"
 
 
+@pytest.mark.slow
 def test_who_is_deferred_is_not_called_and_named() -> None:
     fleet = Fleet(others=1).run()
     number = fleet.members()[0].incarnation
@@ -152,6 +154,7 @@ def test_a_synchronization_is_every_fragment_once() -> None:
     assert sorted(merged) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_the_least_pressured_come_where_others_are_too_few_for_a_quorum() -> None:
     fleet = Fleet(served=3, others=1, quorum=2, end=600.0)
     for number, worker in enumerate(fleet.world.workers[:3]):
@@ -161,12 +164,14 @@ def test_the_least_pressured_come_where_others_are_too_few_for_a_quorum() -> Non
     assert fleet.world.state.merges > 250, "nobody waits for who is deferred"
 
 
+@pytest.mark.slow
 def test_only_served_machines_and_a_quorum_of_two() -> None:
     fleet = Fleet(served=2, quorum=2).run()
     assert all(20 < count < 70 for count in fleet.synchronizations())
     assert fleet.world.merged_share > 0.85
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
@@ -297,6 +302,7 @@ def test_the_budget_in_bytes() -> None:
     assert abs(counts[0] - 10) <= 1
 
 
+@pytest.mark.slow
 def test_an_hour_without_pressure_that_is_known_is_not_made_up_for() -> None:
     fleet = Fleet({"policy": "fixed"}, pressure=lambda now: None if now < 900 else 0.5).run()
     assert abs(fleet.synchronizations()[0] - 900 / EVERY_S) <= 1

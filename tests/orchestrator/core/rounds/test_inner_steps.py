@@ -73,6 +73,7 @@ def test_one_slow_machine_among_many_changes_nothing():
     assert chosen(fleet(*[0.01] * 9, 1.5), 2) == 8
 
 
+@pytest.mark.slow
 def test_once_the_slow_ones_have_left_it_goes_back():
     bench = fleet(*[1.5] * 4, 0.01)
     assert chosen(bench) > 12

@@ -108,6 +108,7 @@ def test_where_a_rare_path_leads(scenario: Callable[[], None], path: list[Stage]
 # --- the table --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_whatever_rounds_do_is_in_the_table_and_all_of_it_happens(moves: list[Move]) -> None:
     """`Round.move` asserts the first half."""
     for seed in range(6):

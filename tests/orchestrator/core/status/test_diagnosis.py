@@ -282,6 +282,7 @@ def alarmed_until_merged(bench: Bench, seconds: float) -> bool:
     return alarmed
 
 
+@pytest.mark.slow
 def test_a_slow_network_is_no_standstill_once_it_is_known() -> None:
     """Rounds fail, since contributions need longer than a deadline; but there is a merge every half minute."""
     bench = pair()
@@ -320,6 +321,7 @@ def test_under_a_new_leader_a_long_step_has_its_time() -> None:
         assert set(said(bench)) <= {"joining"}
 
 
+@pytest.mark.slow
 def test_the_first_merge_of_a_large_model_has_time_for_its_upload() -> None:
     bench = Bench(make_spec(), sizes=(2_000_000_000, 2_000_000_000))
     bench.worker("a")

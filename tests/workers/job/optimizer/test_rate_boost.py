@@ -29,6 +29,7 @@ def boosted(workers, batch=8, least=1, **settings):
     return np.median(fleet.scripts["w0"].boosts), float(np.mean(np.concatenate(fleet.world.theta) - before))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "batch", "boost"), [(1, 8, 1), (4, 8, 4**0.25), (8, 8, 8**0.25), (32, 32, 2)])
 def test_the_boost_follows_the_part_of_the_batch_and_leaves_the_merged_length_alone(workers, batch, boost):
     (used, moved), (unused, plain) = (boosted(workers, batch, job={"rate_boost": on}) for on in (True, False))

@@ -143,6 +143,7 @@ def test_a_tiny_part_takes_shorter_steps():
     assert scaling_of(Response(), 1e12).next(1, 1, 64).rate == pytest.approx(0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("speeds", "least"), [((1,), 1), ((1, 1, 1), 1), ((1, 0.5, 0.25), 1), ((1, 1, 1, 1), 8)])
 def test_the_strides_of_a_fleet_add_up_to_the_recipes_steps(speeds, least):
     fleet = Fleet(steps=200)

@@ -12,6 +12,7 @@ from anabranch.workers.member.steps.step_sizes import StepSizes
 from tests.support.core.job_fleet import Fleet
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [128, 50, 13])
 def test_three_unequal_noisy_workers_use_three_shapes_and_keep_their_throughput(batch):
     fleet, speeds = Fleet(steps=300, batch=batch), {"a": 1, "b": 2 / 3, "c": 1 / 3}
