@@ -24,7 +24,7 @@ HERE = Path(__file__).parent
     [("format_7.tar.xz", "half_loop.py", 0.2257), ("format_8.tar.xz", "half_loop_8.py", 0.2248)],
     ids=["format_7", "format_8"],
 )
-@pytest.mark.usefixtures("warm")
+@pytest.mark.processes  # Under `warm`, the zygote's modules would count as code that the stored job lacks.
 def test_each_script_gets_its_job(tmp_path, archive, script, loss):
     with tarfile.open(HERE / archive) as stored:
         stored.extractall(tmp_path, filter="data")

@@ -16,7 +16,7 @@ from tests.support.up import up
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import ForkedTrainer
 
-LAUNCH = [sys.executable, "-m", "anabranch", "launch"]
+LAUNCH = [sys.executable, "-s", "-m", "anabranch", "launch"]  # With -s, `warm` leaves it a real process.
 PATIENT = ["--set", "workers.heartbeat_s=3"]  # Starting interpreters keep both cores busy.
 LIMIT_S = 150
 
