@@ -159,7 +159,7 @@ async def test_a_short_storm_is_survived_by_everybody(tmp_path: Path) -> None:
     assert "killed workers came back" in describe(found)
 
 
-@pytest.mark.processes
+@pytest.mark.usefixtures("warm")
 async def test_lines_that_are_cut_and_slow_and_bad_numbers_are_survived(tmp_path: Path) -> None:
     said: list[str] = []
     options = Options(

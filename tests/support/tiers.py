@@ -73,7 +73,8 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.smoke)
         elif item.get_closest_marker("processes") or "processes" in getattr(item, "fixturenames", ()):
             item.add_marker(pytest.mark.slow)
-    items.sort(key=lambda item: item.nodeid not in smoke)
+    # The workers' tests have the longest modules, during which the other processes would be idle at the end.
+    items.sort(key=lambda item: (item.nodeid not in smoke, not item.nodeid.startswith("tests/workers/")))
 
 
 class _SmokeTogether(LoadScopeScheduling):
