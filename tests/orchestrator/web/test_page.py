@@ -231,8 +231,8 @@ async def test_the_tape_can_be_filtered_and_held(browser: Browser, run_url: str,
             await shown.page.fill("#filter", "")
 
             async def newest() -> bool:
-                rows = await shown.rows("#events li")
-                return len(rows) > len(held) and rows[0] != held[0]
+                rows = await shown.rows("#events li")  # The page keeps 300 events, so the list may not grow.
+                return any("merged" in line and line not in held for line in rows)
 
             await wait_until(newest, "the tape goes on")
             assert await shown.ask("document.activeElement.id") == "filter", "redrawing takes no focus away"
