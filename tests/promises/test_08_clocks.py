@@ -50,6 +50,7 @@ REMARKS = {
     ("workers/data/tokens.py", "_key"),  # whether a file is still the one that was tokenized, on this machine
     ("workers/data/chat_tokens.py", "_key"),  # the same, for conversations
     ("workers/integrations/huggingface_checkpoints.py", "_complete"),  # whether a checkpoint was written again
+    ("workers/integrations/huggingface_checkpoints.py", "_lock_of"),  # the age of a file that stands in for a lock
     ("workers/experiment/held.py", "_is_a_time"),  # whether a variable of the script holds this machine's time
     ("workers/loop/state/values.py", "(module)"),  # the same, so that no other worker gets that time
 }

@@ -7,17 +7,20 @@ reaches a step saves it, and the others go on training. At the end, the best che
 from __future__ import annotations
 
 import logging
+import os
 import re
 import shutil
+import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 from weakref import WeakSet
 
-from filelock import FileLock, Timeout
+from filelock import BaseFileLock, FileLock, SoftFileLock, Timeout
 
+from anabranch._util import locks
 from anabranch.errors import CheckpointError
 from anabranch.workers.common.notes import is_rank_0, show
 from anabranch.workers.common.patching import wrap, wrap_class
@@ -36,10 +39,9 @@ _sharing: WeakSet[Any] = WeakSet()  # the Trainers that have shared a job
 @contextmanager
 def _locked(folder: Path, *, waits: bool = True) -> Iterator[bool]:
     """Hold the folder's lock on rank 0. Yields False if another worker has it, and this one never `waits`."""
-    lock = FileLock(folder / LOCK)
+    lock = _lock_of(folder) if is_rank_0() else FileLock(folder / LOCK)
     try:
         if is_rank_0():
-            folder.mkdir(parents=True, exist_ok=True)
             lock.acquire(WAIT_S * waits)
     except Timeout:
         if waits:
@@ -48,6 +50,19 @@ def _locked(folder: Path, *, waits: bool = True) -> Iterator[bool]:
         yield lock.is_locked or waits
     finally:
         lock.release()
+
+
+def _lock_of(folder: Path) -> BaseFileLock:
+    """Where the file system has no locks, a file exists for as long as a worker writes."""
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / LOCK).open("a") as file:
+        if os.name != "posix" or locks.take(file.fileno()) is not None:
+            return FileLock(folder / LOCK)
+    marker = folder / f"{LOCK}.held"
+    with suppress(FileNotFoundError):
+        if time.time() - marker.stat().st_mtime > WAIT_S:  # Its worker was killed.
+            marker.unlink()
+    return SoftFileLock(marker)
 
 
 def save_in_turn(trainer: Any) -> None:
@@ -124,7 +139,7 @@ class Checkpoints:
 
     def _was_saved_by_another(self, step: int) -> bool:
         written = _complete(self._folder).items()
-        return any(one >= step and self._before.get(one) != time for one, time in written)
+        return any(one >= step and self._before.get(one) != at for one, at in written)
 
     def _best_folder(self) -> str | None:
         own = None if self._best is None else str(self._folder / f"checkpoint-{self._best}")
