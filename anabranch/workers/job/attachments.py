@@ -9,7 +9,9 @@ from functools import partial
 from typing import Any
 
 from anabranch.errors import ServerError
-from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, pack, read_claims
+from anabranch.queue.protocol.keys import CORE_FIELD
+from anabranch.queue.protocol.messages import STATE_LIMIT, Claim, pack, read_claims, unpack
+from anabranch.queue.protocol.record_changes import NEW_PREFIX, latest
 from anabranch.workers.member.connection import RunConnection
 from anabranch.workers.member.versions.final_model import in_thread
 
@@ -17,7 +19,7 @@ TRANSFER_S = 1800.0
 
 
 class Attachments:
-    """Both transfers use connections of their own, may run in any thread, and raise an `AnabranchError`."""
+    """All transfers use connections of their own, may run in any thread, and raise an `AnabranchError`."""
 
     def __init__(self, member: RunConnection) -> None:
         self._member = member
@@ -43,6 +45,19 @@ class Attachments:
 
         data: bytes = self._transfer(work, "download the loop's state", TRANSFER_S)
         return data
+
+    def stored_facts(self) -> dict[str, bytes]:
+        """Read the job's facts from the stored run, because a synchronizer that has stopped it answers nobody."""
+
+        async def work(connection: RunConnection) -> dict[str, bytes]:
+            names = [CORE_FIELD.encode(), (NEW_PREFIX + CORE_FIELD).encode()]
+            values: Any = await connection.redis.hmget(connection.keys.state, names)
+            record = latest(dict(zip(names, values, strict=True)), CORE_FIELD)
+            job = record and unpack(record)["state"].get("job")
+            return {key: value for page in (job or {}).get("facts", ()) for key, value in page.items()}
+
+        facts: dict[str, bytes] = self._transfer(work, "read the facts of the stopped job", TRANSFER_S)
+        return facts
 
     def _transfer(self, work: Callable[[RunConnection], Awaitable[Any]], what: str, within_s: float) -> Any:
         async def connected() -> Any:

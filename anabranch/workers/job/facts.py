@@ -22,7 +22,7 @@ The first value that reaches the run wins (`orchestrator/core/job/facts.py`). St
 | `lasting settings N`, `fewer micro-batches` | see `loop/guards/settings.py` and `loop/normalization.py` |
 | `schedulers that count steps`, `NAME at POINT, call N` | see `loop/schedules.py` and `loop/decisions.py` |
 
-A run with schema 5 has no facts, and a stopped one takes none. Each worker then keeps its own values.
+A run with schema 5 has no facts, and a stopped one takes no new ones. Each worker then keeps its own values.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ class JobFacts:
     def __init__(self, controls: Controls) -> None:
         self._controls, self._client = controls, controls.client
         self._read_by = 0  # the incarnation that has read all pages
+        self._has_read_stored = False
         self.attachments = Attachments(controls.client.connection)
 
     @property
@@ -64,6 +65,7 @@ class JobFacts:
         if self._read_by != self._client.incarnation:
             self._read_by = self._client.incarnation
             self._read_pages()
+        self._read_stopped_job()
         value = self._client.facts.get(key)
         return None if value is None else messages.unpack(value)
 
@@ -78,6 +80,7 @@ class JobFacts:
             lambda: key in self._client.facts,
             lambda: self.propose(key, value, comparable_only=comparable_only and time.monotonic() < until),
         )
+        self._read_stopped_job()
         return messages.unpack(self._client.facts.get(key) or messages.pack(value))
 
     def series(self, name: str) -> list[Any]:
@@ -116,6 +119,13 @@ class JobFacts:
             if not self._await(partial(heard.__contains__, page), partial(self._send, request)):
                 return
             page += 1
+
+    def _read_stopped_job(self) -> None:
+        """A finished job's run may stop just before this worker has asked for its facts."""
+        job = self._client.job
+        if not self._has_read_stored and self._client.stopped is not None and job and job.stage == "trained":
+            self._has_read_stored = True
+            self._client.facts.update(self.attachments.stored_facts())
 
     def _send(self, make: Callable[..., messages.Message]) -> None:
         if (incarnation := self._client.current) is not None and self.are_shared and self._client.stopped is None:

@@ -57,7 +57,7 @@ class StepSelector:
 
     @property
     def _only_watches(self) -> bool:
-        """A worker that has come after the job may find a stopped run, which has no records."""
+        """A worker that has come after the job needs no epoch for which nobody has left a record."""
         return self._worker.complete and not self._worker.has_trained
 
     # --- steps --------------------------------------------------------------------------------------------

@@ -36,7 +36,7 @@ distributed.destroy_process_group()
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.processes
+@pytest.mark.usefixtures("warm")
 def test_an_average_on_rank_0_and_the_best_weights_of_all_ranks_reach_a_later_worker(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     results = []
