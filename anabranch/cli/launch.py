@@ -39,6 +39,18 @@ Ignore = Annotated[
         metavar="NAME",
     ),
 ]
+Group = Annotated[
+    str | None,
+    typer.Option(
+        "--group",
+        help="A name for the launches that belong together. A Slurm array or one srun has its own.",
+        metavar="NAME",
+    ),
+]
+DryRun = Annotated[
+    bool,
+    typer.Option("--dry-run", help="Run the program up to its training, and print what it would send. Needs no run."),
+]
 WaitS = Annotated[
     float,
     typer.Option(
@@ -73,6 +85,8 @@ def launch(
     again: Again = False,
     job: Job = None,
     ignore: Ignore = None,
+    group: Group = None,
+    dry_run: DryRun = False,
     warm_start: WarmStart = False,
     wait_s: WaitS = 300.0,
     offload_base: OffloadBase = False,
@@ -82,7 +96,9 @@ def launch(
 ) -> None:
     """Run an unchanged Trainer, TRL or Lightning program as a worker that shares the run's job."""
     from anabranch.commands.launcher import launch as program
+    from anabranch.commands.launcher.draws import draw_for, scheduler_group
     from anabranch.commands.launcher.presence import present
+    from anabranch.queue.protocol.host import Notice
     from anabranch.workers.member.registration import Identity, default_name, name_for
     from anabranch.workers.spot import watch
 
@@ -93,18 +109,23 @@ def launch(
         raise UsageError(f"--duty {duty}: expected a fraction above 0 and at most 1")
     if again and job:
         raise UsageError(f"--again starts a new job, and --job {job} chooses an existing one: pass only one of them")
+    if dry_run:
+        program.exit_like(program.launch("", command, own_data=own_data, ignore=ignore or [], dry_run=True))
     url = running_url(where).limited(max_upload, max_download)
     is_named = bool(name or url.invitation)
     shown_as = name_for(url, name) if is_named else default_name(digits=4)
     Identity(shown_as, label)  # A bad name is refused before the program loads its model.
     if spot is not None:
         watch(spot, program.leave)
-    first_job, launch_id = run_async(program.await_run(url, wait_s)), secrets.token_hex(8)
+    notice, launch_id = run_async(program.await_run(url, wait_s)), secrets.token_hex(8)
+    draws = notice or Notice(first_job=0, salt=url.run)
     options = {"own_data": own_data, "warm_start": warm_start, "offload_base": offload_base, "wait_s": wait_s}
     for_host: dict[str, Any] = {
         "again": again,
         "id": launch_id,
-        "first_job": first_job,
+        "first_job": notice and notice.first_job,
+        "group": group or scheduler_group(os.environ),
+        "draw": draw_for(command, draws, again=again, job=job or 0, ignore=ignore or [], name=shown_as),
         "prefix": "" if is_named else shown_as,
     }
     for_host |= {"job": job or 0, "ignore": ignore or []}

@@ -12,8 +12,9 @@ import torch.distributed as dist
 from anabranch.queue.client.url import RunUrl
 from anabranch.serving.readings import Hook, Source
 from anabranch.workers.common.arguments import whole
+from anabranch.workers.data_order import reseed_unseeded
 from anabranch.workers.distributed.island import Island
-from anabranch.workers.launch.options import member_name, note_start, with_launch_options
+from anabranch.workers.launch.options import launched, member_name, note_start, with_launch_options
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
 from anabranch.workers.model.selection import AlsoSync
 from anabranch.workers.session import Session as Session
@@ -83,11 +84,14 @@ def join(
         ServerError: The server cannot be used.
         IslandBroken: Another rank failed or has a different model.
     """
-    return start_session(
+    session = start_session(
         url, model, optimizer, name=name, label=label, duty=duty, offload_base=offload_base, warm_start=warm_start,
         timeout_s=timeout_s, on_adopt=on_adopt, serving=serving, also_sync=also_sync, processor=processor,
         allow_differences=allow_differences, step=step,
     )  # fmt: skip
+    if (launch := launched()) is not None and launch.draw:  # Otherwise all workers would draw the same batches.
+        reseed_unseeded(session.data_seed)
+    return session
 
 
 def start_session(

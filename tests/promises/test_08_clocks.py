@@ -51,8 +51,7 @@ REMARKS = {
     ("workers/data/chat_tokens.py", "_key"),  # the same, for conversations
     ("workers/integrations/huggingface_checkpoints.py", "_complete"),  # whether a checkpoint was written again
     ("workers/integrations/huggingface_checkpoints.py", "_lock_of"),  # the age of a file that stands in for a lock
-    ("workers/experiment/held.py", "_is_a_time"),  # whether a variable of the script holds this machine's time
-    ("workers/loop/state/values.py", "(module)"),  # the same, so that no other worker gets that time
+    ("workers/experiment/names.py", "is_clock_reading"),  # whether a variable of the script holds this machine's time
 }
 WALL_CLOCKS = {
     "time": {"time", "time_ns", "localtime", "gmtime", "ctime", "asctime", "strftime", "clock_gettime"},

@@ -39,6 +39,7 @@ RELEASES = [
     Release("6a51937", "0.5.1", 5),
     Release("bc0cdc1", "0.6.0", 6),
     Release("82296c0", "0.7.0", 7),
+    Release("706191b", "0.8.1", 8),
 ]
 
 

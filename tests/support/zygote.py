@@ -323,6 +323,10 @@ def become(order: dict[str, Any]) -> None:
     importlib.invalidate_caches()
     if numpy := sys.modules.get("numpy"):
         numpy.random.seed()  # every child had the same state otherwise
+    sys.argv, sys.orig_argv = (
+        ["-m", *words[1:]] if first == "-m" else [first, *words],
+        [sys.executable, first, *words],
+    )
     if order.get("proxy"):
         sys.stdout.reconfigure(line_buffering=True)  # torchrun passes -u
         _customize()
@@ -330,7 +334,6 @@ def become(order: dict[str, Any]) -> None:
         sys.argv = words
         runpy.run_module(words[0], run_name="__main__", alter_sys=True)
     else:
-        sys.argv = [first, *words]
         runpy.run_path(first, run_name="__main__")
 
 

@@ -11,15 +11,19 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from anabranch.commands.host.records import JobRecord
-from anabranch.queue.protocol.host import Request
+from anabranch.queue.protocol.host import Outline, Request
+from anabranch.workers.disclosure.outlines import sealed
 from anabranch.workers.experiment.comparison import (
     LENGTH_TOLERANCE,
+    WHOLE_FILE,
     Difference,
     decisive,
     differences,
+    is_reordering,
     named,
     other_inputs,
     remedy,
+    short_name,
 )
 
 #: - `unused`: nothing has been trained, and no script's job is declared.
@@ -58,14 +62,39 @@ class _Match(NamedTuple):
     found: list[Difference]
 
 
-def decide(request: Request, jobs: Sequence[JobRecord], now: Situation) -> Decision:
+class Comparisons:
+    """Compares one script with jobs. Each comparison is made once, however long the script waits."""
+
+    def __init__(self, request: Request) -> None:
+        self._request = request
+        self._found: dict[tuple[int, int], tuple[Outline, list[Difference]]] = {}
+
+    def with_job(self, job: JobRecord) -> list[Difference]:
+        """Compare with the most similar of the job's scripts."""
+        outlines = [one for one in job.outlines if self._request.allows_differences or not one.forced]
+        for one in outlines:
+            if (job.number, id(one)) not in self._found:  # The entry keeps the outline, and so its id.
+                found = differences(self._request.outline, sealed(one), f"job {job.number}")
+                self._found[job.number, id(one)] = one, found
+        each = (self._found[job.number, id(one)][1] for one in outlines)
+        return min(each, key=lambda found: (len(decisive(found)), len(found)), default=[])
+
+    def prepare(self, jobs: Sequence[JobRecord]) -> None:
+        """This takes up to a second for 50 jobs, so the host calls it in a thread."""
+        for job in jobs:
+            self.with_job(job)
+
+
+def decide(
+    request: Request, jobs: Sequence[JobRecord], now: Situation, comparisons: Comparisons | None = None
+) -> Decision:
     """`jobs` ends with the current one."""
-    current = jobs[-1]
+    current, comparisons = jobs[-1], comparisons or Comparisons(request)
     if (name := request.member) in now.dropped:
         return Decision("refuse", says=f"an operator dropped {name}; `anabranch admit {name}` readmits it")
     if request.job:
-        return _chosen(request, jobs, now)
-    matches = [_Match(job, _differences(request, job)) for job in jobs if job.outlines]
+        return _chosen(request, jobs, now, comparisons)
+    matches = [_Match(job, comparisons.with_job(job)) for job in jobs if job.outlines]
     alike, related = [match for match in matches if not decisive(match.found)], _related(request, jobs, now)
     obstacles = {match.job.number: _obstacle(request, match, jobs, now, related) for match in alike}
 
@@ -107,6 +136,9 @@ def _obstacle(request: Request, match: _Match, jobs: Sequence[JobRecord], now: S
         return f"this script has left job {job.number} for another training"
     if state == "continued" or (state == "stopped" and job is not jobs[-1]):
         return f"job {job.number} has ended without a result"
+    is_one_launch = request.outline.group and any(one.group == request.outline.group for one in job.outlines)
+    if is_one_launch and all(one.kind == "unchecked" for one in found):  # A scheduler may start a task very late.
+        return ""
     if job.number not in related and request.again:
         return "it is trained again, as --again asks"
     if state == "finished" and job.number not in related:
@@ -130,7 +162,7 @@ def _related(request: Request, jobs: Sequence[JobRecord], now: Situation) -> set
     return related
 
 
-def _chosen(request: Request, jobs: Sequence[JobRecord], now: Situation) -> Decision:
+def _chosen(request: Request, jobs: Sequence[JobRecord], now: Situation, comparisons: Comparisons) -> Decision:
     chosen = None
     for job in jobs:
         if job.number == request.job or (chosen is not None and job.continues == chosen.number):
@@ -138,7 +170,7 @@ def _chosen(request: Request, jobs: Sequence[JobRecord], now: Situation) -> Deci
     if chosen is None or (chosen is not jobs[-1] and _state(chosen, jobs, now) == "stopped"):
         problem = "the host has no such job" if chosen is None else "that job has ended without a result"
         return Decision("refuse", says=f"--job {request.job}: {problem}. `anabranch jobs` on the host lists them")
-    return _give(_Match(chosen, _differences(request, chosen)), jobs[-1], now)
+    return _give(_Match(chosen, comparisons.with_job(chosen)), jobs[-1], now)
 
 
 def _give(match: _Match, current: JobRecord, now: Situation) -> Decision:
@@ -202,13 +234,19 @@ def _beside_a_running_job(
             says=f"the same command has chosen other settings on another machine: {named(found)}. The machines would "
             "only take turns, so seed the search, as in TPESampler(seed=0), or give each its own `anabranch up`",
         )
+    aspects = {one.aspect for one in decisive(found)}
+    if _has_other_data_or_weights(request, job, found):
+        return Decision(
+            "refuse",
+            says=f"job {job.number} runs the same command on another machine, but {named(found)}. {remedy(found)}. "
+            "To train a second model with what this machine has, pass `anabranch launch --again`",
+        )
     if now.stays or request.joined:
         says = (
             f"job {job.number} is another experiment, and this script comes after it: {named(decisive(found)) or why}"
         )
-        return Decision(
-            "wait", says=says + f". `launch --job {job.number}` would join it anyway" * (not request.joined)
-        )
+        may_join = not (request.joined or aspects & {"data", "model"})
+        return Decision("wait", says=says + f". `launch --job {job.number}` would join it anyway" * may_join)
     return Decision(
         "refuse",
         says=f"this script differs from the running job: {named(found)}. Launch it after that job, or let it wait "
@@ -218,7 +256,7 @@ def _beside_a_running_job(
 
 def _draws_its_own_trials(request: Request, job: JobRecord, found: list[Difference]) -> bool:
     """Whether nothing that the two programs were given explains their different settings."""
-    ours, theirs, aspects = request.outline, job.outlines[0], {one.aspect for one in decisive(found)}
+    ours, theirs, aspects = request.outline, sealed(job.outlines[0]), {one.aspect for one in decisive(found)}
     if not ours.code or ours.code != theirs.code or {job.number, job.continues} & {*request.joined} - {0}:
         return False
     roles = {one.role for pair in other_inputs(ours, theirs).values() for one in pair if one is not None}
@@ -227,8 +265,20 @@ def _draws_its_own_trials(request: Request, job: JobRecord, found: list[Differen
     return is_same_command and bool(aspects & {"setting", "value"}) and "data" not in aspects
 
 
-def _differences(request: Request, job: JobRecord) -> list[Difference]:
-    """Compare with the most similar of the job's scripts."""
-    outlines = (one for one in job.outlines if request.allows_differences or not one.forced)
-    each = (differences(request.outline, one, f"job {job.number}") for one in outlines)
-    return min(each, key=lambda found: (len(decisive(found)), len(found)), default=[])
+def _has_other_data_or_weights(request: Request, job: JobRecord, found: list[Difference]) -> bool:
+    """Whether the user has evidently meant the script to be a worker of this job, which it cannot be."""
+    ours, theirs, aspects = request.outline, sealed(job.outlines[0]), {one.aspect for one in decisive(found)}
+    if request.again or not aspects & {"data", "model"} or aspects & {"code", "stage"} or ours.key != theirs.key:
+        return False
+    if {job.number, job.continues} & {*request.joined} - {0}:
+        return False
+    ignored = {*ours.ignored, *theirs.ignored}
+    local = {"machine", "path"} if any(map(is_reordering, found)) else {"machine"}  # A path may select other data.
+    for name, (here, there) in other_inputs(ours, theirs).items():
+        given = [one for one in (here, there) if one is not None]
+        is_excused = short_name(name) in ignored or {one.role for one in given} <= local
+        # Files with the same name and other content, or with other names, are the data and not the command.
+        is_data = WHOLE_FILE in name or (given[0].digest == given[-1].digest and bool(given[0].file or given[1:]))
+        if not (is_excused or is_data):
+            return False
+    return True

@@ -17,11 +17,12 @@ from typing import TYPE_CHECKING, Any
 from anabranch._util.loops import end_tasks
 from anabranch.commands.allocator import release_freed_memory
 from anabranch.commands.host import averages, records, succession, summary
-from anabranch.commands.host.assignment import Decision, Phase, Situation, decide
+from anabranch.commands.host.assignment import Comparisons, Decision, Phase, Situation, decide
 from anabranch.commands.host.earlier import EarlierJob
 from anabranch.commands.host.records import JobRecord
 from anabranch.commands.host.visitors import JOIN_S, Visitor, Visitors
 from anabranch.commands.run_setup.remembered import Remembered
+from anabranch.commands.run_setup.run_directory import RunDirectory
 from anabranch.errors import AnabranchError, CheckpointError, MalformedMessage, UsageError
 from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.synchronizer import Synchronizer
@@ -32,9 +33,10 @@ from anabranch.queue.client.retries import STALL, persist
 from anabranch.queue.client.streams import send_command
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.payloads.blobs import RedisBlobs
-from anabranch.queue.protocol.host import Answer, Notice, Outline
+from anabranch.queue.protocol.host import Answer, Notice, Outline, without_aliases
 from anabranch.queue.protocol.keys import Keys
 from anabranch.spec import TaskSpec
+from anabranch.workers.disclosure.outlines import sealed
 from anabranch.workers.experiment.comparison import differences
 
 if TYPE_CHECKING:
@@ -49,6 +51,7 @@ NEXT_LAUNCH_S = 15.0  # for the next command of a shell loop to reach the host
 KEEP_SERVED_S = 5.0  # for which an earlier job without workers stays on the server
 KEEP_WEIGHTS_S = 600.0  # between two renewals of a finished job's best model
 MACHINES_SHOWN = 50
+DRAWS_SHOWN = 1000
 
 
 @dataclass
@@ -68,6 +71,7 @@ class Host:
     _redis: Redis
     _url: RunUrl
     _keys: Keys
+    _salt = ""
     _synchronizer: Synchronizer
     _visitors: Visitors
     _on_job_end: Callable[[], None]
@@ -98,6 +102,8 @@ class Host:
     async def prepare(self, url: RunUrl, options: LeadOptions) -> LeadOptions:
         """`url` must have the rights of the server's owner."""
         self._url, self._keys = url, Keys(url.run)
+        with suppress(UsageError):  # A host with a full disk must still start.
+            self._salt = RunDirectory(self._directory).secret("salt")
         async with aclosing(connect(url, name="anabranch-host")) as self._redis:
             self._jobs = await succession.recover(self._redis, self._keys, self._directory)
             for invitation in await access.invited(self._redis, url.run):  # An earlier release may have made them.
@@ -153,16 +159,20 @@ class Host:
                 log.debug("the host cannot answer scripts: %s", error)
 
     async def _look(self) -> None:
-        if self._situation() is None:
+        if (now := self._situation()) is None:
             return
         self._follow()
         self._follow_tickets()
         self._follow_launchers()
-        await self._post_notice()
+        await self._post_notice(has_workers=now.busy)
         for visitor in [one for one in self._visitors.all.values() if one.is_asking]:
+            request = visitor.visit.request
+            assert request is not None
+            if visitor.comparisons is None:
+                visitor.comparisons = Comparisons(request)
+                await asyncio.to_thread(visitor.comparisons.prepare, list(self._jobs))
             if (now := self._situation()) is not None:
-                assert visitor.visit.request is not None
-                await self._carry_out(visitor, decide(visitor.visit.request, self._jobs, now))
+                await self._carry_out(visitor, decide(request, self._jobs, now, visitor.comparisons))
         for number in [n for n, at in self._used_at.items() if time.monotonic() - at > KEEP_SERVED_S]:
             del self._used_at[number]
             await self._earlier.pop(number).end()
@@ -255,9 +265,13 @@ class Host:
             elif launcher.state != "loading":
                 launcher.enter("between")
 
-    async def _post_notice(self) -> None:
+    async def _post_notice(self, *, has_workers: bool = False) -> None:
         job = self._jobs[-1]
-        if (notice := Notice(first_job=job.number + (job.state != "training"))) != self._notice:
+        draws = {one.number: one.outlines[0].draw for one in self._jobs[-DRAWS_SHOWN:] if one.outlines}
+        running = draws.get(job.number, 0) if has_workers and job.state == "training" else 0
+        first_job = job.number + (job.state != "training")
+        notice = Notice(first_job=first_job, salt=self._salt, draws=draws, running_draw=running)
+        if notice != self._notice:
             await self._redis.set(self._keys.host, notice.model_dump_json())
             self._notice = notice
 
@@ -356,7 +370,7 @@ class Host:
 
     def _add_outline(self, job: JobRecord, outline: Outline) -> None:
         is_new = all(
-            any(found.kind != "unchecked" for found in differences(outline, one, "")) for one in job.outlines
+            any(found.kind != "unchecked" for found in differences(outline, sealed(one), "")) for one in job.outlines
         )
         if is_new and len(job.outlines) < records.MOST_OUTLINES:
             job.outlines = [*job.outlines, outline]
@@ -377,7 +391,8 @@ class Host:
             log.error("job %d cannot be put away, so the next one cannot start: %s", job.number, error)
             return Answer(verdict="refuse", says=f"the host cannot store job {job.number}: see its log")
         self._on_job_end()
-        following = JobRecord(number=job.number + 1, change=why, outlines=[visitor.visit.request.outline])
+        change = without_aliases(why)
+        following = JobRecord(number=job.number + 1, change=change, outlines=[visitor.visit.request.outline])
         if continues:
             following.outlines = next(one.outlines for one in self._jobs if one.number == continues)
             following.continues, following.awaits_checkpoints = continues, True
@@ -388,7 +403,7 @@ class Host:
         await synchronizer.begin_next_run(partial(persist, advance, "start the next job", log, timeout_s=None))
         self._jobs.append(following)  # Its summary must not be written before the files have moved.
         folder = records.folder_of(self._directory, job.number)
-        log.info("job %d begins: %s. Job %d is now in %s", following.number, why, job.number, folder)
+        log.info("job %d begins: %s. Job %d is now in %s", following.number, change, job.number, folder)
         release_freed_memory()
         self._revision, self._said = self._revision + 1, ""
         self._tickets = [ticket for ticket in self._tickets if ticket.job != job.number]

@@ -12,11 +12,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from anabranch._version import VERSION
+from anabranch.commands.host.assignment import Comparisons
 from anabranch.errors import AnabranchError
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.retries import STALL
-from anabranch.queue.protocol.host import IDLE, REPEAT_S, SILENT_S, VISIT_BYTES, Answer, Visit
+from anabranch.queue.protocol.host import IDLE, REPEAT_S, SILENT_S, VISIT_BYTES, Answer, Visit, without_aliases
 from anabranch.queue.protocol.keys import Keys
+from anabranch.workers.disclosure.outlines import sealed
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -40,6 +42,7 @@ class Visitor:
     detail: str = ""
     since: float = field(default_factory=time.monotonic)
     member: str = ""  # the name under which a launcher's script has asked last
+    comparisons: Comparisons | None = None
 
     @property
     def name(self) -> str:
@@ -52,7 +55,7 @@ class Visitor:
     def enter(self, state: str, detail: str = "") -> None:
         if state != self.state:
             self.state, self.since = state, time.monotonic()
-        self.detail = detail
+        self.detail = without_aliases(detail)
 
 
 class Visitors:
@@ -104,6 +107,9 @@ class Visitors:
                 visit = Visit.model_validate_json(data)
                 if visit.request is not None and visit.request.member != name:  # Only the key proves the name.
                     raise ValueError(f"it asks for {visit.request.member}")
+                if visit.request is not None:  # A worker of an earlier release has not sealed its outline.
+                    request = visit.request.model_copy(update={"outline": sealed(visit.request.outline)})
+                    visit = visit.model_copy(update={"request": request})
                 self.all[id_] = Visitor(id_, visit, time.monotonic())
             except ValueError as error:
                 log.debug("the visit %s cannot be read: %s", id_, error)
@@ -120,6 +126,8 @@ class Visitors:
         self.all = {id_: one for id_, one in self.all.items() if one.heard_at > oldest}
 
     async def answer(self, visitor: Visitor, answer: Answer) -> None:
+        if answer.says != (says := without_aliases(answer.says)):
+            answer = answer.model_copy(update={"says": says, "says_with_aliases": answer.says})
         if answer != visitor.answer:
             visitor.answer = answer
             await self._store(visitor)

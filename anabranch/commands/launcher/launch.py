@@ -26,6 +26,7 @@ from anabranch.queue.client.retries import STALL
 from anabranch.queue.client.server_errors import NO_ANSWER, out_of_reach, words
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.client.visits import read_notice
+from anabranch.queue.protocol.host import Notice
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import no_such_run, read_run
 from anabranch.workers.launch.options import LaunchOptions
@@ -37,10 +38,10 @@ _RETRY_S = 0.5
 _LOG_AGAIN_S = 30.0
 
 
-async def await_run(url: RunUrl, wait_s: float) -> int | None:
+async def await_run(url: RunUrl, wait_s: float) -> Notice | None:
     """Check the URL before the program loads its model. A host that does not answer gets `wait_s` to come back.
 
-    Returns the number of the host's first unfinished job, or None if the run has only a synchronizer.
+    Returns the host's notice, or None if the run has only a synchronizer.
     """
     async with aclosing(connect(url, name="anabranch-launch", retries=0)) as redis:
         if silence := await _retry(lambda: _silence(redis, url), wait_s):
@@ -49,8 +50,7 @@ async def await_run(url: RunUrl, wait_s: float) -> int | None:
         with plainly(url):
             if absence := await _retry(lambda: _absence(redis, url), min(wait_s, RUN_S)):
                 raise UsageError(f"{absence}. Check ?run= in the URL, or start the run with `anabranch up`")
-            notice = await read_notice(redis, Keys(url.run))
-    return None if notice is None else notice.first_job
+            return await read_notice(redis, Keys(url.run))
 
 
 async def _retry(problem: Callable[[], Awaitable[str]], limit_s: float) -> str:
@@ -105,7 +105,7 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
                 "Lightning Trainer. A custom loop needs `anabranch.share` (docs/training-loop.md), and "
                 "Python must not ignore PYTHONPATH (-E, -I, -S)"
             )
-    return status
+        return 0 if Path(f"{started}.shown").exists() else status  # A dry run ends its script with a failure.
 
 
 def exit_like(status: int) -> None:

@@ -3,8 +3,8 @@
 It holds `data/` (the append-only file), `checkpoints/`, `tape.jsonl` (the event log, rotated), `journal/`, `token`
 (for the control API), `url` (for joining), `server-url` (local access) and `certificate.pem` (with its key).
 `password`, `port`, `page-port` and `payloads-port` keep the addresses stable across restarts. `tunnel-url` is the
-join URL of a run with `--public-url`. `remembered.py` owns the files that hold options, `local_socket.py` one more,
-and `host/records.py` the folder `jobs/`.
+join URL of a run with `--public-url`, and `salt` chooses the random draws of launched scripts. `remembered.py` owns
+the files that hold options, `local_socket.py` one more, and `host/records.py` the folder `jobs/`.
 """
 
 from __future__ import annotations

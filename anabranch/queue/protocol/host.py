@@ -7,6 +7,7 @@ Unknown fields are ignored, so that a later release may add some.
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
@@ -16,6 +17,13 @@ SILENT_S = 20.0  # after which a visit is over
 IDLE = " idle"  # follows the published suffix while the program seems to hang
 VISIT_BYTES = 1024 * 1024
 OUTLINE_REVISION = 1  # Raise it when a digest is computed differently. Release 0.7 wrote none.
+#: Stands for a name that the host must not learn. It has the kind of thing, and keyed digests of its short and its
+#: full name, as in "[an argument 5f0c19aa7be2d403]".
+ALIAS = re.compile(r"\[([a-z' ]+) ([0-9a-f]{8})[0-9a-f]{8}\]")
+
+
+def without_aliases(text: str) -> str:
+    return ALIAS.sub(r"\1", text)
 
 
 def _printable(text: str) -> str:
@@ -37,6 +45,9 @@ class Notice(_Model):
     """Says that a host serves this run."""
 
     first_job: Count  # the first job that is not finished
+    salt: Text = ""  # of the host's random draws (`commands/launcher/draws.py`)
+    draws: dict[int, Count] = {}  # of the latest jobs, by number
+    running_draw: Count = 0  # of the job that has workers now
 
 
 #: A `word` is a positional argument that may only name the machine. Anything unexplained is a `value`.
@@ -48,7 +59,7 @@ class Input(_Model):
 
     name: Text
     digest: Text
-    shown: Text = ""  # the value, if it cannot be a secret
+    shown: Text = ""  # the value, if it is a flag or a short number; "#" once that is sealed
     role: Role = "value"
     sets: list[Text] = []  # the machine's settings that have this value
     file: Text = ""  # that has this entry
@@ -56,9 +67,13 @@ class Input(_Model):
 
 
 class Outline(_Model):
-    """What a call of `train` would train (`workers/experiment/outline.py`)."""
+    """What a call of `train` would train (`workers/experiment/outline.py`). It is sealed before it is sent."""
 
     revision: Count = 0
+    key: Text = ""  # identifies the key of its digests, once it is sealed (`workers/disclosure/outlines.py`)
+    has_users_key: bool = False
+    group: Text = ""  # `launch --group`
+    draw: Count = 0  # from which the launch has seeded the program's generators
     after: Count = 0  # the job that the same process has finished before
     follows: Count = 0  # the job that the same launch has joined before
     forced: bool = False  # The user has overruled the comparison for this script.
@@ -74,6 +89,7 @@ class Outline(_Model):
     parameters: Count = 0  # that are trained
     trained: Samples = {}
     frozen: Samples = {}
+    weights: Text = ""  # a digest of samples of all tensors
     examples: Count | None = None  # None for a stream
     own_data: bool = False
     data: dict[Text, Text] = {}  # digests
@@ -117,5 +133,6 @@ class Answer(_Model):
     job: Count = 0
     run: Text = ""  # the name under which that job is served
     says: str = ""
+    says_with_aliases: str = ""
     warns: bool = False
     has_compared: bool = False  # Otherwise the script compares itself with the job once it has joined.

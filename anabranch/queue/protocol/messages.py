@@ -234,6 +234,9 @@ class Init(Message):
     description: Claim | None = None  # msgpack map of model metadata
 
 
+ANY_DATASET = "0" * 16  # the fingerprint of a script's dataset, whose content the workers compare under a key
+
+
 class RangeRequest(Message):
     """Requests `wanted` more ranges of the shared dataset. The first `recipe` that arrives becomes the run's job."""
 

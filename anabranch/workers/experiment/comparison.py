@@ -1,7 +1,8 @@
 """The one comparison of a script with a job. The host calls it, or else the worker. It needs no torch.
 
 What a script *does* is compared directly: its code, model, data, settings and loss. What it was *given*, such as an
-argument, may differ only with evidence that the training cannot depend on it.
+argument, may differ only with evidence that the training cannot depend on it. Both outlines are sealed, so most
+names are aliases, and values can be told apart but not shown.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from anabranch.queue.protocol.host import Input, Outline
-from anabranch.workers.experiment.machine import is_local, plain_name
+from anabranch.queue.protocol.host import ALIAS, Input, Outline
+from anabranch.workers.experiment.machine import SCRIPT, plain_name
 from anabranch.workers.model.samples import are_two_draws, unequal
 
 #: - `experiment`: the script would train another model.
@@ -32,6 +33,8 @@ LENGTH_TOLERANCE = 0.05  # An epoch's last batch is rounded up, and its size dep
 #: Relative tolerances on one platform, and between platforms, whose decoders, kernels and precisions differ.
 DATA_TOLERANCES, LOSS_TOLERANCES = (1e-6, 0.01), (1e-4, 0.03)
 NAMED = 3  # differences in a message
+OF_THE_DATASET, WHOLE_FILE = "the dataset's ", "the content of a file"
+_REORDERED = "the dataset has the same rows in another order than in JOB"
 
 _OF_DATA = {
     "split": "the dataset is another split than that of JOB",
@@ -63,14 +66,31 @@ def named(found: Sequence[Difference]) -> str:
     return "; ".join(one.text for one in found[:NAMED]) + more
 
 
+def is_reordering(difference: Difference) -> bool:
+    return difference.text.startswith(_REORDERED.removesuffix("JOB"))
+
+
 def remedy(found: Sequence[Difference]) -> str:
-    """Say how a script that was meant to be a worker of the job becomes one."""
+    """Say how a script that was meant to be a worker of the job becomes one, but never by ignoring its data."""
     aspects = {one.aspect for one in decisive(found)}
+    if any(map(is_reordering, found)):
+        return "Sort the list of files, as in sorted(os.listdir(folder)), and seed any shuffle"
     if "data" in aspects:
-        return "Workers need the same data, with seeded splits and shuffles. A site with its own passes --own-data"
+        return (
+            "Workers need the same data in the same order: sort lists of files, and seed every generator that splits "
+            "or shuffles. Only a site whose records no other site has passes --own-data"
+        )
+    if "model" in aspects:
+        return "Workers need the same model, so copy its files and sort any list from which it is built"
     if aspects and aspects <= {"input", "value"}:
         return "If a value only suits this machine, pass its name to `anabranch launch --ignore`"
     return "If the difference is intended, set ANABRANCH_ALLOW_DIFFERENCES=1"
+
+
+def short_name(name: str) -> str:
+    """Return the name by which `launch --ignore` excuses a setting or variable, or the digest of that name."""
+    alias = ALIAS.fullmatch(name)
+    return alias[2] if alias else plain_name(name.removesuffix(" (tensors)").rpartition("'s ")[2])
 
 
 def other_inputs(ours: Outline, theirs: Outline) -> dict[str, tuple[Input | None, Input | None]]:
@@ -100,28 +120,28 @@ def _contrast(name: str, here: str, there: str) -> str:
 class _Comparison:
     def __init__(self, ours: Outline, theirs: Outline) -> None:
         self._ours, self._theirs = ours, theirs
-        self._ignored = {one for name in (*ours.ignored, *theirs.ignored) for one in (name, plain_name(name)) if one}
+        self._ignored = {*ours.ignored, *theirs.ignored} - {""}
         self._is_current = ours.revision == theirs.revision > 0
         self._resumes = ours.resumes or theirs.resumes
         self._is_other_platform = ours.platform != theirs.platform or not ours.platform
         self._is_unseeded = False  # Some weights are another random draw.
         self._is_site = False  # Its data differs, as it may.
-        self._has_same_loss = False
-        self.found = [*self._of_stage(), *self._of_model(), *self._of_data(), *self._of_size(), *self._of_settings()]
-        if not self._is_current:
-            self.found += self._of_older_outlines()
-            return
-        self.found += self._of_code()
-        if not decisive(self.found):  # The rest would only repeat it.
+        self._has_same_loss = self._has_same_values = False
+        self.found = [*self._of_model(), *self._of_data(), *self._of_size(), *self._of_settings()]
+        self.found += self._of_code() if self._is_current else self._of_older_outlines()
+        if self._is_current and ours.key == theirs.key and not decisive(self.found):  # The rest would repeat it.
             of_loss = list(self._of_loss())
             self.found += [*self._of_inputs(), *of_loss]
-        for what in dict.fromkeys([*ours.unchecked, *theirs.unchecked]):
+        self.found[:0] = self._of_stage()
+        for what in dict.fromkeys([*ours.unchecked, *theirs.unchecked] * self._is_current):
             self.found.append(Difference("unchecked", "data", f"it was not possible to compare {what} with JOB"))
 
     def _of_stage(self) -> Iterator[Difference]:
+        """A machine that skips the folds whose results exist comes to the same training as another stage."""
         if (after := self._ours.after) != self._theirs.after:
             text = f"next stage after job {after}" if after else "first stage, unlike JOB"
-            yield Difference("experiment", "stage", f"it is the script's {text}")
+            is_same = self._has_same_values and not (self.found or self._resumes or (after and self._is_unseeded))
+            yield Difference("doubt" if is_same else "experiment", "stage", f"it is the script's {text}")
 
     def _of_model(self) -> Iterator[Difference]:
         ours, theirs = self._ours, self._theirs
@@ -139,7 +159,8 @@ class _Comparison:
             kind: Kind = "doubt" if frozen[name] and (is_quantized or not is_renamed) else "experiment"
             yield Difference(kind, "model", f"the frozen weights are not those of JOB, as in {name}")
         trained = {name: are_two_draws(a, b) for name, a, b in unequal(ours.trained, theirs.trained)}
-        self._is_unseeded = bool(trained or frozen) and not self._resumes
+        is_redrawn = "" != ours.weights != theirs.weights != "" and not self._is_other_platform  # beyond the samples
+        self._is_unseeded = bool(trained or frozen or is_redrawn) and not self._resumes
         if self._resumes:
             if trained and (not ours.resumes or ours.arguments != theirs.arguments):
                 yield Difference("unchecked", "model", "it does not begin with the weights with which JOB began")
@@ -150,15 +171,17 @@ class _Comparison:
         ours, theirs = self._ours, self._theirs
         common = ours.sketches.keys() & theirs.sketches.keys()
         distance = max((_distance(ours.sketches[name], theirs.sketches[name]) for name in common), default=0.0)
-        changed = [name for name in _changed(ours.data, theirs.data) if name != "content" or not self._is_current]
-        are_close = self._is_current or _are_close(ours, theirs)
+        unused = ("any row", "content") if self._is_current else ("any row",)
+        changed = [name for name in _changed(ours.data, theirs.data) if not name.startswith(unused)]
+        are_close = self._is_current or "source" in _changed(ours.details, theirs.details) or _are_close(ours, theirs)
         kind: Kind = "experiment"
         if ours.examples != theirs.examples:
             sizes = ["a stream" if one.examples is None else f"{one.examples:,} examples" for one in (ours, theirs)]
             text = _contrast("the dataset", *sizes)
         elif changed or distance > DATA_TOLERANCES[self._is_other_platform] or not are_close:
             texts = (text for word, text in _OF_DATA.items() if any(word in name for name in changed))
-            text = next(texts, "the dataset has other values than that of JOB")
+            is_reordered = any(name.startswith("any row") for name, _ in ours.data.items() & theirs.data.items())
+            text = next(texts, _REORDERED if is_reordered else "the dataset has other values than that of JOB")
         elif distance > DATA_TOLERANCES[0]:
             kind, text = "doubt", f"the dataset's values differ from those of JOB by {100 * distance:.2g} %"
         else:
@@ -195,7 +218,7 @@ class _Comparison:
             (one.configuration if self._is_current else {}) | one.settings for one in (self._ours, self._theirs)
         )
         for name in _changed(ours, theirs):
-            if plain_name(name.rpartition("'s ")[2]) not in self._ignored:
+            if short_name(name) not in self._ignored:
                 is_scaled = name.startswith(("learning rate", "learning_rate", "lr")) and self._scales_its_rate()
                 is_excused = is_scaled or (name == "seed" and self._is_site)
                 text = _contrast(name, ours[name], theirs[name])
@@ -217,13 +240,20 @@ class _Comparison:
         if self._ours.arguments != self._theirs.arguments:
             yield Difference("doubt", "input", "the script's arguments are not those of JOB")
         # Release 0.7 has recorded the script, its arguments and a sample of the data, and nothing else.
-        has_more = len(self._ours.code) > 1 or not all(name.startswith("argument") for name in self._ours.inputs)
-        if has_more or (self._ours.revision != self._theirs.revision and "content" not in self._ours.data):
+        has_more = len(self._ours.code) > 1 or not all("an argument" in name for name in self._ours.inputs)
+        has_sample = any(name.startswith("content") for name in self._ours.data)
+        if has_more or (self._ours.revision != self._theirs.revision and not has_sample):
             yield Difference("unchecked", "code", "an earlier release has recorded too little about JOB")
 
     def _of_code(self) -> Iterator[Difference]:
-        for name in _changed(self._ours.code, self._theirs.code):
-            if plain_name(name) not in self._ignored:
+        ours, theirs = self._ours, self._theirs
+        if ours.key != theirs.key:  # Nothing that is keyed can be compared.
+            what = "the code of the script" + " or ANABRANCH_KEY" * (ours.has_users_key or theirs.has_users_key)
+            yield Difference(
+                "doubt" if SCRIPT in self._ignored else "experiment", "code", f"{what} is not that of JOB"
+            )
+        for name in _changed(ours.code, theirs.code):
+            if name != SCRIPT and short_name(name) not in self._ignored:
                 yield Difference("experiment", "code", f"the code of {name} is not that of JOB")
 
     def _of_loss(self) -> Iterator[Difference]:
@@ -245,11 +275,11 @@ class _Comparison:
         given = [one for one in (here, there) if one is not None]
         roles, first = {one.role for one in given}, given[0]
         sets = set(here.sets) & set(there.sets) if here and there else set()
-        if self._ignored & {plain_name(first.name), first.file}:
+        if self._ignored & {short_name(first.name), first.file}:
             return "ignored"
         if here and there and here.content and there.content:
             return "value" if _are_other_files(here, there) and not self._resumes else "path"
-        if roles == {"path"} and (len(given) == 2 or self._resumes or is_local(first.name)):
+        if roles == {"path"} and (len(given) == 2 or self._resumes or "local" in first.sets):
             return "path"
         if ("machine" in roles and roles <= {"machine", "path"}) or sets - {"output"}:
             return "machine"
@@ -271,18 +301,21 @@ class _Comparison:
             if a and b and roles[name] in ("ignored", "machine", "label")
         }
         held = self._other_values(excused)
+        self._has_same_values = not held
         grades = "!" if self._is_other_platform or self._is_unseeded else "!~"
         telling = {name: grade for name, grade in held.items() if grade in grades}
         # A value can also have seeded the weights, chosen examples that were not read, or imported a patch.
         is_unproven = (
             self._is_unseeded or bool(ours.unchecked or theirs.unchecked) or ours.code.keys() != theirs.code.keys()
         )
+        if is_one_launch := ours.group == theirs.group != "":  # Its workers are told apart only on evidence.
+            is_unproven = self._is_unseeded and ours.draw == theirs.draw
         for name, pair in inputs.items():
-            text = _contrast(name, *("not given" if one is None else one.shown for one in pair))
+            text = f"{name} is not given here, unlike in JOB" if pair[0] is None else _contrast(name, "", "")
             is_open = {"value": held or (is_unproven and not self._is_site), "place": telling}.get(roles[name])
             if is_open:
                 yield Difference("experiment", "input", text)
-            elif roles[name] == "label":
+            elif roles[name] == "label" or (is_one_launch and roles[name] == "value" and "an argument" in name):
                 yield Difference("doubt", "input", text)
         if {"value", "place", "ignored"}.isdisjoint(roles.values()) and not self._resumes:
             yield from self._of_unexplained(telling, set(roles.values()))
@@ -303,8 +336,7 @@ class _Comparison:
         ours, theirs, found = self._ours.held, self._theirs.held, {}
         for name in ours | theirs:
             here, there = ours.get(name, ""), theirs.get(name, "")
-            is_ignored = plain_name(name.removesuffix(" (tensors)").removeprefix("the dataset's ")) in self._ignored
-            is_own_data = self._is_site and name.startswith("the dataset's ")
+            is_ignored, is_own_data = short_name(name) in self._ignored, self._is_site and OF_THE_DATASET in name
             if here[1:] != there[1:] and (here[1:], there[1:]) not in excused and not is_ignored and not is_own_data:
                 found[name] = (here or there)[0] if len({*here[:1], *there[:1]}) == 1 else "?"
         return {name: grade for name, grade in found.items() if grade == "!" or not self._is_site}

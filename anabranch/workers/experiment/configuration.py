@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from os import PathLike
@@ -14,19 +14,9 @@ import torch
 from anabranch.workers.experiment.machine import PATH, is_local, portable, short_digest
 from anabranch.workers.model.optimizer_copies import inner
 
-MOST_ENTRIES = 200  # of a nested table that is compared key by key
-
 _OF_OPTIMIZERS = {"lr": "learning rate", "betas": "betas", "momentum": "momentum"}
 _READABLE = re.compile(r"[-\d., e]{0,60}|([a-zA-Z_, ]|\d(?!\w*\d)){0,30}")  # Anything else may be a secret.
 _SECRET = re.compile(r"password|secret|(^|_)(token|key)$", re.IGNORECASE)
-
-
-def flattened(table: Mapping[Any, Any], write: Callable[[Any], str], prefix: str = "") -> Iterator[tuple[str, str]]:
-    for key, value in table.items():
-        if isinstance(value, Mapping) and 0 < len(value) <= MOST_ENTRIES:
-            yield from flattened(value, write, f"{prefix}{key}.")
-        else:
-            yield f"{prefix}{key}", write(value)
 
 
 def configuration_of(options: Mapping[str, Any], prefix: str = "") -> dict[str, str]:

@@ -27,7 +27,7 @@ from anabranch.workers.common.library_types import is_a
 from anabranch.workers.experiment.held import Held, attributes
 from anabranch.workers.experiment.machine import is_path, short_digest
 from anabranch.workers.experiment.undo import can_be_undone, same_draws, undone
-from anabranch.workers.sampling.examples import digest, exact_values, float_summary
+from anabranch.workers.sampling.examples import digest, exact_values, float_summary, row_digest
 from anabranch.workers.sampling.order import seeded
 
 log = logging.getLogger("anabranch.worker")
@@ -38,6 +38,7 @@ SAMPLED = 512  # examples that pass through a table's transform, once the whole 
 MOST_FIELDS = 8  # of floats that are kept apart, so that large inputs do not hide a changed label
 MOST_INDEXED = 1 << 23  # elements of a tensor that the loop indexes
 TABLE_ROWS = 8192  # that are read at a time
+SORTED = 4096  # examples up to which a message can say that only their order differs
 
 _WIDTH, _PROJECTIONS, _DEEPEST = 1 << 14, 6, 5
 
@@ -167,6 +168,8 @@ def summary_of(dataset: Any, held: Held, arrays: Mapping[str, Any], *, is_drawn:
             with same_draws(held):
                 if is_safe and not is_drawn and time.monotonic() < until:
                     _add_first_format(dataset, summary)
+                if is_safe and not is_drawn and len(dataset) <= SORTED:
+                    _add_rows_in_any_order(dataset, summary, min(until, time.monotonic() + READ_S / 10))
                 if isinstance(dataset[0], int | np.integer):
                     _add_indexed(arrays, len(dataset), summary)
     except Exception as error:  # A custom sampler may use other keys, or avoid examples that cannot be read.
@@ -180,6 +183,12 @@ def _add_indexed(arrays: Mapping[str, Any], rows: int, summary: Summary) -> None
         every = 1 + math.prod(array.shape) // MOST_INDEXED
         summary.add(f"the rows of {short_digest(name)}", Content([array[::every]]))
         summary.is_complete &= every == 1
+
+
+def _add_rows_in_any_order(dataset: Any, summary: Summary, until: float) -> None:
+    rows = [row_digest(dataset[place]) for place in range(len(dataset)) if time.monotonic() < until]
+    if len(rows) == len(dataset):
+        summary.digests["any row"] = digest(sorted(rows))
 
 
 def _add_first_format(dataset: Any, summary: Summary) -> None:

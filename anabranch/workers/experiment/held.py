@@ -14,7 +14,6 @@ import random
 import re
 import sys
 import threading
-import time
 from argparse import Namespace
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -30,6 +29,7 @@ import torch
 
 from anabranch.workers.common.library_types import library_types
 from anabranch.workers.experiment.machine import NAMES, portable, short_digest
+from anabranch.workers.experiment.names import is_clock_reading
 from anabranch.workers.experiment.source import file_of, is_project
 from anabranch.workers.model.fingerprint import is_readable, sample
 
@@ -60,7 +60,6 @@ _DESCRIBED_ELSEWHERE = (
     "tqdm.std.tqdm",
 )
 _CHOICE = re.compile(r"[A-Za-z_-]*\d?")  # unlike a generated name, which has a date or random digits
-_DAY_S = 86_400
 
 
 class _Place(NamedTuple):
@@ -160,7 +159,7 @@ class Held:
         if place.name in NAMES or issubclass(kind, self._skipped):
             return
         if issubclass(kind, _SCALARS):
-            self._values[place].append("time" if _is_a_time(value) else portable(value))
+            self._values[place].append("time" if is_clock_reading(place.name, value) else portable(value))
         elif id(value) not in self._seen:
             self._seen[id(value)] = value
             if issubclass(kind, (torch.Tensor, np.ndarray)):
@@ -246,7 +245,7 @@ class Held:
         if depth <= 1:
             self.mutable.append(found)
         of_library = _Place(f"a setting of {kind.__name__}", depth=depth)
-        for name, part in [*found.items(), *_slots(value, kind)]:
+        for name, part in [*found.items(), *slots(value, kind)]:
             if name.lstrip("_") in NAMES or (name == "state" and issubclass(kind, torch.optim.Optimizer)):
                 continue
             own = _Place(f"{place.key if is_bundle else kind.__name__}.{name}", name.replace("_hparams", "hparams"))
@@ -257,6 +256,8 @@ class Held:
                 self._waiting.extend((of_library, hook) for hook in part.values())
             elif is_bundle and kind is Namespace:
                 self._unnamed.append((own, part))
+            elif not (is_own or is_bundle) and is_clock_reading(name, part, is_declared="time" in name):
+                self._waiting.append((of_library, "time"))
             else:
                 self._waiting.append((own if is_own or is_bundle else of_library, part))
 
@@ -335,8 +336,9 @@ def _is_own_module(name: str) -> bool:
     return is_project(file) if file else name == "__main__"
 
 
-def _slots(value: object, kind: type) -> Iterator[tuple[str, Any]]:
-    for name in getattr(kind, "__slots__", ()):
+def slots(value: object, kind: type) -> Iterator[tuple[str, Any]]:
+    inherited = (name for base in kind.__mro__[1:] if _is_own(base) for name in vars(base).get("__slots__", ()))
+    for name in dict.fromkeys([*getattr(kind, "__slots__", ()), *inherited]):
         with suppress(AttributeError):
             if not name.startswith("__"):
                 yield name, object.__getattribute__(value, name)
@@ -344,13 +346,6 @@ def _slots(value: object, kind: type) -> Iterator[tuple[str, Any]]:
 
 def _is_number(text: str) -> bool:
     return bool(re.fullmatch(r"[-+\d.e]+", text))
-
-
-def _is_a_time(value: object) -> bool:
-    """Whether the value is a recent reading of a clock. A monotonic clock may be small, but is never round."""
-    if not isinstance(value, int | float) or not 10 < value < 1e10:
-        return False
-    return 0 <= time.time() - value < _DAY_S or (0 <= time.monotonic() - value < _DAY_S and round(value, 5) != value)
 
 
 def _weight(value: Any) -> float:

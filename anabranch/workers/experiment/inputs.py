@@ -1,7 +1,4 @@
-"""Lists what a script was given: its arguments, the environment variables that it names, and its settings files.
-
-Any of them may be a secret, so only digests and short numbers leave the machine.
-"""
+"""Lists what a script was given: its arguments, the environment variables that it names, and its settings files."""
 
 from __future__ import annotations
 
@@ -16,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.queue.protocol.host import Input, Role
-from anabranch.workers.experiment.configuration import flattened
 from anabranch.workers.experiment.machine import HARDWARE, PATH, is_local, names_the_machine, portable, short_digest
 from anabranch.workers.experiment.source import is_project
 from anabranch.workers.launch.options import files_seen, launched
@@ -32,10 +28,10 @@ _ASSIGNMENT = re.compile(r"([-+~]*[A-Za-z_][\w./-]*)=(.*)", re.DOTALL)
 _WORD = re.compile(r"[A-Za-z][\w-]*")
 
 
-def inputs_of(texts: Collection[str], local: Mapping[str, Any]) -> dict[str, Input]:
+def inputs_of(words: Sequence[str], texts: Collection[str], local: Mapping[str, Any]) -> dict[str, Input]:
     """`texts` are the project's string constants. `local` has this machine's settings, such as its micro-batch."""
     found = {}
-    for name, value in arguments(sys.argv[1:]).items():
+    for name, value in arguments(words).items():
         role: Role = "word" if name.isdecimal() and _WORD.fullmatch(value) else "value"
         found[f"argument {name}"] = _input(name, value, local, role)
     for name in sorted(os.environ.keys() & texts):
@@ -111,6 +107,14 @@ def _settings(suffix: str, content: bytes) -> dict[str, str]:
     if parse is not None and content.count(b"\n") <= 10 * MOST_KEYS:
         with suppress(Exception):  # The script has its own parser, which may accept more.
             parsed = parse(content.decode(json.detect_encoding(content)))
-            if isinstance(parsed, dict) and 0 < len(flat := dict(flattened(parsed, str))) <= MOST_KEYS:
+            if isinstance(parsed, dict) and 0 < len(flat := dict(_flattened(parsed))) <= MOST_KEYS:
                 return flat
     return {"the content": f"#{short_digest(b' '.join(content.splitlines()))}"}
+
+
+def _flattened(table: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    for key, value in table.items():
+        if isinstance(value, Mapping) and 0 < len(value) <= MOST_KEYS:
+            yield from _flattened(value, f"{prefix}{key}.")
+        else:
+            yield f"{prefix}{key}", str(value)

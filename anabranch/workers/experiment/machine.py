@@ -57,7 +57,7 @@ _LOCATION = re.compile(r"(/|~/|\.\.?/|[A-Za-z]:\\|\w+://)[^\n<>]+")
 _RELATIVE = re.compile(r"([\w.-]+)[/\\][^\s<>]*")
 _HOST = socket.gethostname()
 
-PATH, HARDWARE = "a path", "this machine's"
+PATH, HARDWARE, SCRIPT = "a path", "this machine's", "the script"
 
 
 def plain_name(name: str) -> str:

@@ -31,9 +31,9 @@ from anabranch.workers.experiment.machine import short_digest
 from anabranch.workers.experiment.probe import probed_loss
 from anabranch.workers.experiment.script import Script
 from anabranch.workers.experiment.source import Source
-from anabranch.workers.launch.options import with_launch_options
+from anabranch.workers.launch.options import LaunchOptions, launched
 from anabranch.workers.model.description import described
-from anabranch.workers.model.fingerprint import fingerprint, frozen_tensors, is_readable
+from anabranch.workers.model.fingerprint import fingerprint, frozen_tensors, is_readable, sample
 from anabranch.workers.model.tensors import plain_name, unwrapped
 from anabranch.workers.sampling.examples import digest
 from anabranch.workers.sampling.order import BatchOrder, is_stream, plain_loader
@@ -53,8 +53,8 @@ def outline_of(
     loader, ranks, source = plain_loader(script.loader), rank_and_size()[1], Source()
     micro = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or 1
     local = {"micro-batch": micro, "accumulation": script.accumulation, "loader processes": loader.num_workers}
-    inputs = inputs_of(source.texts, local | {"devices": ranks * script.devices} | dict(script.local))
-    description = described(model)
+    inputs = inputs_of(sys.argv[1:], source.texts, local | {"devices": ranks * script.devices} | dict(script.local))
+    description, launch = described(model), launched() or LaunchOptions("")
     return Outline(
         revision=OUTLINE_REVISION,
         steps=max(1, script.steps),
@@ -70,7 +70,9 @@ def outline_of(
         arguments=digest(sys.argv[1:]),
         code=_bounded(source.digests),
         inputs=_bounded_inputs(inputs),
-        ignored=with_launch_options(ignore=[])["ignore"],
+        ignored=launch.ignore,
+        group=launch.group,
+        draw=launch.draw,
         **_weights(model, script.precision),
         **_behavior(script, model, optimizers, batches),
     )
@@ -105,11 +107,13 @@ def _weights(model: torch.nn.Module, precision: str) -> dict[str, Any]:
     hardware = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     decoder = getattr(sys.modules.get("PIL"), "__version__", "")
     software = platform.machine(), torch.backends.cpu.get_cpu_capability(), torch.__version__, np.__version__, decoder
+    readable, frozen = {name: p for name, p in trained.items() if is_readable(p)}, frozen_tensors(model)
     return {
         "layout": digest([(name, tuple(p.shape)) for name, p in trained.items()]),
         "parameters": sum(p.numel() for p in trained.values()),
-        "trained": _samples({name: p for name, p in trained.items() if is_readable(p)}),
-        "frozen": _samples(frozen_tensors(model)),
+        "trained": _samples(readable),
+        "frozen": _samples(frozen),
+        "weights": short_digest(b"".join(sample(one).tobytes() for one in (readable | frozen).values())),
         "quantized": any(p.element_size() == 1 or not p.is_floating_point() for p in named.values()),
         "platform": short_digest(
             str([hardware, software, precision, sorted({str(p.dtype) for p in named.values()})])
@@ -167,7 +171,7 @@ def _behavior(
 
 
 def _samples(tensors: Mapping[str, torch.Tensor]) -> dict[str, Any]:
-    return {name[-2 * _TEXT :]: sample for name, sample in fingerprint(tensors, TENSORS).items()}
+    return {name[-2 * _TEXT :]: one for name, one in fingerprint(tensors, TENSORS).items()}
 
 
 def _bounded(texts: Mapping[str, str]) -> dict[str, str]:

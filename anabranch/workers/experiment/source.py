@@ -14,11 +14,10 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from anabranch.workers.experiment.machine import NAMES, PATH, is_location, short_digest
+from anabranch.workers.experiment.machine import NAMES, PATH, SCRIPT, is_location, short_digest
 from anabranch.workers.launch.options import files_seen
 
 PARSED_BYTES = 1 << 20  # of a package. A larger one, such as a library's clone, is compared byte by byte.
-SCRIPT = "the script"
 
 _OURS = (str(Path(__file__).parents[2]) + os.sep, sysconfig.get_path("stdlib") + os.sep, "<frozen")
 
@@ -43,16 +42,14 @@ class Source:
     texts: The string constants, among which are the names of the environment variables that the code reads.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, files: dict[str, str] | None = None) -> None:
+        """The default is the modules that this process has imported."""
         self.digests: dict[str, str] = {}
         self.texts: set[str] = set()
-        files = _imported()
-        sizes = Counter[str]()
-        for name, file in files.items():
-            sizes[name.partition(".")[0]] += len(_content(file))
-        waiting = list(files.items())
+        files = _imported() if files is None else files
+        large, waiting = _large_packages(files), list(files.items())
         for name, file in waiting:
-            if sizes[name.partition(".")[0]] > PARSED_BYTES or (tree := _parsed(file)) is None:
+            if name.partition(".")[0] in large or (tree := _parsed(file)) is None:
                 self.digests[name] = short_digest(_content(file).replace(b"\r\n", b"\n"))
                 continue
             self.digests[name] = short_digest("\0".join(self._words(tree)))
@@ -87,14 +84,35 @@ class Source:
                     yield repr(node)
 
 
+def script_file() -> str:
+    """Return "" for a notebook, and for a command such as `trl`, for which each installer writes another wrapper."""
+    main = file_of(sys.modules["__main__"])
+    return main if os.path.dirname(main) != sysconfig.get_path("scripts") and os.path.isfile(main) else ""
+
+
+@cache
+def digest_of(script: str) -> str:
+    return script and Source({SCRIPT: script}).digests[SCRIPT]
+
+
+def parsed_files() -> list[str]:
+    large = _large_packages(files := _imported())
+    return [file for name, file in files.items() if name.partition(".")[0] not in large]
+
+
 def _imported() -> dict[str, str]:
     main, written = file_of(sys.modules["__main__"]), files_seen().written
     files = {name: file_of(module) for name, module in list(sys.modules.items()) if name != "sitecustomize"}
     own = {name: file for name, file in files.items() if file.endswith(".py") and file != main and is_project(file)}
-    # Each installer writes another wrapper for a command such as `trl`.
-    is_wrapper = os.path.dirname(main) == sysconfig.get_path("scripts")
-    own |= {} if is_wrapper else {SCRIPT: main}
+    own[SCRIPT] = script_file()
     return {name: file for name, file in own.items() if file not in written and os.path.isfile(file)}
+
+
+def _large_packages(files: dict[str, str]) -> set[str]:
+    sizes = Counter[str]()
+    for name, file in files.items():
+        sizes[name.partition(".")[0]] += len(_content(file))
+    return {package for package, size in sizes.items() if size > PARSED_BYTES}
 
 
 def _content(file: str) -> bytes:

@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from anabranch.workers.common.patching import wrap
+from anabranch.workers.disclosure.schema import is_needed_metric
 from anabranch.workers.job.metrics import shareable
 from anabranch.workers.job.worker import JobWorker
 
@@ -30,6 +31,7 @@ class Evaluations:
         self.has_trained = False  # since the last evaluation
         self.has_missed_some = worker.first_step > worker.script.start
         self._events: list[tuple[str, dict[str, Any]]] | None = None  # while they are held back
+        self._own: list[tuple[str, dict[str, Any]]] | None = None  # of this worker's last evaluation
         self._is_evaluating = False
         name = trainer.args.metric_for_best_model
         self._metric = name and (name if name.startswith("eval_") else f"eval_{name}")
@@ -62,22 +64,29 @@ class Evaluations:
         # The Trainer ranks neither `eval_on_start`, nor a model that it does not save.
         is_ranked = control.should_evaluate and (control.should_save or self._saves_after_every_evaluation())
         results, own = worker.known(key), None
-        if results is None or (own_data and self.has_trained):
+        if results is None or (own_data and (self.has_trained or self._own is None)):
             worker.begin_evaluation(step, ranked=is_ranked)
             stack.enter_context(worker.paused())
             own = self._measure(evaluate)
-            ours = [(event, shareable(values, self._metric, len(own))) for event, values in own]
+            self._own = [(event, dict(values)) for event, values in own]
+            ours = [(event, shareable(self._needed(values), self._metric, len(own))) for event, values in own]
             if own_data and not self._metric:  # Nothing depends on the result, so each site keeps its own.
                 worker.propose(key, results := ours)
             else:
                 results = worker.agree(key, ours, comparable_only=True)
+        elif own_data and self._own is not None:  # The job's result lacks most metrics, which callbacks may read.
+            own = [(event, mine | its) for (event, mine), (_, its) in zip(self._own, results, strict=False)]
         self.has_trained = False
         metrics = self._announce(results, own)
         if self._metric and self._metric not in results[-1][1] and self._metric in metrics:  # A callback added it.
-            metrics |= worker.agree(f"{key}, by callbacks", shareable(metrics, self._metric))
+            metrics |= worker.agree(f"{key}, by callbacks", shareable(self._needed(metrics), self._metric))
         if is_ranked:
             self._rank(step, metrics)
         return metrics
+
+    def _needed(self, metrics: Mapping[str, Any]) -> dict[str, Any]:
+        is_site = self._worker.script.own_data
+        return {name: one for name, one in metrics.items() if not is_site or is_needed_metric(name, [self._metric])}
 
     def _saves_after_every_evaluation(self) -> bool:
         args, state = self._trainer.args, self._trainer.state

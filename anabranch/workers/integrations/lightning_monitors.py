@@ -19,6 +19,7 @@ import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from anabranch.workers.common.patching import replace, wrap, wrap_class
+from anabranch.workers.disclosure.schema import is_needed_metric
 from anabranch.workers.integrations.lightning_checks import callbacks_of_kind
 from anabranch.workers.job.metrics import shareable
 from anabranch.workers.job.worker import JobWorker
@@ -108,10 +109,10 @@ class Monitors:
         everything = self._trainer.callback_metrics
         validated = {name: value for name, value in everything.items() if {name, _SUFFIX.sub("", name)} & logged}
         monitor = getattr(saver, "monitor", None) or ""
-        metrics = shareable({**validated, **self._monitored_metrics()}, monitor)
-        if (
-            worker.script.own_data and not self._monitored
-        ):  # Nothing depends on the result, so each site keeps its own.
+        is_site = worker.script.own_data
+        needed = {name: one for name, one in validated.items() if not is_site or is_needed_metric(name)}
+        metrics = shareable(needed | self._monitored_metrics(), monitor)
+        if is_site and not self._monitored:  # Nothing depends on the result, so each site keeps its own.
             worker.propose(self._key, metrics)
         else:
             self._replace_metrics(metrics := worker.agree(self._key, metrics, comparable_only=True))

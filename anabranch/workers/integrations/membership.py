@@ -17,10 +17,12 @@ from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.messages import DATASET_SIZE
 from anabranch.workers.common.arguments import real
 from anabranch.workers.common.notes import is_rank_0, show
+from anabranch.workers.disclosure.schema import is_needed_metric
 from anabranch.workers.experiment.script import Script
 from anabranch.workers.job.choice import join_job
 from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.joining import join
+from anabranch.workers.launch.options import with_launch_options
 from anabranch.workers.member.versions.final_model import FINAL_S
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
 from anabranch.workers.model.selection import AlsoSync
@@ -107,8 +109,11 @@ class Membership:
 
     def _report_metrics(self, metrics: Mapping[str, Any]) -> None:
         """Show the trainer's scalar evaluation metrics on the status page."""
+        is_site = with_launch_options(own_data=self.own_data)["own_data"]
         for name, value in metrics.items():
             scalar = isinstance(value, Real) or (isinstance(value, torch.Tensor) and value.numel() == 1)
+            if is_site and not is_needed_metric(name):
+                continue
             if scalar and self.session is not None and name not in self._unshown:
                 try:
                     self.session.log({name: value})

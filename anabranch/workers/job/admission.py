@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 from typing import Any
 
 from anabranch.errors import DatasetMismatch, UsageError
@@ -113,7 +114,7 @@ class Admission:
             and can_boost(self._session._optimizers, controls.store.parameters)
         )
         try:
-            status = self.link.admission()
+            status = self._admit(self.link)
         except DatasetMismatch as error:
             if not isinstance(source, StreamSource) or "fingerprint" not in str(error):
                 raise
@@ -132,6 +133,16 @@ class Admission:
             self.link.scalings = [
                 Scaling(response or Response(), status.recipe.batch, self._script.start) for response in responses
             ]
+
+    def _admit(self, link: JobLink) -> JobStatus | None:
+        try:
+            return link.admission()
+        except DatasetMismatch as error:  # An earlier release's job has a digest of its data, which this names.
+            earlier = self.source.order.fingerprint() if isinstance(self.source, DatasetSource) else ""
+            if not earlier or f"({earlier[:12]})" not in str(error):
+                raise DatasetMismatch(re.sub(r" \((fingerprint )?0+\)", "", str(error))) from None
+        link.ask_again(earlier)
+        return link.admission()
 
     def _compare(self, data: dict[str, Any]) -> None:
         assert self.status is not None

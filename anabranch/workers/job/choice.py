@@ -11,7 +11,8 @@ import threading
 import time
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from typing import Any
+from pathlib import Path
+from typing import Any, NoReturn
 from weakref import WeakKeyDictionary
 
 import torch
@@ -26,15 +27,23 @@ from anabranch.queue.client.visits import Visitor, read_notice
 from anabranch.queue.protocol.host import REPEAT_S, Answer, Outline, Request, Visit
 from anabranch.queue.protocol.keys import Keys
 from anabranch.workers.common.notes import is_rank_0, rank_and_size, show
+from anabranch.workers.disclosure.keys import users_key
+from anabranch.workers.disclosure.outlines import Sealer
+from anabranch.workers.disclosure.report import report
 from anabranch.workers.distributed.ranks import Ranks
+from anabranch.workers.experiment.names import names_in
 from anabranch.workers.experiment.outline import outline_of
 from anabranch.workers.experiment.script import Script
+from anabranch.workers.experiment.source import script_file
+from anabranch.workers.job.departure import UNFINISHED
 from anabranch.workers.job.history import NO_HOST, History
 from anabranch.workers.joining import start_session
-from anabranch.workers.launch.options import LaunchOptions, launched, member_name
+from anabranch.workers.launch.options import LaunchOptions, launched, member_name, note_start
 from anabranch.workers.member.registration import name_for
 from anabranch.workers.model.comparison import allowed
+from anabranch.workers.model.description import full_description
 from anabranch.workers.model.optimizer_copies import Optimizers, optimizers_of
+from anabranch.workers.model.tensors import Selection
 from anabranch.workers.sampling.order import is_stream, plain_loader
 from anabranch.workers.sampling.streams import StreamSource
 from anabranch.workers.session.participation import Participation
@@ -51,7 +60,7 @@ class Choice:
     """How a script came to its job. Only rank 0 knows."""
 
     is_forced: bool  # The user has overruled the comparison.
-    outline: Outline | None = None
+    sealer: Sealer | None = None  # of its outline
     has_compared: bool = False  # The host has.
     stream: StreamSource | None = None  # whose first batches were read for the outline
 
@@ -69,6 +78,8 @@ def join_job(
     # The default group may be NCCL's, which times out and uses a GPU that the script may not have chosen.
     ranks = Ranks(None) if rank_and_size()[1] > 1 else None
     answer: tuple[RunUrl, str] | AnabranchError | None = None
+    if (launch := launched()) is not None and launch.dry_run:
+        _show_and_end(launch, script, model, optimizer, options.get("processor"))
     try:
         if is_rank_0():
             asking = _Asking(url, options.get("name"), choice)
@@ -83,6 +94,21 @@ def join_job(
     session = start_session(answer[0], model, optimizer, **options)
     _choices[session] = choice
     return session
+
+
+def _show_and_end(
+    launch: LaunchOptions, script: Script, model: torch.nn.Module, optimizer: Optimizers, processor: object
+) -> NoReturn:
+    """The status is not 0, so that a shell script does not go on as if the model were trained."""
+    note_start()
+    if is_rank_0():
+        outline = outline_of(script, model, optimizers_of(optimizer), _first_batches(script, Choice(False)))
+        description = full_description(Selection(model), processor)
+        print(report(outline, Sealer(outline, users_key()), description, is_loop="the loop" in script.holds))  # noqa: T201
+        Path(f"{launch.started}.shown").touch()
+    if rank_and_size()[1] > 1:  # torchrun would end rank 0 as soon as another has ended.
+        Ranks(None).broadcast_object(None)
+    raise SystemExit(UNFINISHED)
 
 
 def choice_of(session: Participation) -> Choice:
@@ -118,6 +144,8 @@ class _Asking:
     def ask(self, outline: Outline) -> tuple[RunUrl, str]:
         """Ask from another thread, because this one may have an event loop already, as in a notebook."""
         request = self._request(outline)
+        assert self._choice.sealer is not None
+        self._plain, self._revealed = outline, self._choice.sealer.revealed
         chosen: queue.Queue[tuple[RunUrl, str] | BaseException] = queue.Queue()
 
         def choose() -> None:
@@ -141,9 +169,10 @@ class _Asking:
         job, allows = 0 if finished or self._history.joined else self._launch.job, choice.is_forced
         choice.is_forced |= bool(job)
         stage = {"after": self._history.finished, "follows": joined[-1] if joined else 0}
-        choice.outline = outline.model_copy(update=stage)
+        choice.sealer = Sealer(outline.model_copy(update=stage), users_key())
+        choice.sealer.learn(text for text in names_in(script_file()).literals if text.startswith("--"))
         return Request(
-            outline=choice.outline,
+            outline=choice.sealer.outline,
             member=self._name,
             first_job=self._launch.first_job,
             again=self._launch.again,
@@ -170,17 +199,21 @@ class _Asking:
                     "the program trains a second time, but this run's synchronizer serves only one job: host the run "
                     "with `anabranch up`, or launch each stage in its own run"
                 )
-            self._history.note_join(NO_HOST, request.outline)
+            self._history.note_join(NO_HOST, self._plain)
             return self._url, self._name
+        says = self._words(answer)
         if answer.verdict == "refuse":
-            raise UsageError(answer.says)
-        if answer.says and answer.warns:
-            log.warning("anabranch: %s", answer.says)
-        elif answer.says:
-            show(answer.says)
-        self._history.note_join(answer.job, request.outline)
+            raise UsageError(says)
+        if says and answer.warns:
+            log.warning("anabranch: %s", says)
+        elif says:
+            show(says)
+        self._history.note_join(answer.job, self._plain)
         self._choice.has_compared = answer.has_compared
         return replace(self._url, run=answer.run), self._name
+
+    def _words(self, answer: Answer) -> str:
+        return self._revealed(answer.says_with_aliases or answer.says)
 
     async def _await_answer(self, redis: Any, visitor: Visitor) -> Answer | None:
         """Return the final answer, or None if the run has no host."""
@@ -201,7 +234,7 @@ class _Asking:
                 if answer is not None and answer.verdict != "wait":
                     return answer
                 if answer is not None:
-                    problem, heard_at = answer.says, time.monotonic()
+                    problem, heard_at = self._words(answer), time.monotonic()
             except (CommandRefused, *STALL) as error:
                 if isinstance(error, CommandRefused) or words(error) != NO_ANSWER:
                     raise

@@ -1,26 +1,7 @@
 """The facts that a job's workers agree on through the run. It runs in the training thread of rank 0.
 
-The first value that reaches the run wins (`orchestrator/core/job/facts.py`). Steps in keys are those of the recipe.
-
-| key | value |
-| --- | --- |
-| `settings`, `data`, `data on N ranks`, `order` | the first worker's settings and data (`verification.py`) |
-| `outline`, `outline DIGEST at N` | its whole outline, unless a host has compared the scripts |
-| `first step` | the step from which the job's evaluations are stored |
-| `evaluation at STEP`, `… + N batches` | an evaluation's results |
-| `metrics of epoch N`, `plateau I, call N` | what Lightning's callbacks and plateau schedulers monitor |
-| `rates at STEP` | a sample of the learning rates (`rates.py`) |
-| `checkpoint at STEP` | a worker has saved a checkpoint of this job |
-| `end of epoch N` | the step at which the script skipped the rest of that epoch |
-| `last step` | the step at which the script stopped early |
-| `averaged model` | the blob of the weights that a script's own averaging gave |
-| `average N`, `average of epochs N` | a plain loop's average, as release 0.7 stored it |
-| `average or copy NAME` | the final value of tensors that a plain loop keeps beside its model |
-| `moving tensors N`, `request for tensors N`, `donor N`, `offer of tensors N` | see `loop/state/handover.py` |
-| `passed epoch N`, `passed step STEP`, `resumed state`, `final state` | a loop's state (`loop/state/records.py`) |
-| `file DIGEST` | the step at which a loop saved that file (`loop/state/files.py`) |
-| `lasting settings N`, `fewer micro-batches` | see `loop/guards/settings.py` and `loop/normalization.py` |
-| `schedulers that count steps`, `NAME at POINT, call N` | see `loop/schedules.py` and `loop/decisions.py` |
+The first value that reaches the run wins (`orchestrator/core/job/facts.py`).
+`disclosure/schema.py` lists the facts, and no other leaves this worker.
 
 A run with schema 5 has no facts, and a stopped one takes no new ones. Each worker then keeps its own values.
 """
@@ -33,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from anabranch.queue.protocol import messages
+from anabranch.workers.disclosure.schema import check_fact
 from anabranch.workers.job.attachments import Attachments
 from anabranch.workers.session.controls import Controls
 
@@ -71,6 +53,7 @@ class JobFacts:
 
     def propose(self, key: str, value: Any, *, comparable_only: bool = False) -> None:
         """Propose a value without waiting for the answer."""
+        check_fact(key, value)
         self._send(partial(messages.Proposal, key=key, value=messages.pack(value), comparable_only=comparable_only))
 
     def agree(self, key: str, value: Any, *, comparable_only: bool = False) -> Any:

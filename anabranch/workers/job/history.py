@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from anabranch.queue.protocol.host import Outline
-from anabranch.workers.launch.options import launched
+from anabranch.workers.launch.options import keep_draw, launched
 
 NO_HOST = 0  # the number of the one job of a run without a host
 
@@ -28,11 +28,13 @@ class History:
     def note_join(self, job: int, outline: Outline) -> None:
         self.joined, self._marks[job] = job, _mark(outline)
         self._note(f"joined {job}")
+        keep_draw(is_used_up=False)
 
     def note_finish(self) -> None:
         if self.joined is not None:
             self.finished = self.joined
             self._note(f"finished {self.joined}")
+            keep_draw(is_used_up=True)
 
     def of_launch(self) -> tuple[list[int], list[int]]:
         """Return the jobs that all processes of the launch have joined, and those that they have finished."""

@@ -74,6 +74,13 @@ class JobLink:
                 return None
         return self.planner.status
 
+    def ask_again(self, fingerprint: str) -> None:
+        """Ask for admission with another fingerprint, after a refusal."""
+        feed = self.planner.feed
+        feed.fingerprint = fingerprint
+        feed.take([])
+        feed.on_low()
+
     def turn(self, ahead: int = 0, *, timed: bool = True, with_held: bool = False) -> Turn:
         """End the previous step, which says nothing about the speed unless it was `timed`, and wait for the next."""
         planner, reserved = self.planner, []

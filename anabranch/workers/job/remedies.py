@@ -20,6 +20,7 @@ class Suspects:
 
     new_shape: int = 0  # examples per rank, in the first step of a divided micro-batch of that size
     holds_memory: bool = False
+    shares_folder: bool = False  # A plain loop may be saving at the same time as another worker.
 
     def remedy(self, error: BaseException) -> str:
         if not isinstance(error, Exception) or isinstance(error, AnabranchError):
@@ -28,6 +29,11 @@ class Suspects:
             return self.holds_memory * (
                 "anabranch: this worker kept its base weights on the device, because earlier steps had left room "
                 "for them. Launch it with --offload-base"
+            )
+        if self.shares_folder and isinstance(error, FileNotFoundError | FileExistsError):
+            return (
+                "anabranch: another worker may have written to the same folder at the same time. If the folder is "
+                "shared, put the lines that save under `if job.is_writer:`"
             )
         return bool(self.new_shape) * (
             f"anabranch: this was the script's first micro-batch of {self.new_shape} examples. If it needs a fixed "

@@ -9,12 +9,15 @@ from __future__ import annotations
 import logging
 import zlib
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from anabranch.errors import DatasetMismatch, MalformedMessage, UsageError
 from anabranch.queue.protocol.host import VISIT_BYTES, Outline
 from anabranch.queue.protocol.messages import FACT_LIMIT, JobStatus, Recipe
 from anabranch.workers.common.notes import rank_and_size
+from anabranch.workers.disclosure.keys import script_key, users_key
+from anabranch.workers.disclosure.outlines import Sealer, sealed, sealed_description
 from anabranch.workers.experiment.comparison import Difference, decisive, differences, named, remedy
 from anabranch.workers.experiment.configuration import optimizer_settings
 from anabranch.workers.experiment.machine import short_digest
@@ -41,20 +44,37 @@ def check_joined(
 ) -> None:
     """Raise `UsageError` if the script must not train in this job. `data` is its source's description."""
     settings = optimizer_settings(session._optimizers) | dict(script.settings)
-    # The ranks of a worker may each read a shard of a stream.
-    first = data and facts.agree(f"data on {rank_and_size()[1]} ranks" if "stream" in data else "data", data)
+    ours, first = _descriptions(facts, data)
     theirs = brief_outline(job.recipe, facts.agree("settings", settings), first)
-    found = differences(brief_outline(own, settings, data), theirs, "the job")
-    outline = choice.outline
-    if outline is None and launched() is not None:  # The model has the run's weights by now.
-        outline = outline_of(script, session._model, session._optimizers).model_copy(
-            update={"trained": {}, "frozen": {}}
-        )
+    found = differences(brief_outline(own, settings, ours), theirs, "the job")
+    sealer = choice.sealer
+    if sealer is None and launched() is not None:  # The model has the run's weights by now.
+        outline = outline_of(script, session._model, session._optimizers)
+        sealer = Sealer(outline.model_copy(update={"trained": {}, "frozen": {}, "weights": ""}), users_key())
     if choice.has_compared:
         found = [one for one in found if one.aspect == "data"]
-    elif outline is not None and (first_outline := _agree(facts, outline)) is not None:
-        found = [one for one in found if one.aspect == "data"] + differences(outline, first_outline, "the job")
+    elif sealer is not None and (first_outline := _agree(facts, sealer.outline)) is not None:
+        whole = differences(sealer.outline, sealed(first_outline), "the job")
+        found = [one for one in found if one.aspect == "data"]
+        found += [replace(one, text=sealer.revealed(one.text)) for one in whole]
     judge(decisive(found), strict=script.strict, forced=choice.is_forced, finished=job.stage == "trained")
+
+
+def _descriptions(facts: JobFacts, data: Mapping[str, Any]) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+    """Return this worker's description of its data and the first worker's, in a form that can be compared."""
+    if not data:
+        return {}, {}
+    # The ranks of a worker may each read a shard of a stream.
+    ranks, key = f" on {rank_and_size()[1]} ranks" * ("stream" in data), script_key()
+    if (unsealed := facts.known(f"data{ranks}")) is not None:  # An earlier release has stored it.
+        return data, unsealed
+    if facts.agree("key", key.id) != key.id:
+        log.warning(
+            "only the size of this worker's data is compared with the job's, because its script or ANABRANCH_KEY "
+            "is not the first worker's"
+        )
+    ours = sealed_description(key, data)
+    return ours, facts.agree(f"data {key.id}{ranks}", ours)
 
 
 def brief_outline(recipe: Recipe, settings: Mapping[str, str], data: Mapping[str, Any]) -> Outline:

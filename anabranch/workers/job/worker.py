@@ -227,6 +227,9 @@ class JobWorker:
         """Whether the job has other workers."""
         return self._on_link(lambda link: link.planner.has_company)
 
+    def suspect_shared_folder(self) -> None:
+        self._suspects.shares_folder |= self._link is not None and self._link.planner.has_company
+
     def ignore_time(self) -> None:
         """Keep the current step out of this worker's speed, because the script does more than train in it."""
         self._timed = False

@@ -7,14 +7,15 @@ import os
 import secrets
 import signal
 import sys
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
 from anabranch.queue.client.url import URL_VARIABLE
+from anabranch.workers.launch.startup.sitecustomize import VARIABLE as VARIABLE
 from anabranch.workers.launch.startup.sitecustomize import FilesSeen
 
-VARIABLE = "ANABRANCH_LAUNCH"
 STARTUP = Path(__file__).parent / "startup"
 
 
@@ -34,10 +35,15 @@ class LaunchOptions:
     id: str = ""  # of the launcher, on the host
     first_job: int | None = None  # that was not finished when the launcher started
     prefix: str = ""  # the launcher's generated name, with which those of its members begin
+    group: str = ""  # the launches that belong together
+    draw: int = 0  # seeds the program's generators and its hashes, unless it is 0
+    dry_run: bool = False
 
     def environment(self, url: str) -> dict[str, str]:
         paths = [str(STARTUP), *filter(None, [os.environ.get("PYTHONPATH")])]
         ours = {URL_VARIABLE: url, VARIABLE: json.dumps(asdict(self)), "PYTHONPATH": os.pathsep.join(paths)}
+        if self.draw and not os.environ.get("PYTHONHASHSEED"):  # The order of a set of strings depends on it.
+            ours["PYTHONHASHSEED"] = str(1 + self.draw % (2**32 - 1))
         return {**os.environ, **ours}
 
 
@@ -49,6 +55,13 @@ def launched() -> LaunchOptions | None:
 def files_seen() -> FilesSeen:
     """Return the files that a launched process has used. Any other process has none on record."""
     return vars(sys).get("anabranch_files") or FilesSeen()
+
+
+def keep_draw(*, is_used_up: bool) -> None:
+    """A program that is started again while its job is unfinished must repeat its draws, and any other must not."""
+    if claim := vars(sys).get("anabranch_claim"):
+        with suppress(OSError):
+            Path(claim).touch() if is_used_up else Path(claim).unlink()
 
 
 def with_launch_options(**arguments: Any) -> dict[str, Any]:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
 from typing import Any
 
-from anabranch.errors import UsageError
-from anabranch.queue.protocol.messages import FACT_LIMIT, pack
+from anabranch.workers.disclosure.values import storable
 from anabranch.workers.job.worker import JobWorker
 
 
@@ -25,25 +23,7 @@ class Decisions:
         key = f"{name} at {self._point}, call {self._calls[name]}"
         return self._worker.agree(key, [storable(name, value)], comparable_only=True)[0]
 
-
-def storable(name: str, value: Any) -> Any:
-    """Convert tensors and arrays to numbers and lists. Raises `UsageError` if the run cannot store the result."""
-    plain = _plain(value)
-    try:
-        fits = len(pack(plain)) <= FACT_LIMIT // 2
-    except (TypeError, ValueError, OverflowError):
-        fits = False
-    if not fits:
-        raise UsageError(
-            f"{name}: the run cannot store {value!r:.80}. Use numbers, texts, and lists or dictionaries of them, up "
-            f"to {FACT_LIMIT // 2048} KiB"
-        )
-    return plain
-
-
-def _plain(value: Any) -> Any:
-    if isinstance(value, Mapping):
-        return {key: _plain(one) for key, one in value.items()}
-    if isinstance(value, list | tuple):
-        return [_plain(one) for one in value]
-    return value.tolist() if hasattr(value, "tolist") else value
+    def is_writer(self, name: str) -> bool:
+        """A script that gets a finished job may be the only one that runs."""
+        worker = self._worker
+        return (worker.complete and not worker.has_trained) or worker.agree(f"writer at {self._point}", name) == name

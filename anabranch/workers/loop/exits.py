@@ -37,11 +37,13 @@ class ForStatement:
         return frame is not None and (instruction(frame) in _POPS or (frame.f_code, frame.f_lasti) == self._head)
 
 
-def consumer(inner: FrameType | None) -> FrameType:
+def consumer(inner: FrameType | None, *, skips_generators: bool = True) -> FrameType:
     """Return the nearest caller that is neither a generator, such as a progress bar's, nor part of this package."""
     assert inner is not None
     frame = inner
-    while frame.f_back is not None and (_is_generator(frame) or frame.f_globals.get("__package__") == __package__):
+    while frame.f_back is not None and (
+        (skips_generators and _is_generator(frame)) or frame.f_globals.get("__package__") == __package__
+    ):
         frame = frame.f_back
     return frame
 

@@ -47,11 +47,13 @@ class Loop(ABC):
                 f"epochs(first={first}) only renumbers the epochs, and skips none. To resume, pass "
                 f"start_epoch={first} to share instead"
             )
+        self._note_loop()
         length = len(self._plan.epochs) if self._plan.epoch_batches else None
         return _Outer(lambda: self._begin(self._epochs(first)), length)
 
     def steps(self) -> Iterable[int]:
         """Iterate over the optimizer steps, counted from 0. In a run, numbers may be skipped or repeated."""
+        self._note_loop()
         return _Outer(lambda: self._begin(self._steps()), self.total_steps - self._plan.start)
 
     def batches(self, *, numbered: bool = False) -> Iterable[Any]:
@@ -88,6 +90,14 @@ class Loop(ABC):
                 returned as numbers and lists.
         """
 
+    @property
+    def is_writer(self) -> bool:
+        """Whether this worker should write to a folder that all workers share. One worker gets True at each point.
+
+        All ranks must read it. It asks the run, so read it only when the script is about to save.
+        """
+        return True
+
     def report(self, loss: Any = None, *, score: Any = None) -> None:
         """Report an evaluation for the run's page and list of jobs, and for `anabranch export --best`.
 
@@ -103,6 +113,9 @@ class Loop(ABC):
 
     @abstractmethod
     def _report(self, loss: Any, score: Any) -> None: ...
+
+    def _note_loop(self) -> None:  # noqa: B027
+        """The script is about to begin its outer loop."""
 
     def _begin(self, numbers: Iterator[int]) -> Iterator[int]:
         if self._has_begun:

@@ -13,6 +13,8 @@ from typing import Any, NoReturn, TypeVar, cast
 from anabranch.errors import UsageError
 from anabranch.workers.common.notes import show
 from anabranch.workers.data_order import own_seeds
+from anabranch.workers.disclosure.keys import script_key
+from anabranch.workers.disclosure.references import References
 from anabranch.workers.experiment.script import Script
 from anabranch.workers.job.choice import join_job
 from anabranch.workers.job.worker import JobWorker
@@ -20,6 +22,7 @@ from anabranch.workers.loop.accumulation import accelerate_steps, check_accelera
 from anabranch.workers.loop.data import LoopData
 from anabranch.workers.loop.decisions import Decisions
 from anabranch.workers.loop.exits import ForStatement, consumer, fatal_errors
+from anabranch.workers.loop.guards.carried_state import CarriedState
 from anabranch.workers.loop.guards.refusal import refuse
 from anabranch.workers.loop.guards.settings import Settings
 from anabranch.workers.loop.guards.zipped import make_endless, partners
@@ -57,6 +60,7 @@ class LaunchedLoop(Loop):
         self._seen = plan.start  # the job's step at this worker's last turn
         self._may_zip = True  # until an epoch has shown that the script does not
         self._is_open, self._wait_at, self._passes = True, 0.0, 0
+        self._writes_last = False  # after the loop
         script = script_of(plan, self._data.loader, divisible=divisible)
         self._session = session = join_job(None, plan.model, plan.optimizers, script, step=plan.start, **options)
         try:
@@ -70,7 +74,7 @@ class LaunchedLoop(Loop):
 
     def _enter(self, script: Script) -> None:
         plan, session, stack = self._plan, self._session, self._stack
-        stack.callback(delattr, self._variables, "frame")  # It would keep all of the script's tensors alive.
+        stack.callback(self._variables.release)
         stack.enter_context(session.notice.heeded())
         stack.enter_context(session.notice.watching())
         self._worker = worker = JobWorker(session, script, stack)
@@ -81,10 +85,13 @@ class LaunchedLoop(Loop):
         inventory.joined()
         self._settings = settings = Settings(plan, worker)
         self._schedules = schedules = Schedules(plan, worker, self._decisions, settings, stack)
-        files = Files(worker, lambda: self.step, self._is_in_skippable_step, stack)
-        self._records = Records(plan, worker, schedules, settings, self._variables, inventory, files)
+        variables = self._variables
+        references = References(script_key(), lambda: variables.names.literals, variables.dictionary_keys)
+        files = Files(worker, references, lambda: self.step, self._is_in_skippable_step, stack)
+        self._records = Records(plan, worker, schedules, settings, variables, inventory, references, files)
+        self._carried = CarriedState(plan.model, worker, session.name, stack)
         self._handover = self._records.handover
-        self._averages = Averages(worker, inventory, self._handover.gap)
+        self._averages = Averages(worker, inventory, references, self._handover.gap)
         self._selector = StepSelector(plan, worker, schedules, settings, self._records)
         self._monitor = StepMonitor(plan, session, worker, schedules, settings, inventory, self._stepped, stack)
 
@@ -99,6 +106,10 @@ class LaunchedLoop(Loop):
     def agree(self, value: T) -> T:
         return cast("T", self._decisions.agree("agree", value)) if self._is_open else value
 
+    @property
+    def is_writer(self) -> bool:
+        return self._decisions.is_writer(self._session.name) if self._is_open else self._writes_last
+
     # --- the outer loop -----------------------------------------------------------------------------------
 
     def _epochs(self, first: int) -> Iterator[int]:
@@ -106,6 +117,11 @@ class LaunchedLoop(Loop):
 
     def _steps(self) -> Iterator[int]:
         return self._outer(self._own_steps())
+
+    def _note_loop(self) -> None:
+        """The caller of `epochs` or `steps` has the loop's variables, even if it is a generator."""
+        if (caller := consumer(inspect.currentframe(), skips_generators=False)) is not consumer(caller):
+            self._variables.generator = caller
 
     def _outer(self, numbers: Iterator[int]) -> Iterator[int]:
         creator = consumer(inspect.currentframe())
@@ -227,6 +243,7 @@ class LaunchedLoop(Loop):
         self._await_merges()
         self._monitor.weights.note(thoroughly=True)
         self._pause.enter_context(worker.paused())
+        worker.suspect_shared_folder()
 
     def _begin_epoch(self) -> None:
         """Take note of what the script has done since the epoch began."""
@@ -300,6 +317,7 @@ class LaunchedLoop(Loop):
             # The run must know a checkpoint even if this worker dies right after saving it.
             for saved in (step.number, step.number + 1, (step.number // every + 1) * every):
                 worker.note_checkpoint(saved)
+            worker.suspect_shared_folder()
         # A rehearsal needs a step's first index too, at which a script may set its rate.
         count = step.micro_batches if step.is_probe else min(2, size)
         batches = [worker.sample() for _ in range(count)] if step.is_rehearsal else worker.take()
@@ -324,6 +342,8 @@ class LaunchedLoop(Loop):
 
     def _end_step(self, step: Step) -> None:
         self._monitor.end()
+        if not step.is_probe:
+            self._carried.end_step()
         self._averages.end(step)
         self._selector.pass_step(step)
         self.step = self._selector.passed
@@ -381,6 +401,8 @@ class LaunchedLoop(Loop):
         self._handover.unify(moving=False, has_loaded=self._monitor.weights.differ())
         self._records.agree_on_state()
         self._records.files.announce()
+        self._decisions.move_to("the end")
+        self._writes_last = self.is_writer
         self.step = worker.step
         worker.announce_end(self.step)
         self._release()

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import MutableMapping
+from typing import Any, cast
 
 import torch
 
 from anabranch.errors import UsageError
 from anabranch.workers.common.arguments import whole
+from anabranch.workers.disclosure.values import is_stateful
 from anabranch.workers.job.job import total_steps
 from anabranch.workers.launch.options import launched
 from anabranch.workers.loop.accumulation import accelerate_steps
@@ -30,7 +32,7 @@ def share(
     divisible: bool = False,
     ema: Any = None,
     every: int | None = None,
-    state: dict[str, Any] | None = None,
+    state: Any = None,
     start: int = 0,
     start_epoch: int = 0,
     **options: Any,
@@ -53,8 +55,9 @@ def share(
         ema: A moving average of the weights, or a list of several: a copy of the model such as `AveragedModel`, or an
             object that holds one, such as the `EMAModel` of diffusers. All workers end with the same one.
         every: The interval in steps at which the loop evaluates or saves. These steps are not skipped or repeated.
-        state: A dictionary of the loop's own numbers, such as its best loss. A worker that skips epochs or intervals
-            gets the values that they left.
+        state: The loop's own state, such as its best loss: an object with `state_dict` and `load_state_dict`, a list
+            of these, or a dictionary of numbers, texts and such objects. A worker that skips epochs or intervals
+            gets the state that they left.
         start: The optimizer steps of a checkpoint that the script has loaded.
         start_epoch: The finished epochs of such a checkpoint, instead of `start`.
         options: Further arguments of `join`, such as `also_sync`.
@@ -83,7 +86,7 @@ def share(
         every=None if every is None else whole("every", every),
         schedulers=_listed(scheduler),
         averages=_listed(ema),
-        state={} if state is None else state,
+        state=_state(state),
         is_in_epochs=epochs is not None and epochs == int(epochs),
     )
     return StandaloneLoop(plan) if launched() is None else LaunchedLoop(plan, options, divisible=divisible)
@@ -96,6 +99,17 @@ def _first_step(start: int, start_epoch: int, epoch_steps: int) -> int:
     if epoch and not epoch_steps:
         raise UsageError(f"start_epoch = {epoch}: the data has no length, so give the checkpoint's step as start=")
     return step or epoch * epoch_steps
+
+
+def _state(state: Any) -> dict[str, Any]:
+    if isinstance(state, MutableMapping) and not is_stateful(state):
+        return cast("dict[str, Any]", state)
+    for one in (objects := _listed(state)):
+        if not (is_stateful(one) or isinstance(one, torch.nn.Module)):
+            raise UsageError(
+                f"state: a {type(one).__name__} has no state_dict and load_state_dict. Add them, or pass a dictionary"
+            )
+    return {str(number): one for number, one in enumerate(objects)}
 
 
 def _listed(argument: Any) -> list[Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -52,3 +53,14 @@ def float_summary(examples: Sequence[Any]) -> list[list[float]]:
         finite = tensor.double().nan_to_num(0, 0, 0)
         summary.append([float(finite.mean()), float(finite.abs().mean())] if finite.numel() else [0.0, 0.0])
     return summary
+
+
+def row_digest(example: Any) -> int:
+    """Hash all of an example's values. Its floats may give another result on another kind of machine."""
+    checksum = 0
+    for value in leaves(example):
+        if isinstance(value, torch.Tensor):
+            value = (value.float() if value.dtype == torch.bfloat16 else value).numpy(force=True)
+        is_array = isinstance(value, np.ndarray)
+        checksum = zlib.crc32(value.tobytes() if is_array else repr(value).encode(errors="replace"), checksum)
+    return checksum

@@ -188,14 +188,15 @@ class BatchOrder:
         return drawn[: len(drawn) - len(drawn) % self._full_batches_of][: self._most]
 
     def fingerprint(self) -> str:
-        """Hash the dataset's size, and the integers and text of a few examples. Floats may differ by platform."""
+        """Hash the dataset's size, and the integers and text of a few examples. It has no key, so it is sent only
+        to a job that an earlier release has stored with it."""
         first, second = ([exact_values(example) for example in self._examples()] for _ in range(2))
         content = first if first == second else []  # An augmentation may have a generator of its own.
         return digest((len(self.dataset), self.counts_examples, content))
 
     def description(self, seed: int) -> dict[str, Any]:
-        """Describe what the fingerprint lacks, for `verification.py`."""
-        described: dict[str, Any] = {}
+        """Describe the data and its order, for `verification.py`. Floats may differ by platform."""
+        described: dict[str, Any] = {"content": self.fingerprint()}
         if isinstance(self.dataset, Subset):
             described["split"] = digest(_plain(self.dataset.indices))
         first, second = (float_summary(self._examples()) for _ in range(2))
@@ -211,7 +212,8 @@ class BatchOrder:
         try:
             with seeded(0):
                 return [self.dataset[place] for place in places]
-        except (LookupError, TypeError, NotImplementedError):  # A custom sampler may use other keys.
+        except Exception as error:  # A custom sampler may use other keys, and a loop may fill its dataset later.
+            log.debug("the dataset's examples cannot be compared: %r", error)
             return []
 
 

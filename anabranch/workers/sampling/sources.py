@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
-from anabranch.queue.protocol.messages import Recipe
+from anabranch.queue.protocol.messages import ANY_DATASET, Recipe
 from anabranch.workers.sampling.order import BatchOrder, seeded
 
 Plan = list[list[Any]]  # the items of each micro-batch; empty if the positions hold no items
@@ -31,7 +31,8 @@ class Source(Protocol):
     size: int  # examples in the dataset, or 1 for a stream
     unit: str  # what an item is
 
-    def fingerprint(self) -> str: ...
+    def fingerprint(self) -> str:
+        """Name the kind of data, for the synchronizer. The workers compare its content."""
 
     def begin(self, recipe: Recipe, least: int) -> dict[str, Any]:
         """Follow the job's recipe, with micro-batches of at `least` items. Returns a description of the data."""
@@ -112,7 +113,6 @@ class DatasetSource:
         self.micro, self.size = order.micro * ranks, len(order.dataset)
         self.unit = "example" if order.counts_examples else "micro-batch"
         self.ahead = loader.num_workers * (loader.prefetch_factor or 0)
-        self.fingerprint = order.fingerprint
         self._least = 1
         self._skipped: list[range] = []
         self._steps: deque[_Step] = deque()
@@ -123,6 +123,9 @@ class DatasetSource:
         self._batches: Iterator[Any] | None = None  # None: the loader has to start over
         if type(loader).__iter__ is not DataLoader.__iter__:
             self._try_loader(2)
+
+    def fingerprint(self) -> str:
+        return ANY_DATASET
 
     def _copy(self, planned: _Planned, **options: Any) -> DataLoader[Any]:
         loader = copy.copy(self._original)

@@ -336,7 +336,7 @@ class Session(Participation):
             self.close(self.stopped or "done")
             return
         try:
-            self.close(f"{type(error).__name__}: {error}", contribute=False)
+            self.close(type(error).__name__, contribute=False)  # Its text may quote a row, a path or a secret.
         except Exception:
             log.warning("the session could not be closed cleanly", exc_info=True)  # do not mask `error`
 

@@ -27,7 +27,8 @@ class Machine:
     def __init__(self, folder, url, name, stages, stack, **options):
         self.name, self._folder, where = name, folder, RunUrl.parse(url)
         member = where.invitation.name if where.invitation else name
-        launch = {"id": secrets.token_hex(8), "first_job": run_async(await_run(where, LIMIT_S)), "wait_s": LIMIT_S}
+        notice = run_async(await_run(where, LIMIT_S))
+        launch = {"id": secrets.token_hex(8), "first_job": notice and notice.first_job, "wait_s": LIMIT_S}
         launch["ignore"] = ["2", "STAGES"]  # They have each machine's cues.
         environment = LaunchOptions(str(folder / f"{name}.started"), member, **launch, **options).environment(url)
         words = ["tests.workers.comparison.launched", f"{__package__}.stages", str(folder), name]

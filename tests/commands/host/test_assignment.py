@@ -3,11 +3,12 @@
 import pytest
 import torch
 
-from anabranch.commands.host.assignment import Situation, decide
+from anabranch.commands.host import assignment
+from anabranch.commands.host.assignment import Comparisons, Situation, decide
 from anabranch.commands.host.records import JobRecord
 from anabranch.queue.protocol.host import VISIT_BYTES, Request, Visit
 from anabranch.workers.job.history import History
-from tests.workers.experiment.outlines import ROWS, changed, fine_tuned, network, outline
+from tests.workers.experiment.outlines import ROWS, changed, fine_tuned, network, outline, unsealed
 
 IDLE = Situation("running", has_trained=True)
 RUNNING, FINISHED = Situation("running", busy=True, has_trained=True), Situation("finished", has_trained=True)
@@ -30,7 +31,11 @@ def ask(ours, jobs, now, **request):
         ({"batch": 16, "steps": 50}, "the batch is 16 here and 8 in job 1"),
         ({"seed": 7}, "seed is 7 here and 0 in job 1"),
         ({"rows": ROWS[:100]}, "the dataset is 100 examples here and 200 examples in job 1"),
-        ({"rows": [*ROWS[:30], *ROWS[30:50][::-1], *ROWS[50:]]}, "the dataset has other values than that of job 1"),
+        (
+            {"rows": [*ROWS[:30], *ROWS[30:50][::-1], *ROWS[50:]]},
+            "the dataset has the same rows in another order than in job 1",
+        ),
+        ({"rows": [*ROWS[:199], ROWS[0]]}, "the dataset has other values than that of job 1"),
         ({"model": network(width=16)}, "the model has other tensors: 130 trained parameters here and 258 in job 1"),
         ({"model": fine_tuned()}, "the initial weights are not those of job 1, as in 0.weight"),
         ({"after": 1}, "it is the script's next stage after job 1"),
@@ -54,6 +59,56 @@ def test_another_experiment_is_refused_or_waits_while_a_job_runs():
     assert ask(other, jobs, RUNNING, allows_differences=True) == ("join", 1)
     assert ask(other, jobs, Situation("finished", busy=True))[0] == "wait", "its workers still load the result"
     assert ask(other, jobs, Situation("unused"))[0] == "next", "the first script failed before its first step"
+
+
+STAYING = Situation("running", busy=True, has_trained=True, stays=True)
+
+
+@pytest.mark.parametrize(
+    ("change", "remedy"),
+    [
+        ({"rows": ROWS[::-1]}, "same rows in another order than in job 1. Sort the list of files"),
+        ({"rows": [(x, 199 - label) for x, label in ROWS]}, "Workers need the same data in the same order"),
+        ({"model": fine_tuned()}, "Workers need the same model"),
+    ],
+)
+def test_the_same_command_with_other_data_or_weights_stops_at_once_and_others_queue(change, remedy):
+    def decision(words="--x 1", **request):
+        ours, theirs = outline(words=words, environment={"NODE": "b"}, **change), outline(words="--x 1")
+        return decide(Request(outline=ours, member="b", **request), [job(1, theirs, state="training")], STAYING)
+
+    assert (decision().action, remedy in decision().says) == ("refuse", True)
+    queued = decision("--x 2"), decision(again=True), decision(joined=[1])
+    assert [one.action for one in queued] == ["wait"] * 3
+    assert not [one for one in (decision(), *queued) if "--job" in one.says]
+
+
+def test_a_machine_that_has_skipped_the_first_fold_joins_the_second():
+    jobs = [job(1, outline(rows=ROWS[:100])), job(2, outline(rows=ROWS[100:], after=1), state="training")]
+    assert ask(outline(rows=ROWS[100:]), jobs, STAYING) == ask(outline(network(1), ROWS[100:]), jobs, STAYING)
+    assert ask(outline(rows=ROWS[100:]), jobs, STAYING) == ("join", 2)
+    assert ask(outline(rows=ROWS[100:], holds={"a callback": {"weight": 1}}), jobs, STAYING)[0] == "wait"
+
+
+def test_the_workers_of_one_group_are_told_apart_only_on_evidence():
+    def task(number, group="an array", **more):
+        return changed(outline(environment={"TASK": number}, group=group, **more), unchecked=["the whole stream"])
+
+    running, finished = [job(1, task("0"), state="training")], [job(1, task("0"))]
+    assert ask(task("1"), running, STAYING) == ask(task("1"), finished, FINISHED, first_job=2) == ("join", 1)
+    assert ask(task("1", "another"), running, STAYING)[0] == "wait"
+    assert ask(task("1", model=network(1)), running, STAYING)[0] == "wait", "the variable has seeded the weights"
+    assert ask(task("1", words="--repeat 2"), finished, FINISHED, first_job=2)[0] == "next"
+
+
+def test_a_waiting_script_is_compared_with_each_job_once(monkeypatch):
+    compared, compare = [], assignment.differences
+    monkeypatch.setattr(assignment, "differences", lambda *both: compared.append(both[2]) or compare(*both))
+    jobs, request = [job(1, outline()), job(2, outline(steps=7))], Request(outline=outline(rate=0.5), member="a")
+    comparisons = Comparisons(request)
+    for _ in range(3):
+        decide(request, jobs, STAYING, comparisons)
+    assert compared == ["job 1", "job 2"]
 
 
 def test_what_could_not_be_compared_is_a_difference_only_for_a_job_that_had_finished():
@@ -105,7 +160,8 @@ def test_the_trial_after_a_pruned_one_never_continues_it():
 
 
 def test_a_job_of_release_0_7_is_handed_out_only_to_a_script_with_nothing_that_it_did_not_record():
-    older = changed(outline(), revision=0, code={}, held={}, data={"content": outline().data["content"]}, sketches={})
+    plain = unsealed()
+    older = changed(plain, revision=0, code={}, held={}, data={"content": plain.data["content"]}, sketches={})
     jobs, with_more = [job(1, older)], outline(environment={"PENALTY": "1"})
     assert ask(outline(), jobs, FINISHED) == ask(with_more, jobs, IDLE) == ("join", 1)
     assert ask(with_more, jobs, FINISHED) == ask(outline(words="--x"), jobs, FINISHED) == ("next", 0)

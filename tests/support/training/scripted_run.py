@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 from anabranch.errors import BlobMissing
 from anabranch.queue.protocol.messages import pack, unpack
 from anabranch.workers.common.notice import Notice
+from anabranch.workers.disclosure.schema import check_fact
 from anabranch.workers.job.optimizer.step import OptimizerStep
 from anabranch.workers.job.worker import Place
 
@@ -29,6 +30,7 @@ class Facts:
         return unpack(self.values[key]) if key in self.values else None
 
     def propose(self, key, value):
+        check_fact(key, value)
         return unpack(self.values.setdefault(key, pack(value)))
 
     agree, awaited, attachments = propose, known, property(lambda self: self)
@@ -97,7 +99,7 @@ class ScriptedRun:
 
     def share(self, _session, script, stack):
         self.optimizer_step.install(stack)
-        self._script = script
+        self._script = self.script = script
         return self
 
     def synchronized(self):
@@ -177,7 +179,7 @@ class ScriptedRun:
     def _ignored(self, *_, **__):
         pass
 
-    begin_epoch = begin_evaluation = announce_end = ignore_time = _ignored
+    begin_epoch = begin_evaluation = announce_end = ignore_time = suspect_shared_folder = _ignored
 
 
 def parts(batches=4):

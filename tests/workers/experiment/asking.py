@@ -8,21 +8,22 @@ from pathlib import Path
 import pytorch_lightning.trainer.trainer
 import transformers.trainer
 
+from anabranch.workers.disclosure.outlines import Sealer
 from anabranch.workers.integrations.attach import attach
 from anabranch.workers.job import choice
 from anabranch.workers.launch.startup.sitecustomize import FilesSeen
 
 
 def ask(_, outline):
-    Path("outline.json").write_text(outline.model_dump_json())
+    Path("outline.json").write_text(Sealer(outline).outline.model_dump_json())
     os._exit(0)
 
 
 if __name__ == "__main__":
     attach(transformers.trainer)
     attach(pytorch_lightning.trainer.trainer)
-    FilesSeen().watch()
     choice._Asking.ask = ask
     sys.argv.pop(0)
+    FilesSeen().watch()
     sys.path.insert(0, os.getcwd())
     runpy.run_path(os.path.abspath(sys.argv[0]), run_name="__main__")

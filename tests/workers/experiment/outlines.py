@@ -8,6 +8,7 @@ from unittest.mock import patch
 import torch
 from torch.utils.data import DataLoader
 
+from anabranch.workers.disclosure.outlines import Sealer
 from anabranch.workers.experiment.comparison import differences
 from anabranch.workers.experiment.outline import outline_of
 from anabranch.workers.experiment.script import Script
@@ -27,8 +28,15 @@ def fine_tuned(by=0.02):
     return model
 
 
-def outline(
-    model=None, rows=ROWS, batch=8, steps=100, rate=0.01, after=0, words="", environment=(), optimizer=None, **script
+def outline(*args, after=0, ignored=(), group="", draw=0, **named):
+    """As the host gets it."""
+    return Sealer(
+        changed(unsealed(*args, **named), after=after, ignored=list(ignored), group=group, draw=draw)
+    ).outline
+
+
+def unsealed(
+    model=None, rows=ROWS, batch=8, steps=100, rate=0.01, words="", environment=(), optimizer=None, **script
 ):
     """The modules, arguments and threads of pytest are not the script's."""
     model = model or network()
@@ -40,7 +48,7 @@ def outline(
         patch.dict(os.environ, environment),
     ):
         optimizers = [optimizer or torch.optim.AdamW(model.parameters(), rate)]
-        return changed(outline_of(Script(DataLoader(rows, batch), steps, **script), model, optimizers), after=after)
+        return outline_of(Script(DataLoader(rows, batch), steps, **script), model, optimizers)
 
 
 def changed(outline, **fields):

@@ -129,7 +129,9 @@ def decisions(ours, theirs):
 def test_a_change_that_alters_the_model_gives_a_new_job(unchanged, front_end, name, tmp_path):
     (first, before), (outline, weights) = unchanged(front_end), tried(front_end, ALTERING[name], tmp_path / "project")
     assert (weights - before).abs().max() > 1e-4
-    assert [(one.action, one.job) for one in decisions(outline, first)] == [("wait", 0), ("next", 0), ("next", 0)]
+    # The same command with other rows was meant to be a worker of the running job.
+    at_once = "refuse" if ALTERING[name].edit[:1] == ("data/rows.csv",) else "wait"
+    assert [(one.action, one.job) for one in decisions(outline, first)] == [(at_once, 0), ("next", 0), ("next", 0)]
 
 
 @pytest.mark.processes

@@ -292,7 +292,7 @@ async def test_an_error_in_training_leaves_without_a_contribution(
         with pytest.raises(ArithmeticError, match="boom"):
             await asyncio.to_thread(train)
         ledger = await books_of(run)
-        assert (await run.taped("gone"))[0]["reason"] == "w left: ArithmeticError: boom"
+        assert (await run.taped("gone"))[0]["reason"] == "w left: ArithmeticError"
         assert (ledger.processed, ledger.discarded) == (2 * ROWS * PREDICTIONS, 2 * ROWS * PREDICTIONS)
 
 

@@ -105,7 +105,7 @@ async def test_a_failure_contributes_nothing(run_url, run_name, tmp_path):
 
         with pytest.raises(ArithmeticError, match="boom"):
             await asyncio.to_thread(train)
-        assert (await run.taped("gone"))[0]["reason"] == "w left: ArithmeticError: boom"
+        assert (await run.taped("gone"))[0]["reason"] == "w left: ArithmeticError"
 
 
 @pytest.mark.parametrize("strategy", ["FSDPStrategy", "DeepSpeedStrategy", "ModelParallelStrategy"])

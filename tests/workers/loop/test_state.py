@@ -2,6 +2,7 @@
 
 import copy
 import re
+import runpy
 import time
 import zlib
 from contextlib import suppress
@@ -32,7 +33,7 @@ def first_half(scripted, script, *arguments, then="killed"):
 
 
 def test_the_late_worker_in_the_manual_has_the_lowered_rate_and_the_best_weights(scripted):
-    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/training-loop.md").read_text(), re.DOTALL)[1]
+    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/training-loop.md").read_text(), re.DOTALL)[2]
 
     def script():
         torch.manual_seed(0)
@@ -46,6 +47,19 @@ def test_the_late_worker_in_the_manual_has_the_lowered_rate_and_the_best_weights
         script()
     scripted(range(13, 20), first.facts)
     assert script() == alone
+
+
+def test_the_late_worker_in_the_manual_has_the_declared_state(scripted):
+    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/training-loop.md").read_text(), re.DOTALL)[1]
+
+    def script():
+        names = dict(zip(("model", "optimizer", "loader"), parts(), strict=True))
+        names |= {"anabranch": anabranch, "train": train, "evaluate": lambda _: abs(names["epoch"] - 1)}
+        eval(compile(code, "training-loop.md", "exec"), names)
+        return names["best"].state_dict()
+
+    scripted(range(9, 20), first_half(scripted, script))
+    assert script() == {"loss": 0, "epoch": 1}
 
 
 class Shards(torch.utils.data.Dataset):
@@ -144,6 +158,20 @@ def test_a_record_still_sets_the_values_beside_a_path(scripted, own, change, exp
     assert after_a_record(scripted, copy.deepcopy(own), *change) == expected
 
 
+@pytest.mark.parametrize(("name", "is_created"), [("best", True), ("unknown", False), ("min", False)])
+def test_a_record_creates_only_the_variables_that_the_loop_assigns(scripted, tmp_path, name, is_created):
+    (script := tmp_path / "train.py").write_text(
+        "job = anabranch.share(model, optimizer, loader, epochs=2)\n"
+        "for epoch in job.epochs():\n"
+        "    epoch_of(job, model, optimizer)\n"
+        "    if epoch == 0:\n"
+        "        best = min(1, unknown)\n"
+    )
+    run, names = scripted(range(4, 8)), dict(zip(("model", "optimizer", "loader"), parts(), strict=True))
+    run.propose("passed epoch 0", [[], {}, zlib.compress(pack({"values": [[["global", name], "set", 1, None]]}))])
+    assert (name in runpy.run_path(script, names | {"anabranch": anabranch, "epoch_of": epoch_of})) == is_created
+
+
 def test_a_record_of_an_earlier_release_is_replayed(scripted):
     run, (model, optimizer, loader), state = scripted(range(4, 8)), parts(), {}
     run.facts.values |= {
@@ -211,10 +239,10 @@ def test_a_joiner_loads_the_best_file_only_if_it_is_the_jobs(scripted, tmp_path,
                 torch.save(epoch, path)
         return torch.load(path)
 
-    for name in {"shared", folder}:
-        (tmp_path / name).mkdir()
-    scripted(range(9, 16), first_half(scripted, script, tmp_path / "shared" / "best.pt"))
-    own = tmp_path / folder / "best.pt"
+    first, own = (tmp_path / f"output {name}" / "best.pt" for name in ("shared", folder))
+    for path in {first, own}:
+        path.parent.mkdir()
+    scripted(range(9, 16), first_half(scripted, script, first))
     if folder == "outdated":
         torch.save(0, own)
     if folder == "shared":
@@ -389,7 +417,7 @@ def test_an_error_in_a_rehearsal_leaves_the_run(scripted):
 
 def test_the_average_of_a_job_that_release_0_7_finished_is_served(scripted):
     run, (model, optimizer, loader) = scripted([]), parts()
-    run.facts.propose("average 0", [0.25, {"n_averaged": 8}])
+    run.facts.values["average 0"] = pack([0.25, {"n_averaged": 8}])
     run.load_published = lambda value: torch.nn.init.constant_(model.weight, value)
     average = torch.optim.swa_utils.AveragedModel(model)
     job = anabranch.share(model, optimizer, loader, epochs=2, ema=average)

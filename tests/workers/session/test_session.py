@@ -532,7 +532,8 @@ async def test_an_error_in_the_block_is_the_reason(run_url: str, run_name: str) 
         with pytest.raises(ValueError, match="boom"):
             await asyncio.to_thread(visit, run)
         await wait_until(lambda: len(reasons(run)) == 1, "the farewell is read")
-        assert reasons(run)[0].startswith("w left: ValueError: boom")
+        assert reasons(run)[0].startswith("w left: ValueError")
+        assert "boom" not in reasons(run)[0], "the text of an error may be private"
 
 
 async def test_closing_twice_does_no_harm(run_url: str, run_name: str) -> None:

@@ -284,5 +284,5 @@ def test_an_error_in_the_block_is_what_is_raised_even_if_closing_fails(alone, ca
     with pytest.raises(ValueError, match="of the loop"), its.session:
         raise ValueError("of the loop")
     [(what, reason, _)] = its.calls
-    assert (what, reason) == ("end", "ValueError: of the loop")
+    assert (what, reason) == ("end", "ValueError")
     assert caplog.messages == ["the session could not be closed cleanly"]

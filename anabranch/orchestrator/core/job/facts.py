@@ -1,7 +1,7 @@
 """Stores what all workers of a job must agree on, such as an evaluation's result. The first value of a key wins.
 
-The run does not interpret facts (`workers/job/facts.py` lists them). It keeps them in pages, so that a new fact
-changes little of the stored state, and a page fits into one message.
+The run does not interpret facts (`workers/disclosure/schema.py` lists them). It keeps them in pages, so that a new
+fact changes little of the stored state, and a page fits into one message.
 """
 
 from __future__ import annotations

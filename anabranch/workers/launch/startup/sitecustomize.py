@@ -1,17 +1,26 @@
-"""Runs at the start of every Python process below `anabranch launch`, and waits for torch and the trainers.
+"""Runs at the start of every Python process below `anabranch launch`. It seeds the generators, notes which of the
+project's files are read, and waits for torch and the trainers.
 
 It needs only the standard library, because the command may start other Pythons that never train.
 """
 
 from __future__ import annotations
 
+import builtins
 import contextlib
+import functools
 import importlib.machinery
 import importlib.util
+import io
+import itertools
+import json
 import os
+import random
 import sys
 from typing import Any
 
+VARIABLE = "ANABRANCH_LAUNCH"
+GENERATORS = ("numpy.random", "torch")
 TRAINERS = ("transformers.trainer", "pytorch_lightning.trainer.trainer", "lightning.pytorch.trainer.trainer")
 OPTIMIZERS = "torch.optim.optimizer"
 SETTINGS = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".env", ".txt", ".py")
@@ -26,45 +35,91 @@ class FilesSeen:
         self.run: dict[str, bytes] = {}  # modules
         self.read: dict[str, bytes] = {}  # settings
         self.written: set[str] = set()
-        self._reading = ""
+        self._open = open
 
     def watch(self) -> None:
-        def hook(event: str, details: tuple[Any, ...]) -> None:
-            if event in {"open", "exec"}:
-                with contextlib.suppress(OSError, ValueError):  # The program gets its own error.
-                    self._note(event, *details)
+        """An audit hook would also see this, but it cannot be removed, and slows down calls such as `id`."""
+        loader, get_code = importlib.machinery.SourceFileLoader, importlib.machinery.SourceFileLoader.get_code
+
+        def noting(module: Any, name: str) -> Any:
+            self.note(module.path, "run")
+            return get_code(module, name)
 
         vars(sys)["anabranch_files"] = self
-        sys.addaudithook(hook)
+        loader.get_code = noting  # type: ignore[assignment, method-assign]
+        builtins.open = io.open = _Open(self._open, self)
+        self.note(getattr(sys, "argv", [""])[0], "run")
 
-    def _note(self, event: str, what: Any, _: object = None, flags: int = 0) -> None:
-        name = str(getattr(what, "co_filename", "") if event == "exec" else what)
-        if name == self._reading or not name.lower().endswith(SETTINGS):
-            return
-        if any(part in (path := os.path.abspath(name)) for part in LIBRARIES):
-            return
-        if flags & (os.O_WRONLY | os.O_RDWR):
-            self.written.update([path] * (len(self.written) < MOST_RUN))
-        elif event == "exec":
-            self._keep(self.run, path, MOST_RUN)
-        elif not path.endswith(".py") and path not in self.written:
-            self._keep(self.read, path, MOST_FILES)
+    def note(self, file: Any, mode: str) -> None:
+        with contextlib.suppress(OSError, TypeError, ValueError):  # The program gets its own error.
+            if not (name := os.fsdecode(file)).lower().endswith(SETTINGS):
+                return
+            if any(part in (path := os.path.abspath(name)) for part in LIBRARIES):
+                return
+            if mode == "run":
+                self._keep(self.run, path, MOST_RUN)
+            elif set(mode) & set("wax+"):
+                self.written.update([path] * (len(self.written) < MOST_RUN))
+            elif not path.endswith(".py") and path not in self.written:
+                self._keep(self.read, path, MOST_FILES)
 
     def _keep(self, files: dict[str, bytes], path: str, most: int) -> None:
         if len(files) < most and os.path.isfile(path) and os.path.getsize(path) <= MOST_BYTES:
-            self._reading = path
-            try:
-                with open(path, "rb") as file:
-                    files[path] = file.read()
-            finally:
-                self._reading = ""
+            with self._open(path, "rb") as file:
+                files[path] = file.read()
+
+
+class _Open:
+    """Like `open` and unlike a function, it does not become a method in a class, and it is pickled by its name."""
+
+    def __init__(self, original: Any, files: FilesSeen) -> None:
+        functools.update_wrapper(self, original)
+        self._original, self._files = original, files
+
+    def __call__(self, file: Any, mode: str = "r", *args: Any, **named: Any) -> Any:
+        self._files.note(file, mode)
+        return self._original(file, mode, *args, **named)
+
+    def __reduce__(self) -> str:
+        return "open"
+
+
+def _claim_seed() -> str:
+    """Return what seeds this process, or "". Processes that are independent alone must stay so: other programs, other
+    ranks, and further starts of the same program within this launch."""
+    launch = json.loads(os.environ.get(VARIABLE) or "{}")
+    words = getattr(sys, "orig_argv", [])
+    program = words[words.index("-m") + 1] if sys.argv[0] == "-m" and "-m" in words else os.path.basename(sys.argv[0])
+    rank = os.environ.get("RANK", os.environ["LOCAL_RANK"]) if "LOCAL_RANK" in os.environ else "0"
+    for start in itertools.count() if launch.get("draw") else ():
+        try:
+            os.close(os.open(claim := f"{launch['started']}.{program}.{rank}.{start}", os.O_CREAT | os.O_EXCL, 0o600))
+        except FileExistsError:
+            continue
+        except OSError:  # A container may hide the launcher's folder.
+            claim = ""
+        vars(sys)["anabranch_claim"] = claim
+        return f"{launch['draw']} {program} {rank} {start}"
+    return ""
+
+
+def _seed(module: Any) -> None:
+    if _seeds:
+        seed = 2**63 + random.Random(f"{_seeds[0]} {module.__name__}").getrandbits(62)
+        if module.__name__ == "numpy.random":  # `data_order.py` can then see whether the script has called `seed`.
+            module.set_state(module.RandomState(seed % 2**32).get_state())
+        else:
+            (module.manual_seed if module.__name__ == "torch" else module.seed)(seed)
+
+
+_seeds: list[str] = []
 
 
 class _Finder:
-    """Finds a trainer's module as the other finders do, and attaches the callback once it has been executed."""
+    """Finds a module as the other finders do, and seeds it or attaches the callback once it has been executed."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
-        if name not in (*TRAINERS, OPTIMIZERS):
+        if name not in (*TRAINERS, OPTIMIZERS, *GENERATORS):
             return None
         specs = (one.find_spec(name, path, target) for one in sys.meta_path if one is not self)
         if (spec := next((spec for spec in specs if spec is not None), None)) is not None:
@@ -81,6 +136,10 @@ class _Loader:
 
     def exec_module(self, module: Any) -> None:
         self._loader.exec_module(module)
+        if module.__name__ in GENERATORS:
+            module.__loader__ = module.__spec__.loader = self._loader
+            _seed(module)
+            return
         is_installed = importlib.util.find_spec("anabranch") is not None
         if module.__name__ == OPTIMIZERS:
             if is_installed:
@@ -100,6 +159,9 @@ def _run_the_hidden_sitecustomize() -> None:
 
 
 if __name__ == "sitecustomize":
+    _seeds += filter(None, [_claim_seed()])
+    for loaded in filter(None, map(sys.modules.get, ("random", *GENERATORS))):
+        _seed(loaded)
     sys.meta_path.insert(0, _Finder())
     _run_the_hidden_sitecustomize()
     FilesSeen().watch()

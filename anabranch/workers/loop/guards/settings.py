@@ -13,10 +13,10 @@ from operator import is_not
 from typing import Any
 
 from anabranch.workers.common.notes import is_rank_0
+from anabranch.workers.disclosure.values import decoded, encoded
 from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.loop.guards.refusal import refuse
 from anabranch.workers.loop.plan import Plan
-from anabranch.workers.loop.state.values import decoded, encoded
 from anabranch.workers.loop.step import Step
 
 Key = tuple[int, str]  # a group's place among those of all optimizers, and the name of its setting

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 import torch
 
 from anabranch.workers.common.notes import is_rank_0
+from anabranch.workers.disclosure.references import References
 from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.loop.samples import on_host, sample
 from anabranch.workers.loop.state.inventory import Inventory
@@ -46,7 +47,8 @@ class _Average:
 class Averages:
     """All ranks call `begin` and `end` around every step. `handover.py` repairs gaps of more than `most_skipped`."""
 
-    def __init__(self, worker: JobWorker, inventory: Inventory, most_skipped: int) -> None:
+    def __init__(self, worker: JobWorker, inventory: Inventory, references: References, most_skipped: int) -> None:
+        self._hidden = references.hidden_path
         self._worker, self._inventory, self._most_skipped = worker, inventory, most_skipped
         self._averages: dict[Path, _Average] = {}
         self._before: dict[Path, dict[str, torch.Tensor]] = {}
@@ -76,7 +78,7 @@ class Averages:
             rate, average.names = _measure(before.get(path, {}), pairs)
             if ends_pair:
                 average.rate = rate if _agree(rate, average.measured) else 0.0
-                average.is_exponential |= path in map(tuple, known)
+                average.is_exponential |= self._hidden(path) in known
                 self._classify(path, average, step.number)
             average.measured = rate
 
@@ -86,7 +88,7 @@ class Averages:
         elif not average.is_exponential and step >= MUCH_LATER * average.earlier_step:
             average.is_exponential = True
             if is_rank_0():
-                self._worker.facts.append(EXPONENTIAL, path, within_s=1.0)
+                self._worker.facts.append(EXPONENTIAL, self._hidden(path), within_s=1.0)
 
     def _catch_up(self, skipped: int) -> None:
         due = {}

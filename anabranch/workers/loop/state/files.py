@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import wraps
@@ -18,6 +19,7 @@ import torch
 
 from anabranch.workers.common.notes import is_rank_0, show
 from anabranch.workers.common.patching import replace
+from anabranch.workers.disclosure.references import References
 from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.loop.guards.refusal import refuse, script_line
 
@@ -31,11 +33,18 @@ class Files:
     """While the worker `is_late`, it passes a point of the job with the weights of a later one."""
 
     def __init__(
-        self, worker: JobWorker, step: Callable[[], int], is_skippable: Callable[[], bool], stack: ExitStack
+        self,
+        worker: JobWorker,
+        references: References,
+        step: Callable[[], int],
+        is_skippable: Callable[[], bool],
+        stack: ExitStack,
     ) -> None:
-        self._worker, self._step, self._is_skippable = worker, step, is_skippable
-        self._saved: dict[str, int] = {}  # the step of each file since the last record
-        self._lacking: dict[str, int] = {}
+        self._worker, self._references, self._step, self._is_skippable = worker, references, step, is_skippable
+        # The step and the folder of each file, by its name. Both names are references.
+        self._saved: dict[str, tuple[int, str]] = {}  # since the last record
+        self._lacking: dict[str, tuple[int, str]] = {}
+        self._folders: dict[str, set[str]] = defaultdict(set)  # in which this worker saves each name
         self._guards_loads = self._has_warned = self.is_late = False
         if is_rank_0():
             replace(stack, torch, "save", self._saving(torch.save))
@@ -48,19 +57,24 @@ class Files:
             if not isinstance(f, str | os.PathLike) or os.getpid() != process:
                 return original(obj, f, *args, **named)
             path, step = Path(f), self._step()
+            name, folder = self._place(path)
+            self._folders[name].add(folder)
             if self.is_late and self._step_of(path) >= step:
                 return show(f"{path} stays as the worker that trained step {step:,} has saved it")
             if not self.is_late:
                 self._worker.note_checkpoint(step)
                 self._warn_if_skippable(path, step)
             original(obj, f, *args, **named)
-            if not self.is_late and (path.name in self._saved or len(self._saved) < MOST_FILES):
-                self._saved[path.name] = step
-                self._lacking.pop(path.name, None)
-                self._worker.propose(_key(path), step)
+            if not self.is_late and (name in self._saved or len(self._saved) < MOST_FILES):
+                self._saved[name] = step, folder
+                self._lacking.pop(name, None)
+                self._worker.propose(f"file {self._references.of(_digest(path))[1:]}", step)
             return None
 
         return save
+
+    def _place(self, path: Path) -> tuple[str, str]:
+        return self._references.of(path.name), self._references.of(path.absolute().parent.name)
 
     def _warn_if_skippable(self, path: Path, step: int) -> None:
         """This is no reason to stop, because a script may save by the clock."""
@@ -77,45 +91,53 @@ class Files:
 
     def _step_of(self, path: Path) -> int:
         """Return the step at which a worker of this job has saved the file's content, or -1."""
-        step: int | None = self._worker.facts.known(_key(path)) if path.is_file() else None
-        return -1 if step is None else step
+        digests = [self._references.of(digest := _digest(path))[1:], digest] if path.is_file() else []
+        steps = (self._worker.facts.known(f"file {one}") for one in digests)  # Release 0.8 used no key.
+        return next((int(step) for step in steps if step is not None), -1)
 
-    def take(self) -> list[tuple[str, int]]:
+    def take(self) -> list[tuple[str, int, str]]:
         saved, self._saved = self._saved, {}
-        return list(saved.items())
+        return [(name, *rest) for name, rest in saved.items()]
 
-    def missed(self, files: Iterable[tuple[str, int]]) -> None:
-        self._lacking.update(files)
+    def missed(self, files: Iterable[list[Any]]) -> None:
+        for name, step, *folder in files:
+            self._lacking[name if folder else self._references.of(name)] = step, "".join(folder)
         if self._lacking and is_rank_0() and not self._guards_loads:
             self._guards_loads, torch.load = True, self._loading(torch.load)  # Scripts load after their loop.
 
     def _loading(self, original: Callable[..., Any]) -> Any:
         @wraps(original)
         def load(f: Any, *args: Any, **named: Any) -> Any:
-            if isinstance(f, str | os.PathLike) and self._lacking:
-                needed = self._lacking.get((path := Path(f)).name)
-                if not path.exists() or (needed is not None and self._step_of(path) < needed):
-                    refuse(
-                        f"{script_line()} loads {path}, which is missing or outdated here: other workers saved "
-                        f"{self._names()} while this one was absent. Take the file from them, save to a folder that "
-                        "all workers share, or keep the best weights in a variable, which the job hands over"
-                    )
+            if isinstance(f, str | os.PathLike) and self._is_outdated(path := Path(f)):
+                refuse(
+                    f"{script_line()} loads {path}, which is missing or outdated here: other workers saved "
+                    f"{path.name} while this one was absent. Take the file from them, save to a folder that all "
+                    "workers share, or keep the best weights in a variable, which the job hands over"
+                )
             return original(f, *args, **named)
 
         return load
 
-    def _names(self) -> str:
-        return ", ".join(list(self._lacking)[-4:]) + " and earlier files" * (len(self._lacking) > 4)
+    def _is_outdated(self, path: Path) -> bool:
+        """Machines may name their output folders differently, but not one that the script spells out."""
+        name, folder = self._place(path)
+        if name not in self._lacking:
+            return False
+        (step, theirs), own = self._lacking[name], self._folders[name]
+        is_elsewhere = folder not in own if own else bool(theirs and self._references.shown(folder))
+        return (folder == theirs or not is_elsewhere) and self._step_of(path) < step
 
     def announce(self) -> None:
         if self._lacking:
-            show(f"other workers saved {self._names()} while this one was absent: take those files from them")
+            names = [name for name in map(self._references.shown, self._lacking) if name][-4:]
+            files = ", ".join(names + ["further files" if names else "files"] * (len(names) < len(self._lacking)))
+            show(f"other workers saved {files} while this one was absent: take those files from them")
 
 
-def _key(path: Path) -> str:
+def _digest(path: Path) -> str:
     try:
         with path.open("rb") as file:
             file.seek(max(0, path.stat().st_size - TAIL_BYTES))
-            return f"file {hashlib.sha256(file.read(TAIL_BYTES)).hexdigest()[:16]}"
+            return hashlib.sha256(file.read(TAIL_BYTES)).hexdigest()[:16]
     except OSError:  # Another worker may have moved it already.
-        return "unreadable file"
+        return "unreadable"

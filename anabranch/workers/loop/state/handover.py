@@ -15,6 +15,7 @@ from typing import Any
 
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.workers.common.notes import is_rank_0, show
+from anabranch.workers.disclosure.references import References
 from anabranch.workers.job.result import AVERAGE_S, MISSED
 from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.loop.guards.refusal import refuse
@@ -37,8 +38,11 @@ Parcel = tuple[Path, bytes, bool]  # a holder's path and data, and whether it is
 class Handover:
     """`recorded` is the step of the last point that this worker has passed or replayed."""
 
-    def __init__(self, worker: JobWorker, inventory: Inventory, variables: Variables, steps: int) -> None:
+    def __init__(
+        self, worker: JobWorker, inventory: Inventory, variables: Variables, references: References, steps: int
+    ) -> None:
         self._worker, self._inventory, self._variables, self._steps = worker, inventory, variables, steps
+        self._hidden, self._revealed = references.hidden_path, references.revealed_path
         self._entries, self._name = inventory.entries, secrets.token_hex(8)
         self.gap = max(GAP_STEPS, int(GAP_SHARE * steps))
         self.recorded = 0
@@ -58,14 +62,14 @@ class Handover:
         if stop - first <= self.gap:
             return
         for path in self._worker.on_rank_0(lambda: self._worker.facts.series(MOVING)):
-            entry, self._is_waiting = self._inventory.set_moving(tuple(path)), True
+            entry, self._is_waiting = self._inventory.set_moving(self._revealed(path)), True
             entry.lacks, entry.missed = stop - self.gap, max(entry.missed, stop - first)
 
     def missed(self, holders: Iterable[Any], step: int) -> None:
         """All ranks call this with the kept holders of a record that they replay, and whether each accumulates."""
         for path, accumulates in holders:
             self._is_waiting = True
-            if not (entry := self._entries.setdefault(tuple(path), Entry())).is_moving:
+            if not (entry := self._entries.setdefault(self._revealed(path), Entry())).is_moving:
                 entry.lacks, entry.has_gap = step, True
                 entry.accumulates |= accumulates
 
@@ -79,7 +83,7 @@ class Handover:
     def _fetch(self) -> tuple[list[Parcel], bool]:
         facts, parcels = self._worker.facts, list[Parcel]()
         for number, (listed, step, missed, reference) in reversed(list(enumerate(facts.series(OFFER)))):
-            entry = self._entries.get(path := tuple(listed))
+            entry = self._entries.get(path := self._revealed(listed))
             if entry is None or entry.lacks is None or (number, entry.lacks) in self._tried:
                 continue
             self._tried.add((number, entry.lacks))
@@ -88,7 +92,7 @@ class Handover:
                 entry.lacks, entry.missed, entry.has_gap = None, missed, False
         lacking = {(path, entry.lacks) for path, entry in self._entries.items() if entry.lacks is not None}
         for path, step in () if self._worker.complete else lacking - self._asked:
-            facts.append(REQUEST, [path, step, self._entries[path].missed, self._name])
+            facts.append(REQUEST, [self._hidden(path), step, self._entries[path].missed, self._name])
             show(f"`{shown(path)}` has changed while this worker was absent, so it asks the other workers for it")
         self._asked |= lacking
         return parcels, bool(lacking)
@@ -122,13 +126,14 @@ class Handover:
         facts = self._worker.facts
         self._announce()
         for number, (listed, needed, missed, asker) in enumerate(facts.series(REQUEST)):
-            if number in self._closed or asker == self._name or (entry := self._entries.get(tuple(listed))) is None:
+            is_open = number not in self._closed and asker != self._name
+            if not is_open or (entry := self._entries.get(path := self._revealed(listed))) is None:
                 continue
             if (donor := facts.known(f"donor {number}")) is not None:
                 self._closed.add(number)
                 if donor == self._name:
                     self._answered_at.append(time.monotonic())
-                    upload = self._offering([tuple(listed)], step, ANSWER_TTL_S, FINAL_TTL_S)
+                    upload = self._offering([path], step, ANSWER_TTL_S, FINAL_TTL_S)
                     Thread(target=upload, name="anabranch handover", daemon=True).start()
             elif number not in self._claimed and self._can_answer(entry, step, needed, missed):
                 self._claimed.add(number)
@@ -141,7 +146,7 @@ class Handover:
     def _announce(self) -> None:
         for path in {path for path, entry in self._entries.items() if entry.is_moving} - self._announced:
             self._announced.add(path)
-            self._worker.facts.append(MOVING, path)
+            self._worker.facts.append(MOVING, self._hidden(path))
 
     def _as_of(self, entry: Entry, step: int) -> int:
         return step if entry.is_moving else self.recorded if entry.lacks is None else -1
@@ -166,7 +171,7 @@ class Handover:
             for path, as_of, missed, data in offers:
                 try:
                     reference = facts.attachments.upload(data, ttl_s, max(0.0, until - time.monotonic()))
-                    facts.append(OFFER, [path, as_of, missed, reference])
+                    facts.append(OFFER, [self._hidden(path), as_of, missed, reference])
                 except AnabranchError as error:
                     log.warning("`%s` has not reached the other workers: %s", shown(path), error)
 
@@ -232,7 +237,9 @@ class Handover:
         facts, entry = self._worker.facts, self._entries[path]
         if entry.is_final:
             return None
-        key = f"average or copy {shown(path)[-100:]}"  # The host keeps the blobs of keys that begin like this.
+        # The host keeps the blobs of keys that begin like this. Release 0.8 has hidden no part of the path.
+        older, key = (f"average or copy {shown(tuple(one))[-100:]}" for one in (path, self._hidden(path)))
+        key = key if facts.known(older) is None else older
         wait_s = KEPT_S if entry.lacks is not None and not entry.is_moving else AVERAGE_S * entry.missed / self._steps
         own = None
         if (found := facts.awaited(key, wait_s)) is None:

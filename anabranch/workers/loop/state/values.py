@@ -7,9 +7,8 @@ clock and texts such as paths are never described.
 from __future__ import annotations
 
 import os
-import re
 import shutil
-import time
+from collections import deque
 from collections.abc import Container, Iterator
 from dataclasses import dataclass
 from typing import Any, TypeGuard
@@ -19,15 +18,15 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from anabranch.workers.disclosure.values import UNSENT, WORD, decoded, encoded
 from anabranch.workers.experiment.machine import is_location
+from anabranch.workers.experiment.names import is_clock_reading
 from anabranch.workers.loop.samples import is_dense, overwrite
-from anabranch.workers.loop.state.variables import MOST_ITEMS, Found, Path, Variables, value_at
+from anabranch.workers.loop.state.variables import Found, Path, Variables, value_at
 
 Change = list[Any]  # a path, "set", "append" or "replace", the encoded value, and what the list was before
 
 MOST_ELEMENTS = 256  # of a tensor that is described
-_WORD = re.compile(r"\w{0,40}")
-_CLOCKS = (time.time, time.monotonic, time.perf_counter)
 _DATA = (torch.Tensor, np.ndarray, dict, list, tuple, str, float, int)
 
 
@@ -47,62 +46,29 @@ class _List:
     last: Any
 
 
-_UNSENT = _Other()
-
-
-def encoded(value: Any, depth: int = 3) -> Any:
-    kind = type(value)
-    if value is None or kind in (bool, float) or (kind is int and abs(value) < 2**63):
-        return value
-    if kind is str:
-        return value if _WORD.fullmatch(value) else _UNSENT
-    if issubclass(kind, np.floating | np.integer | np.bool_):
-        return encoded(value.item())
-    if kind is torch.Tensor and value.ndim == 0 and is_dense(value) and not value.requires_grad:
-        return ["tensor", value.item(), value.dtype == torch.float64]
-    if kind in (list, tuple, dict) and depth and len(value) <= MOST_ITEMS:
-        items = [kind.__name__]
-        for key, one in value.items() if kind is dict else enumerate(value):
-            if (item := encoded(one, depth - 1)) is _UNSENT or (type(key) is not str and encoded(key) is not key):
-                return _UNSENT
-            items += [key, item] if kind is dict else [item]
-        return items
-    return _UNSENT
-
-
-def decoded(value: Any) -> Any:
-    if not isinstance(value, list):
-        return value
-    kind, *items = map(decoded, value)
-    if kind == "tensor":
-        return torch.tensor(items[0], dtype=torch.float64 if items[1] else None)
-    if kind == "dict":
-        return dict(zip(items[::2], items[1::2], strict=True))
-    return tuple(items) if kind == "tuple" else items
-
-
 def _is_small_array(value: Any) -> TypeGuard[torch.Tensor]:
     is_plain = type(value) is torch.Tensor and is_dense(value) and not value.requires_grad
     return is_plain and value.is_floating_point() and value.ndim > 0 and value.numel() <= MOST_ELEMENTS
 
 
 def _summary(value: Any) -> Any:
-    if (kind := type(value)) is list:
-        return _List(len(value), encoded(value), encoded(value[-1]) if value else _UNSENT)
-    if (plain := encoded(value)) is not _UNSENT or issubclass(kind, _DATA):
-        return plain
+    if (kind := type(value)) in (list, deque):
+        whole = encoded(value if kind is list else list(value))
+        return _List(len(value), whole, encoded(value[-1]) if value else UNSENT)
+    if (plain := encoded(value)) is not UNSENT or issubclass(kind, _DATA):
+        return _Other() if plain is UNSENT else plain
     if issubclass(kind, torch.nn.Module):
         tensors = (one for one in (*vars(value).values(), *value._buffers.values()) if type(one) is torch.Tensor)
         return _Other(id(value), True, tuple(one.numel() for one in tensors))
     if hasattr(kind, "__getitem__") and kind.__dictoffset__:
-        held = (one for one in vars(value).values() if encoded(one) is _UNSENT and not callable(one))
+        held = (one for one in vars(value).values() if encoded(one) is UNSENT and not callable(one))
         return _Other(id(value), issubclass(kind, Dataset), tuple(map(id, held)))
     return _Other(id(value), callable(value) or issubclass(kind, DataLoader | Dataset | Sampler))
 
 
 class Values:
     def __init__(self, variables: Variables, found: Found) -> None:
-        self._variables, self._began = variables, [clock() for clock in _CLOCKS]
+        self._variables, self._flipped = variables, set[Path]()
         variables.initial = set(found)
         # Tensors that appear later are batches and results, and no state.
         self._arrays = {path: one.shape for path, one in found.items() if _is_small_array(one) and path[0] != "data"}
@@ -126,12 +92,12 @@ class Values:
         self.note(found)
         closed = set[Path]()  # Nothing below these is described.
         for path, now in self._before.items():
-            old, parent = before.get(path, _UNSENT), path[:-1]
+            old, parent = before.get(path, _Other()), path[:-1]
             if path in copies and any(_is_new_object(before, self._before, one) for one in (path, parent)):
                 built = built or path  # Another worker's tensors need this object to hold them.
             if parent in closed or path in copies:
                 closed.add(path)
-            elif now is old or now == old or self._is_time(now):
+            elif now is old or now == old or self._is_time(path, now):
                 continue
             elif isinstance(now, _Other):
                 built = built or (path if self._is_built(path, old, now, found[path]) else None)
@@ -141,7 +107,8 @@ class Values:
                 closed.add(path)
             elif not isinstance(found[path], dict) or before.get(path) is None:
                 changes += _changes(path, before.get(path), now)
-                if not isinstance(now, _List) or now.whole is not _UNSENT:
+                built = built or (path if self._is_first_flip(path, old, now) else None)
+                if not isinstance(now, _List) or now.whole is not UNSENT:
                     closed.add(path)
         return changes, built
 
@@ -150,25 +117,34 @@ class Values:
             return False
         return isinstance(value, LRScheduler) or (path in self._variables.initial and (now.acts or old is None))
 
-    def _is_time(self, value: Any) -> bool:
-        clocks = zip(self._began, _CLOCKS, strict=True)
-        return type(value) is float and value != round(value, 3) and any(a <= value <= now() for a, now in clocks)
+    def _is_first_flip(self, path: Path, old: Any, now: Any) -> bool:
+        """A flag from before the loop may guard what each machine does once, such as creating a folder."""
+        is_flag = type(old) is type(now) is bool and path in self._variables.initial and path[-1] != "training"
+        if is_first := is_flag and path[0] in ("local", "generator", "global") and path not in self._flipped:
+            self._flipped.add(path)
+        return is_first
+
+    def _is_time(self, path: Path, value: Any) -> bool:
+        name = path[-2] if path[-1] == "value" else path[-1]  # A closure's variable is in a cell.
+        return type(value) is float and is_clock_reading(name, value, also=self._variables.file)
 
     def apply(self, found: Found, changes: list[Change]) -> Iterator[Path]:
         """Yield the paths that this script has."""
+        device = device_of(found["model",])
         for listed, action, value, old in changes:
-            path, new = tuple(listed), decoded(value)
+            path, new = tuple(listed), decoded(value, device)
             own = value_at(found, path)
             if type(new) is torch.Tensor and new.ndim:
                 if not _is_small_array(own) or own.numel() != new.numel():
                     continue
                 new = new.view(own.shape).to(own)
-            elif encoded(new) is _UNSENT or _sets_a_path(found, path, own, new):
+            elif encoded(new) is UNSENT or _sets_a_path(found, path, own, new):
                 continue  # Another worker must never choose a path or a command here.
-            if action == "append" and isinstance(own, list) and len(own) == old:
+            if action == "append" and isinstance(own, list | deque) and len(own) == old:
                 own.append(new)
-            elif action == "replace" and isinstance(own, list) and encoded(own) == old:
-                own[:] = new
+            elif action == "replace" and type(own) in (list, deque) and _summary(own).whole == old:
+                own.clear()
+                own.extend(new)
             elif action != "set" or (new is not None and getattr(_summary(own), "identity", 0)):
                 continue
             elif isinstance(own, list | tuple | dict) and isinstance(new, str):
@@ -180,21 +156,25 @@ class Values:
             yield path
 
 
+def device_of(model: torch.nn.Module) -> torch.device:
+    return next((one.device for one in model.parameters() if one.requires_grad), torch.device("cpu"))
+
+
 def complete(found: Found, roots: Container[str]) -> list[Change]:
     """Describe all values below these roots, whether or not they have changed."""
     plain = ((path, encoded(one)) for path, one in found.items() if path[0] in roots and type(one) is not dict)
-    return [[path, "set", value, None] for path, value in plain if value is not _UNSENT]
+    return [[path, "set", value, None] for path, value in plain if value is not UNSENT]
 
 
 def _has_a_path(value: Any, depth: int = 4) -> bool:
     """Whether this may be or contain a path or a command. A key such as "val/loss" is neither."""
     if isinstance(value, str | bytes | os.PathLike):
-        return not (isinstance(value, str) and _WORD.fullmatch(value))
+        return not (isinstance(value, str) and WORD.fullmatch(value))
     if isinstance(value, dict):
         value = [None, *value.values(), *(key for key in value if isinstance(key, str) and is_location(key))]
-    if not isinstance(value, list | tuple) or not value:
+    if not isinstance(value, list | tuple | deque) or not value:
         return False
-    is_command = all(isinstance(one, str) and _WORD.fullmatch(one) for one in value) and shutil.which(value[0])
+    is_command = all(isinstance(one, str) and WORD.fullmatch(one) for one in value) and shutil.which(value[0])
     return bool(not depth or is_command or any(_has_a_path(one, depth - 1) for one in value))
 
 
@@ -223,5 +203,5 @@ def _changes(path: Path, old: Any, now: Any) -> list[Change]:
     elif now.length == old.length + 1:
         change = [path, "append", now.last, old.length]
     else:
-        change = [path, "replace", now.whole if now.length <= old.length else _UNSENT, old.whole]
-    return [] if _UNSENT in change else [change]
+        change = [path, "replace", now.whole if now.length <= old.length else UNSENT, old.whole]
+    return [] if any(one is UNSENT for one in change) else [change]

@@ -7,6 +7,7 @@ It calls no property.
 
 from __future__ import annotations
 
+import builtins
 import ctypes
 import sys
 import sysconfig
@@ -15,13 +16,17 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from inspect import getattr_static
-from types import CellType, FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import CellType, FrameType, FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
+from anabranch.workers.disclosure.references import DictKey, is_reference
+from anabranch.workers.disclosure.values import MOST_ITEMS
+from anabranch.workers.experiment.held import attributes, slots
+from anabranch.workers.experiment.names import Names, names_in, project_names
 from anabranch.workers.loop.plan import Plan
 from anabranch.workers.model.optimizer_copies import inner
 from anabranch.workers.model.tensors import unwrapped
@@ -29,7 +34,7 @@ from anabranch.workers.model.tensors import unwrapped
 Path = tuple[str | int, ...]
 Found = dict[Path, Any]
 
-MOST_ITEMS, MOST_KEYS = 32, 256  # A larger list or dictionary is data.
+MOST_KEYS = 256  # A larger dictionary is data.
 MOST_OBJECTS = 2000  # below one variable, apart from the attributes of modules
 DEPTH = 24
 ATOMS = frozenset({int, float, bool, str, type(None)})
@@ -38,11 +43,35 @@ _MODULE_INTERNALS = frozenset(vars(torch.nn.Module())) - {"training"}
 
 
 class Variables:
-    """`frame` contains the loop."""
+    """`frame` contains the loop, or else it consumes the `generator` that does."""
 
     def __init__(self, plan: Plan, frame: FrameType) -> None:
         self._plan, self.frame = plan, frame
+        self.generator: FrameType | None = None
+        self._file = frame.f_code.co_filename
         self.initial: set[Path] = set()  # An object with several names is known by one from before the loop.
+
+    def release(self) -> None:
+        """The frames would keep all of the script's tensors alive."""
+        self.generator = None
+        del self.frame
+
+    @property
+    def _frames(self) -> dict[str, FrameType]:
+        """The frames with variables of their own, by the first element of their paths."""
+        frames = {"generator": self.generator, "local": self.frame}
+        return {scope: one for scope, one in frames.items() if one is not None and one.f_locals is not one.f_globals}
+
+    @property
+    def file(self) -> str:
+        return self.generator.f_code.co_filename if self.generator else self._file
+
+    @property
+    def names(self) -> Names:
+        return project_names(self.file)
+
+    def dictionary_keys(self) -> set[str]:
+        return {path[-1] for path in self.find() if isinstance(path[-1], DictKey)}
 
     def find(self, inner_frame: FrameType | None = None) -> Found:
         """With the frame of the inner loop, also search the function that trains an epoch."""
@@ -62,41 +91,53 @@ class Variables:
         for path, one in given.items():
             search.seen.discard(id(one))
             search.start(path, one, is_declared=path[0] in ("scheduler", "ema"))
-        scopes: dict[str, Mapping[str, Any]] = {"global": frame.f_globals}
-        if frame.f_locals is not frame.f_globals:
-            scopes = {"local": frame.f_locals} | scopes
+        frames = self._frames
+        scopes = {scope: one.f_locals for scope, one in frames.items()} | {"global": frame.f_globals}
         named: Found = {(scope, n): one for scope in scopes for n, one in _public(scopes[scope], "__")}
-        for path in sorted(named, key=lambda path: (path not in self.initial, path[0] != "local", path)):
+        for path in sorted(named, key=lambda path: (path not in self.initial, path[0] == "global", path)):
             search.start(path, named[path])
         while inner_frame is not None and inner_frame is not frame:
             for name, one in _public(inner_frame.f_locals, "__"):
                 search.start(("inner", name), one)
             inner_frame = inner_frame.f_back
-        _drop_snapshot(frame)
+        for one in frames.values():
+            _drop_snapshot(one)
         return search.found
 
     def assign(self, found: Found, path: Path, value: Any) -> bool:
         """Returns whether this script has such a place."""
         parent: Any = found.get(path[:-1])
-        key, code = path[-1], self.frame.f_code
-        if str(key).startswith("__"):
+        key = str(path[-1]) if isinstance(path[-1], str) else path[-1]
+        if str(key).startswith("__") or is_reference(path[-1]):
             return False
-        if path[:-1] == ("local",) and key in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
-            self.frame.f_locals[str(key)] = value
+        if len(path) == 2 and (frame := self._frames.get(str(path[0]))):
+            if key not in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
+                return False
+            frame.f_locals[str(key)] = value
             if sys.version_info < (3, 13):  # Until then, `f_locals` is a snapshot.
-                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self.frame), ctypes.c_int(0))
-        elif path[:-1] == ("global",):
+                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+        elif path[:-1] == ("global",) and (path in found or self._is_assigned(str(key))):
             self.frame.f_globals[str(key)] = value
         elif isinstance(parent, dict) or (isinstance(parent, list) and path in found):
             found[path[:-1]][key] = value
         elif isinstance(parent, CellType):
             parent.cell_contents = value
-        elif hasattr(parent, "__dict__") and (path in found or _is_own(type(parent).__module__, "__main__")):
-            vars(parent)[str(key)] = value
+        elif parent is not None and (
+            path in found or (_is_own(type(parent).__module__, "__main__") and key in self.names.assigned)
+        ):
+            if not isinstance(getattr_static(type(parent), str(key), None), MemberDescriptorType):
+                attributes(parent)[str(key)] = value
+            else:
+                object.__setattr__(parent, str(key), value)
         else:
             return False
         found[path] = value
         return True
+
+    def _is_assigned(self, name: str) -> bool:
+        """Whether the loop's code assigns this global. Code that was given to `exec` has only its list of names."""
+        assigned = names_in(self.frame.f_code.co_filename).assigned or self.frame.f_code.co_names
+        return name in assigned and not hasattr(builtins, name)
 
 
 def value_at(found: Found, path: Path) -> Any:
@@ -119,7 +160,7 @@ def _drop_snapshot(frame: FrameType) -> None:
 
 
 def shown(path: Path) -> str:
-    return ".".join(map(str, path[path[0] in ("local", "global") :]))
+    return ".".join(map(str, path[path[0] in ("local", "generator", "global") :]))
 
 
 class _Search:
@@ -141,6 +182,8 @@ class _Search:
         self.seen.add(id(value))
         for key, child in self._children(value, is_declared=is_declared):
             self._room -= not is_module
+            if type(key) is str and issubclass(type(value), dict) and path != ("state",) and path[0] != "optimizer":
+                key = DictKey(key)
             if type(child) in ATOMS:
                 self.found[*path, key] = child
             else:
@@ -155,7 +198,7 @@ class _Search:
             return list(enumerate(value)) if len(value) <= MOST_ITEMS and not set(map(type, value)) <= ATOMS else ()
         if kind in (FunctionType, MethodType, CellType, ModuleType):
             return self._captured(value)
-        if issubclass(kind, torch.Tensor | torch.optim.Optimizer | type | ModuleType) or not kind.__dictoffset__:
+        if issubclass(kind, torch.Tensor | torch.optim.Optimizer | type | ModuleType):
             return ()
         if issubclass(kind, IterableDataset) or hasattr(kind, "__next__"):  # Its numbers are a reader's position.
             return ()
@@ -164,7 +207,7 @@ class _Search:
             own = {name: one for name, one in vars(value).items() if name not in _MODULE_INTERNALS}
             return [*value._modules.items(), *_public(own, "__" if is_open else "_")]
         if is_open or issubclass(kind, _STATEFUL) or hasattr(kind, "state_dict") or callable(value):
-            return _public(vars(value), "__" if is_open else "_")
+            return _public(attributes(value) | dict(slots(value, kind)), "__" if is_open else "_")
         return ()
 
     def _captured(self, value: Any) -> Iterable[tuple[Any, Any]]:

@@ -65,11 +65,11 @@ def test_of_two_workers_with_different_rates_the_later_one_stops(caplog):
 
 
 def test_metrics_that_cannot_be_stored_are_left_out_but_not_the_monitored_one():
-    metrics = {"image": object(), "table": torch.zeros(10_000), "loss": torch.tensor(0.5)}
+    metrics = {"image": object(), "samples": ["a row"], "table": torch.zeros(10_000), "loss": torch.tensor(0.5)}
     metrics |= {f"class {number}": 0.1 for number in range(5000)} | {"a long name of the monitored metric": 1.0}
     shared = shareable(metrics, "a long name of the monitored metric")
     assert (shared["loss"], shared["a long name of the monitored metric"]) == (0.5, 1.0)
-    assert not {"image", "table", "class 4999"} & shared.keys()
+    assert not {"image", "samples", "table", "class 4999"} & shared.keys()
 
 
 def test_the_installed_trainers_are_the_newest_supported_ones(caplog):
