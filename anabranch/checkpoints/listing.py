@@ -107,6 +107,14 @@ def copy(source: Place, checkpoint: Listed, target: Place, state: bytes | None =
         write_loss(target, name, checkpoint.loss, checkpoint.score)
 
 
+def replace_state(place: Place, name: str, state: bytes) -> None:
+    """The checkpoint counts as damaged between the two writes. Repeating the call mends it."""
+    manifest = reading.load_manifest(place, name)
+    manifest["files"][reading.STATE] = {"sha256": hashlib.sha256(state).hexdigest(), "bytes": len(state)}
+    place.attach(name, MANIFEST, json.dumps(manifest, indent=1).encode("ascii"))
+    place.attach(name, reading.STATE, state)
+
+
 def _evaluation(place: Place, name: str) -> tuple[float | None, float | None]:
     """Return the loss and the score, each if it is stored."""
     try:

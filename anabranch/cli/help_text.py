@@ -12,7 +12,7 @@ COMMANDS = {
     "Join a run": "launch worker evaluator",
     "Inspect": "status workers events runs doctor gpu-check report",
     "Control": "pause resume checkpoint stop set drain drop admit restore remove",
-    "Access and data": "invite invitations revoke acl share preview",
+    "Access and data": "invite invitations revoke acl share preview scrub",
     "Use the model": "jobs checkpoints sample export",
     "Study": "simulate chaos replay calibrate hours",
 }

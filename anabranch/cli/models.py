@@ -73,6 +73,26 @@ def jobs(
     typer.echo(json.dumps(listed) if as_json else "\n".join(job_lines(listed)))
 
 
+@app.command()
+def scrub(directory: Annotated[Path, typer.Argument(help="Run directory.", metavar="DIR")]) -> None:
+    """Remove the private values that workers of releases up to 0.8 have left in a run directory.
+
+    Stop `up` first. The models and jobs stay, but the journals of `replay decisions` are deleted.
+    """
+    from anabranch.commands.host.scrub import scrub as remove
+    from anabranch.commands.run_setup.definition import run_in
+
+    if (found := folder_of(str(directory))) is None or (run := run_in(found)) is None:
+        raise UsageError(
+            f"{without_passwords(str(directory))}: not a run directory; `scrub` runs on the host's machine"
+        )
+    count = run_async(remove(found, run))
+    typer.echo(
+        f"scrubbed {found}, with {count} checkpoint{'s' * (count != 1)}. Copies and saved logs are unchanged, and "
+        "a token that was in them must be replaced"
+    )
+
+
 def _is_run_url(where: str) -> bool:
     scheme, separator, _ = unquoted(where).partition("://")
     return bool(separator) and scheme.lower() in SCHEMES

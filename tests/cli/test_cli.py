@@ -94,7 +94,7 @@ def test_the_commands_are_those_we_know() -> None:
     known = (
         "acl admit calibrate chaos checkpoint checkpoints demo doctor drain drop evaluator events export gpu-check "
         "hours invitations invite jobs launch merger orchestrator pause preview remove replay report restore resume "
-        "revoke runs sample set share simulate status stop synchronizer tape up url worker workers"
+        "revoke runs sample scrub set share simulate status stop synchronizer tape up url worker workers"
     )
     assert known.split() == COMMANDS
 

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.commands.host.machines import jobs_in
+from tests.commands.host.machines import command, jobs_in
+from tests.support.canaries import found_below
 from tests.support.up import up
 
 HERE = Path(__file__).parent
@@ -20,20 +21,29 @@ HERE = Path(__file__).parent
 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
-    ("archive", "script", "loss"),
-    [("format_7.tar.xz", "half_loop.py", 0.2257), ("format_8.tar.xz", "half_loop_8.py", 0.2248)],
-    ids=["format_7", "format_8"],
+    ("archive", "script", "loss", "is_scrubbed"),
+    [
+        ("format_7.tar.xz", "half_loop.py", 0.2257, False),
+        ("format_8.tar.xz", "half_loop_8.py", 0.2248, False),
+        ("format_8.tar.xz", "half_loop_8.py", 0.2248, True),
+    ],
+    ids=["format_7", "format_8", "format_8_scrubbed"],
 )
 @pytest.mark.processes  # Under `warm`, the zygote's modules would count as code that the stored job lacks.
-def test_each_script_gets_its_job(tmp_path, archive, script, loss):
+def test_each_script_gets_its_job(tmp_path, archive, script, loss, is_scrubbed):
     with tarfile.open(HERE / archive) as stored:
         stored.extractall(tmp_path, filter="data")
     for file in (tmp_path / "run").glob("*port"):  # Another test may have them by now.
         file.unlink()
+    if is_scrubbed:
+        unkeyed = {"the argument": "a7e46abf16", "the script": "90d615f339", "the order of the rows": "order of 64"}
+        assert found_below(tmp_path / "run", unkeyed).keys() == unkeyed.keys()
+        command("scrub", tmp_path / "run")
+        assert not found_below(tmp_path / "run", unkeyed)
 
     def launch(rate):
-        command = [sys.executable, "-m", "anabranch", "launch", host.url, sys.executable, HERE / "programs" / script]
-        done = subprocess.run([*command, rate], capture_output=True, text=True, timeout=180)
+        words = [sys.executable, "-m", "anabranch", "launch", host.url, sys.executable, HERE / "programs" / script]
+        done = subprocess.run([*words, rate], capture_output=True, text=True, timeout=180)
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout.splitlines()[-1])
 
