@@ -4,8 +4,8 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 CORES  := $(shell getconf _NPROCESSORS_ONLN)
 # Tests with processes wait for more than half of their time. In `make test`, one extra process runs all of them.
-JOBS   ?= $(shell echo $$(($(CORES) + 1 + $(if $(filter test,$@),0,$(CORES)))))
-PYTEST = -q -n $(strip $(JOBS)) --maxprocesses 5 --dist loadscope --no-loadscope-reorder --max-worker-restart 4
+JOBS   ?= $(shell echo $$(($(CORES) + $(if $(filter test,$@),1,$(CORES)))))
+PYTEST = -q -n $(strip $(JOBS)) --maxprocesses 4 --dist loadscope --no-loadscope-reorder --max-worker-restart 4
 SINCE  ?= HEAD
 RUNS   ?= 10
 KINDS  ?= order,shuffled,one-core,busy,stalls

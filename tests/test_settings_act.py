@@ -355,6 +355,7 @@ LONG = [key for key in ACTS if key.startswith("serving.") and key not in ("servi
 @pytest.mark.parametrize(
     "key", [*(key for key in ACTS if key not in LONG), *(pytest.param(key, marks=pytest.mark.slow) for key in LONG)]
 )
+@pytest.mark.slow
 def test_it_acts(key: str) -> None:
     observe, one, other, also = ACTS[key]
     assert observe(spec_with(key, one, also)) == observe(spec_with(key, one, also)), "nothing else makes a difference"

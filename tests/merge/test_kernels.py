@@ -120,6 +120,7 @@ def test_without_numba_the_plain_kernels_are_used_with_a_warning(monkeypatch, ca
 
 
 @pytest.mark.parametrize(("suffix", "kept_bytes"), [("nbi", 0), ("nbi", 30), ("nbc", 0), ("nbc", 500)])
+@pytest.mark.slow
 def test_a_truncated_cache_file_is_replaced(tmp_path, monkeypatch, suffix, kept_bytes):
     compiled = kernels._load("compiled")
 

@@ -214,6 +214,7 @@ async def test_a_new_machine_takes_over_from_an_empty_disk(
 
 @pytest.mark.parametrize("kind", ["folder", "file url", "memory"])
 @pytest.mark.parametrize("keep", [1, 2, 3])
+@pytest.mark.slow
 async def test_keep_last_n_never_removes_the_newest_whole_one(
     tmp_path: Path, kind: str, keep: int, seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -72,6 +72,7 @@ def test_what_a_simulated_run_refuses_is_noted():
 @pytest.mark.parametrize(
     "rounds", [{}, {"grace_factor": 0.0}, {"quorum": "all"}, {"fragments": 1}, {"in_flight": 1, "inner_steps": 100}]
 )
+@pytest.mark.slow
 def test_the_books_add_up(adoption: str, rounds: dict[str, Any]) -> None:
     world, _ = run(make_spec(adoption=adoption, **rounds))
     share = world.merged_share

@@ -51,6 +51,7 @@ def test_the_same_events_at_the_same_times_give_the_same_instructions_and_reason
 
 @bounded
 @given(seed=st.integers(0, 2**16), plan=plans, every=st.integers(1, 4), adoption=st.sampled_from(ADOPTIONS))
+@pytest.mark.slow
 def test_leaders_that_die_all_the_time_apply_nothing_twice(
     seed: int, plan: Plan, every: int, adoption: Adoption
 ) -> None:

@@ -102,6 +102,7 @@ def settings(folder):
 
 @pytest.mark.parametrize("form", ["hf", "merged"])
 @pytest.mark.parametrize("family", [llama, bert, t5, resnet])
+@pytest.mark.slow
 async def test_an_export_has_the_outputs_and_settings_of_the_scripts_own_folder(tmp_path, caplog, family, form):
     model, processor, inputs, lora = family(tmp_path / "base")
     own = settings(publish(tmp_path / "own", model, processor))

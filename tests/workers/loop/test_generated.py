@@ -43,6 +43,7 @@ def test_a_replacement_with_fewer_micro_batches_saves_what_the_script_saves_alon
 
 
 @pytest.mark.parametrize("name", FOLLOWED)
+@pytest.mark.slow
 def test_a_worker_that_skips_and_repeats_steps_after_a_kill_is_right_or_stops(scripted, name, round_):
     loop = GeneratedLoop.drawn(seed := f"killed {name} {round_}", including=[name])
     alone, draw = loop.run([], converted=False), random.Random(seed)

@@ -92,6 +92,7 @@ def train(roles, kind, momentum, delay):
 @pytest.mark.parametrize("kind", [TorchStore, PackedStore])
 @pytest.mark.parametrize(("momentum", "delay"), [(0.02, 1), (0.02, 8), (0.9, 4)])
 @pytest.mark.parametrize("roles", ["answers", "answers answers late", "pushes", "pushes pushes", "answers pushes"])
+@pytest.mark.slow
 def test_statistics_keep_up_and_stay_valid(roles, kind, momentum, delay):
     state, workers = train(roles.split(), kind, momentum, delay)
     for held, steps in [(state, STEPS), *((worker.model.state_dict(), STEPS + delay) for worker in workers)]:

@@ -618,6 +618,7 @@ PEFT = [
 
 
 @pytest.mark.parametrize("settings", PEFT, ids=lambda settings: next(iter(settings)))
+@pytest.mark.slow
 async def test_what_decides_an_adapters_effect_survives_export(
     folder: Path, tmp_path: Path, settings: dict[str, Any]
 ) -> None:

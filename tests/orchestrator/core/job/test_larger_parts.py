@@ -69,6 +69,7 @@ def test_the_last_worker_trains_the_recipes_batch_without_a_discount():
         ({"averaged": False}, 3),
     ],
 )
+@pytest.mark.slow
 def test_other_fleets_keep_their_parts(given, part):
     fleet = started(**given)
     assert (part_after(fleet, 35), notices(fleet)) == (part, [])

@@ -45,6 +45,7 @@ def merges(fleet, seconds):
         (2.0, {"revision": 7}, 8),
     ],
 )
+@pytest.mark.slow
 def test_h_settles_within_a_few_steps_and_every_merge_has_all_workers(step_s, given, steps):
     fleet = started(step_s, **given)
     changes, found = fleet.events("set"), merges(fleet, 12 * step_s)

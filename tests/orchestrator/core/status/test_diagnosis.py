@@ -342,6 +342,7 @@ def test_the_first_merge_of_a_large_model_has_time_for_its_upload() -> None:
     ids=["paused", "full server"],
 )
 @pytest.mark.parametrize("steps", [0, 20], ids=["at rest", "training on"])
+@pytest.mark.slow
 def test_where_nothing_can_be_merged_no_standstill_is_counted(
     begin: Callable[[Bench], object], end: Callable[[Bench], object], steps: int
 ) -> None:
