@@ -74,6 +74,7 @@ class Outline(_Model):
     has_users_key: bool = False
     group: Text = ""  # `launch --group`
     draw: Count = 0  # from which the launch has seeded the program's generators
+    seeds_its_model: bool = False  # Other initial weights then do not come from another `draw`.
     after: Count = 0  # the job that the same process has finished before
     follows: Count = 0  # the job that the same launch has joined before
     forced: bool = False  # The user has overruled the comparison for this script.

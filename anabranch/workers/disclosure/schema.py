@@ -23,7 +23,7 @@ Form = Literal["clear", "tensors", "keyed"]
 
 OUTLINE: dict[Form, str] = {
     "clear": """revision after follows forced steps batch micro_batch adapts_batch devices platform quantized resumes
-        parameters examples own_data losses unchecked draw""",
+        parameters examples own_data losses unchecked draw seeds_its_model""",
     "tensors": "layout trained frozen weights",
     "keyed": """key has_users_key data values sketches settings configuration details code inputs held ignored
         arguments group""",

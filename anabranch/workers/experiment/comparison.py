@@ -309,7 +309,7 @@ class _Comparison:
             self._is_unseeded or bool(ours.unchecked or theirs.unchecked) or ours.code.keys() != theirs.code.keys()
         )
         if is_one_launch := ours.group == theirs.group != "":  # Its workers are told apart only on evidence.
-            is_unproven = self._is_unseeded and ours.draw == theirs.draw
+            is_unproven = self._is_unseeded and (ours.draw == theirs.draw or ours.seeds_its_model)
         for name, pair in inputs.items():
             text = f"{name} is not given here, unlike in JOB" if pair[0] is None else _contrast(name, "", "")
             is_open = {"value": held or (is_unproven and not self._is_site), "place": telling}.get(roles[name])

@@ -26,6 +26,7 @@ class Script:
     strict: bool = False  # A difference from the job is an error, and not only a warning.
     # Only the comparison with a job uses these (`experiment/outline.py`):
     is_seeded: bool = True  # The seed is the same in every process.
+    seeds_its_model: bool = False  # with a seed that may not be `seed`
     devices: int = 1  # among which each rank divides its micro-batch
     options: Mapping[str, str] = field(default_factory=dict)  # further settings that the list of jobs shows
     configuration: Mapping[str, str] = field(default_factory=dict)  # those that it does not show

@@ -15,6 +15,7 @@ from typing import Any
 
 from anabranch.errors import AnabranchError
 from anabranch.workers.common.patching import wrap_class
+from anabranch.workers.integrations.own_seed import note_seed
 from anabranch.workers.launch.options import launched, note_start
 
 
@@ -23,6 +24,7 @@ def attach(module: ModuleType) -> None:
         return
     _shorten_tracebacks()
     if module.__name__.startswith("transformers"):
+        wrap_class(module.Trainer, "__init__", note_seed)
         wrap_class(module.Trainer, "train", _train)
     else:
         wrap_class(module.Trainer, "fit", _fit)

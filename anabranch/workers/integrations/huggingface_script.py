@@ -13,6 +13,7 @@ from anabranch.workers.common.patching import replace
 from anabranch.workers.experiment.configuration import configuration_of
 from anabranch.workers.experiment.script import Script
 from anabranch.workers.integrations.independence import has_independent_examples
+from anabranch.workers.integrations.own_seed import has_own_seed
 from anabranch.workers.launch.options import with_launch_options
 
 # The outline has these under other names, which do not depend on the release of transformers.
@@ -42,6 +43,7 @@ def script_of(trainer: Any, own_data: bool) -> Script:
         settings={name: str(getattr(value := getattr(args, name, None), "value", value)) for name in _COMPARED}
         | {"weight decay": f"{args.weight_decay:g}"},
         strict=True,
+        seeds_its_model=has_own_seed(trainer),
         devices=max(1, args.n_gpu),
         options=shown | warmup,
         configuration=options,

@@ -101,6 +101,15 @@ def test_the_workers_of_one_group_are_told_apart_only_on_evidence():
     assert ask(task("1", words="--repeat 2"), finished, FINISHED, first_job=2)[0] == "next"
 
 
+@pytest.mark.parametrize(("seeds_its_model", "action"), [(False, "join"), (True, "wait")])
+def test_an_argument_that_has_seeded_the_model_divides_a_group(seeds_its_model, action):
+    first, second = (
+        outline(network(n), words=f"--run {n}", group="an array", draw=n, seeds_its_model=seeds_its_model)
+        for n in (1, 2)
+    )
+    assert ask(second, [job(1, first, state="training")], STAYING)[0] == action
+
+
 def test_a_waiting_script_is_compared_with_each_job_once(monkeypatch):
     compared, compare = [], assignment.differences
     monkeypatch.setattr(assignment, "differences", lambda *both: compared.append(both[2]) or compare(*both))

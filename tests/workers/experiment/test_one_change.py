@@ -140,5 +140,6 @@ def test_a_harmless_change_joins(unchanged, front_end, name, tmp_path):
     (first, before), (outline, weights) = unchanged(front_end), tried(front_end, HARMLESS[name], tmp_path / "project")
     assert (weights - before).abs().max() < (0.05 if name == "precision" else 1e-4)
     assert (bool(outline.losses), outline.unchecked) == (front_end != "loop", [])
+    assert outline.seeds_its_model == (front_end == "trainer"), "the others report that seed as a setting"
     found = decisions(outline, first)
     assert [one.action for one in found] == ["join"] * 3, found[-1].says
