@@ -100,9 +100,13 @@ class LeadFlags:
     def options_of_up(self, directory: Path, public_url: str | None) -> LeadOptions:
         """Like `options`, with the run directory's previous values for omitted flags."""
         from anabranch.commands.run_setup.remembered import Remembered
-        from anabranch.commands.services.publishing import parse_public_url
+        from anabranch.commands.services.publishing import is_mapped_port, parse_public_url
 
         before = Remembered(directory)
+        published = parse_public_url(before.text("public-url", public_url))
+        payloads = before.text("payloads", self.payloads, MEMORY)
+        if is_mapped_port(published) and payloads == MEMORY and self.payloads is None:  # Its port is not mapped.
+            payloads = ""
         alert_urls = before.several("alert-url", None if self.alert_url is None else [self.alert_url])
         return replace(
             self,
@@ -110,14 +114,14 @@ class LeadFlags:
             page_names=before.several("page-name", self.page_names),
             price=before.number("price-per-hour", self.price, 0.0) or None,
             checkpoints=before.text("checkpoints", self.checkpoints) or None,
-            payloads=before.text("payloads", self.payloads, MEMORY),
+            payloads=payloads,
             drain_s=before.number("drain-s", self.drain_s, DRAIN_S),
             journal_mb=before.number("journal-mb", self.journal_mb, LeadOptions.journal_mb),
             tape_mb=before.number("tape-mb", self.tape_mb, LeadOptions.tape_mb),
             archive_mb=before.number("archive-mb", self.archive_mb, LeadOptions.archive_mb),
             alert_url=next(iter(alert_urls), None),
             sinks=before.several("sink", self.sinks),
-        ).options(public_url=parse_public_url(before.text("public-url", public_url)))
+        ).options(public_url=published)
 
 
 def _sink(text: str) -> str:

@@ -77,8 +77,8 @@ WriteBudget = Annotated[
 PublicUrl = Annotated[
     str | None,
     typer.Option(
-        help="Address at which a reverse proxy or HTTP tunnel publishes the page's port. Workers then join "
-        "through it. Remembered across restarts; none turns it off.",
+        help="Address at which a reverse proxy or HTTP tunnel publishes the page's port, or tcp://HOST:PORT if "
+        "that is mapped to --port. Workers then join through it. Remembered across restarts; none turns it off.",
         metavar="https://…",
     ),
 ]
@@ -313,11 +313,11 @@ async def _awaits_script(start: _Start, running: Up) -> bool:
 
 
 def _print_addresses(directory: Path, options: LeadOptions, running: Up, *, script: bool) -> None:
-    from anabranch.commands.services.publishing import public_page
+    from anabranch.commands.services.publishing import is_mapped_port, public_page
 
     typer.echo(f"run directory: {directory}\nstatus page:   {running.page}")
     typer.echo(f"join with:     {join_line(joining_url(directory), script=script)}")
-    if options.page is not None and options.page.public_url:
+    if options.page is not None and options.page.public_url and not is_mapped_port(options.page.public_url):
         typer.echo(f"public page:   {public_page(options.page.public_url, running.page)}")
 
 

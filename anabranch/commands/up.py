@@ -19,7 +19,7 @@ from anabranch.commands.remote.operate import status
 from anabranch.commands.run_setup.remembered import Remembered
 from anabranch.commands.run_setup.run_directory import LOOPBACK, RunDirectory
 from anabranch.commands.services.encryption import Front
-from anabranch.commands.services.publishing import publish
+from anabranch.commands.services.publishing import is_mapped_port, mapped_url, publish
 from anabranch.commands.services.write_budget import supervise
 from anabranch.orchestrator.options import GB, MEMORY, LeadOptions, PageOptions
 from anabranch.orchestrator.reporting.alerts import check_receiver, send_alerts
@@ -83,7 +83,8 @@ async def bring_up(
     try:
         before, requested_host = Remembered(directory.path), host
         host = before.address("host", host, "remote workers cannot join")
-        encrypted = before.encrypts(host, tls)
+        is_mapped = options.page is not None and is_mapped_port(options.page.public_url)
+        encrypted = before.encrypts("0.0.0.0" if is_mapped else host, tls)  # Others reach a mapped port too.
         budget_gb = before.write_budget_gb(options.write_budget_gb)
         pinned = before.pinned() if spec is None or spec.only_adjusts else spec.pinned()
         options = replace(options, write_budget_gb=budget_gb, pinned=pinned)
@@ -101,7 +102,7 @@ async def bring_up(
             directory.write("server-url", str(url))
             options = options if prepare is None else await prepare(url, options)
             own = await _synchronizers(url, options.payloads)
-            async with lead(own, spec, directory, options, _page_server(directory, url, options)) as led:
+            async with lead(own, spec, directory, options, _page_server(directory, url, joining, options)) as led:
                 if front is not None:
                     front.on_error = partial(led.synchronizer.outages.note, "encryption")
                 supervising = supervise(server, led.synchronizer, budget_gb * GB)
@@ -120,10 +121,14 @@ async def _keep_users_saved(server: EmbeddedServer) -> None:
         await asyncio.to_thread(server.save_users)
 
 
-def _page_server(directory: RunDirectory, url: RunUrl, options: LeadOptions) -> ServePage:
-    if options.page is not None and options.page.public_url:
+def _page_server(directory: RunDirectory, url: RunUrl, joining: RunUrl, options: LeadOptions) -> ServePage:
+    public_url = options.page.public_url if options.page is not None else ""
+    if is_mapped_port(public_url):
+        directory.write("tunnel-url", str(mapped_url(joining, public_url)))
+    elif public_url:
         return partial(publish, directory, url, options.payloads)
-    (directory.path / "tunnel-url").unlink(missing_ok=True)
+    else:
+        (directory.path / "tunnel-url").unlink(missing_ok=True)
     return serve_page
 
 

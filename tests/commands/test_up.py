@@ -23,6 +23,7 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app
 from anabranch.commands import up as leading
+from anabranch.commands.remote import operate
 from anabranch.commands.run_setup.remembered import Remembered
 from anabranch.commands.run_setup.run_directory import RunDirectory
 from anabranch.commands.up import bring_up, reachable_url
@@ -30,10 +31,12 @@ from anabranch.errors import ServerError, UsageError
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.server import aof
+from anabranch.queue.server.embedded import free_port
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.support.checkpoints import complete_checkpoints
 from tests.support.faults.lives import at_work, stored_run
 from tests.support.harness import make_spec, process
+from tests.support.network.relay import Relay
 from tests.support.up import Running, up
 from tests.support.wait import PATIENCE_S, wait_until, wait_until_sync
 from tests.support.zygote import run
@@ -546,3 +549,17 @@ async def test_it_comes_back_under_the_address_that_others_know(tmp_path):
         async with bring_up(tmp_path / "run", make_spec("mine"), None, LeadOptions(page=None)) as running:
             addresses.append(str(running.url))
     assert addresses[0] == addresses[1]
+
+
+@pytest.mark.processes
+async def test_a_mapped_port_is_printed_and_is_the_only_one_that_workers_need(tmp_path):
+    port, folder = free_port("127.0.0.1"), tmp_path / "run"
+    async with Relay().before(f"redis://127.0.0.1:{port}") as (mapped, _):
+        outside = mapped.removeprefix("redis://")
+        with up(folder, "--port", str(port), "--public-url", f"tcp://{outside}") as run:
+            assert re.fullmatch(rf"rediss://:\S+@{outside}/0\?run=run&cert=\w+", run.url)
+            assert (await operate.status(RunUrl.parse(run.url)))["leader"]
+            assert not (folder / "payloads-port").exists()
+            invited = await asyncio.to_thread(CliRunner().invoke, app, ["invite", str(folder), "--name", "guest"])
+            assert f"@{outside}/" in invited.stdout
+            assert await asyncio.to_thread(run.end) == 0

@@ -40,16 +40,26 @@ def parse_public_url(text: str) -> str:
     with suppress(ValueError):
         parts = urlsplit(text)
         if (
-            parts.scheme in ("http", "https")
+            (parts.scheme in ("http", "https") or (is_mapped_port(text) and parts.port and parts.path in ("", "/")))
             and parts.hostname
             and parts.port != 0
             and not re.search(r"[\s@?#]", text)
         ):
             return parts.geturl().rstrip("/")
     raise UsageError(
-        f"--public-url {without_passwords(text).partition('?')[0]!r}: expected http[s]://host[:port][/path] without "
-        "credentials or a query, or none to stop publishing the run"
+        f"--public-url {without_passwords(text).partition('?')[0]!r}: expected http[s]://host[:port][/path] or "
+        "tcp://host:port without credentials or a query, or none to stop publishing the run"
     )
+
+
+def is_mapped_port(public_url: str) -> bool:
+    """Whether the address leads to the server's own port, as a rented container's does, and needs no gateway."""
+    return public_url.startswith("tcp://")
+
+
+def mapped_url(url: RunUrl, public_url: str) -> RunUrl:
+    parts = urlsplit(public_url)
+    return url.at((parts.hostname or "", parts.port or 0))
 
 
 def public_page(public_url: str, local_page: str) -> str:
