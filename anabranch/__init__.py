@@ -2,7 +2,8 @@
 
 `share` divides a training loop's work among the workers of a run, and returns a `Loop`. At a lower level, `join`
 connects a loop to a run and returns a `Participation`, and `Job` deals out its batches. `Muon` is an optional inner
-optimizer, and `evaluator` measures held-out loss. These names load lazily, so `import anabranch` does not need torch.
+optimizer, and `evaluator` measures held-out loss. `connect` makes a notebook a worker. These names load lazily,
+so `import anabranch` does not need torch.
 """
 
 from __future__ import annotations
@@ -19,14 +20,15 @@ if TYPE_CHECKING:
     from anabranch.workers.loop.interface import Loop
     from anabranch.workers.loop.share import share
     from anabranch.workers.muon import Muon
+    from anabranch.workers.notebook import connect
     from anabranch.workers.session.participation import Participation
 
-__all__ = ["Job", "Loop", "Muon", "Participation", "Session", "__version__", "evaluator", "join", "share"]
+__all__ = ["Job", "Loop", "Muon", "Participation", "Session", "__version__", "connect", "evaluator", "join", "share"]
 
 
 def __getattr__(name: str) -> Any:
     modules = {"Job": "job.job", "Muon": "muon", "Participation": "session.participation", "Session": "session"}
-    modules |= {"join": "joining", "Loop": "loop.interface", "share": "loop.share"}
+    modules |= {"join": "joining", "Loop": "loop.interface", "share": "loop.share", "connect": "notebook"}
     if name in __all__:
         return getattr(import_module(f"anabranch.workers.{modules.get(name, name)}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -7,6 +7,7 @@ AnabranchError
 ├── MessageError: MalformedMessage, OversizedMessage, SchemaMismatch
 ├── PayloadError: BlobMissing, BlobCorrupt, UnusablePayload, StateUnusable
 ├── MemberRefused: LayoutMismatch
+├── MachineFailed: ConnectionLost
 ├── IslandBroken
 ├── LeadershipLost: Fenced, ServerChanged, ServerUnfit
 └── CheckpointError
@@ -115,6 +116,23 @@ class MemberRefused(AnabranchError):
 
 class LayoutMismatch(MemberRefused):
     """The model's tensors differ from the run's; the message names the first one."""
+
+
+class MachineFailed(AnabranchError):
+    """A machine of `launch --on` cannot be used.
+
+    Args:
+        message: The problem and its remedy.
+        details: All errors of the command that has failed there.
+    """
+
+    def __init__(self, message: str, details: str = "") -> None:
+        super().__init__(message)
+        self.details = details
+
+
+class ConnectionLost(MachineFailed):
+    """The SSH connection to a machine has failed, so another attempt may succeed."""
 
 
 class IslandBroken(AnabranchError):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 log = logging.getLogger("anabranch.run")
@@ -35,3 +37,14 @@ def take_if_there(descriptor: int, folder: Path) -> bool:
             folder,
         )
     return taken is not False
+
+
+@contextmanager
+def held(file: Path) -> Iterator[None]:
+    """Wait for the lock, and hold it during the block. A file system without locks is no error."""
+    import fcntl
+
+    with file.open("a") as opened:
+        with suppress(OSError):
+            fcntl.flock(opened, fcntl.LOCK_EX)
+        yield

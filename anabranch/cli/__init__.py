@@ -7,10 +7,22 @@ import os
 import sys
 
 from anabranch._util.loops import fill_standard_descriptors, leaf
-from anabranch.cli import access, gpu_check, launch, logs, models, operators, runs, studies, workers
+from anabranch.cli import access, fleet, gpu_check, launch, logs, models, operators, runs, studies, workers
 from anabranch.cli.common import app, is_debugging
 
-__all__ = ["access", "app", "gpu_check", "launch", "main", "models", "operators", "runs", "studies", "workers"]
+__all__ = [
+    "access",
+    "app",
+    "fleet",
+    "gpu_check",
+    "launch",
+    "main",
+    "models",
+    "operators",
+    "runs",
+    "studies",
+    "workers",
+]
 
 
 def main() -> None:

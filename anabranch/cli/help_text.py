@@ -8,8 +8,9 @@ from typer.core import TyperCommand, TyperOption
 
 #: The top-level commands by purpose. Aliases are not listed.
 COMMANDS = {
-    "Start a run": "demo up url synchronizer merger",
-    "Join a run": "launch worker evaluator",
+    "Train": "launch attach demo",
+    "Host a run": "up url synchronizer merger",
+    "Join a run": "worker evaluator",
     "Inspect": "status workers events runs doctor gpu-check report",
     "Control": "pause resume checkpoint stop set drain drop admit restore remove",
     "Access and data": "invite invitations revoke acl share preview scrub",

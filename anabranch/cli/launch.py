@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from anabranch._util.loops import run_async
+from anabranch.cli import fleet
 from anabranch.cli.common import app, folder_of, running_url
 from anabranch.cli.help_text import GroupedCommand
 from anabranch.cli.workers import Duty, Label, MaxDownload, MaxUpload, Name, OffloadBase, Spot, WarmStart
@@ -57,6 +58,12 @@ WaitS = Annotated[
         "--wait-s", help="Seconds to wait for the host, before the program starts and before it trains.", min=0.0
     ),
 ]
+OwnFolder = Annotated[
+    bool, typer.Option("--own-folder", help="No other worker writes to this worker's folder.", hidden=True)
+]
+Alike = Annotated[
+    bool, typer.Option("--alike", help="All workers of the run have the same files and packages.", hidden=True)
+]
 
 
 class _EndsAtTheProgram(GroupedCommand):
@@ -78,6 +85,15 @@ class _EndsAtTheProgram(GroupedCommand):
 @app.command(cls=_EndsAtTheProgram)
 def launch(
     words: Words,
+    on: fleet.On = None,
+    per_gpu: fleet.PerGpu = False,
+    python: fleet.Python = "",
+    packages: fleet.Packages = "",
+    env: fleet.Env = None,
+    send: fleet.Send = None,
+    remote_dir: fleet.RemoteDir = "",
+    host_on: fleet.HostOn = "",
+    detach: fleet.Detach = False,
     name: Name = None,
     label: Label = "",
     duty: Duty = 1.0,
@@ -93,15 +109,14 @@ def launch(
     max_upload: MaxUpload = None,
     max_download: MaxDownload = None,
     spot: Spot = None,
+    own_folder: OwnFolder = False,
+    alike: Alike = False,
 ) -> None:
-    """Run an unchanged Trainer, TRL or Lightning program as a worker that shares the run's job."""
-    from anabranch.commands.launcher import launch as program
-    from anabranch.commands.launcher.draws import draw_for, scheduler_group
-    from anabranch.commands.launcher.presence import present
-    from anabranch.queue.protocol.host import Notice
-    from anabranch.workers.member.registration import Identity, default_name, name_for
-    from anabranch.workers.spot import watch
+    """Run an unchanged Trainer, TRL or Lightning program on several machines, or as one worker of a run.
 
+    With --on, it copies the current folder to the machines, installs the packages, trains there, and brings back the
+    files that the program writes. It starts its own host unless a run is given.
+    """
     where, command = (words[0], words[1:]) if _names_a_run(words[0]) else (os.environ.get(URL_VARIABLE, ""), words)
     if not command:
         raise UsageError("no program was given: write it after --, as in `anabranch launch -- python train.py`")
@@ -109,6 +124,26 @@ def launch(
         raise UsageError(f"--duty {duty}: expected a fraction above 0 and at most 1")
     if again and job:
         raise UsageError(f"--again starts a new job, and --job {job} chooses an existing one: pass only one of them")
+    machines = fleet.Options(on or [], per_gpu, python, packages, env or [], send or [], remote_dir, host_on, detach)
+    if machines != fleet.Options():
+        alone = {"--name": name, "--group": group, "--dry-run": dry_run}
+        passed = {
+            "--label": label,
+            "--duty": duty != 1 and duty,
+            "--job": job,
+            "--spot": spot,
+            "--own-data": own_data,
+        }
+        passed |= {"--warm-start": warm_start, "--offload-base": offload_base, "--wait-s": str(wait_s)}
+        passed |= {"--max-upload": max_upload, "--max-download": max_download}
+        raise typer.Exit(fleet.launch(machines, where, command, alone, passed, ignore or [], again=again))
+    from anabranch.commands.launcher import launch as program
+    from anabranch.commands.launcher.draws import draw_for, scheduler_group
+    from anabranch.commands.launcher.presence import present
+    from anabranch.queue.protocol.host import Notice
+    from anabranch.workers.member.registration import Identity, default_name, name_for
+    from anabranch.workers.spot import watch
+
     if dry_run:
         program.exit_like(program.launch("", command, own_data=own_data, ignore=ignore or [], dry_run=True))
     url = running_url(where).limited(max_upload, max_download)
@@ -128,7 +163,7 @@ def launch(
         "draw": draw_for(command, draws, again=again, job=job or 0, ignore=ignore or [], name=shown_as),
         "prefix": "" if is_named else shown_as,
     }
-    for_host |= {"job": job or 0, "ignore": ignore or []}
+    for_host |= {"job": job or 0, "ignore": ignore or [], "own_folder": own_folder, "are_alike": alike}
     with present(url, shown_as, label, launch_id):
         status = program.launch(str(url), command, name=name, label=label, duty=duty, **options, **for_host)
     program.exit_like(status)

@@ -92,9 +92,10 @@ def test_without_a_word_it_explains_itself() -> None:
 
 def test_the_commands_are_those_we_know() -> None:
     known = (
-        "acl admit calibrate chaos checkpoint checkpoints demo doctor drain drop evaluator events export gpu-check "
-        "hours invitations invite jobs launch merger orchestrator pause preview remove replay report restore resume "
-        "revoke runs sample scrub set share simulate status stop synchronizer tape up url worker workers"
+        "acl admit attach calibrate chaos checkpoint checkpoints demo doctor drain drop evaluator events export "
+        "gpu-check hours invitations invite jobs launch merger orchestrator pause preview remove replay report "
+        "restore resume revoke runs sample scrub set share simulate status stop synchronizer tape up url "
+        "worker workers"
     )
     assert known.split() == COMMANDS
 

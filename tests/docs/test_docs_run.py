@@ -42,6 +42,8 @@ NOT_RUN = {  # the beginning of a line: why it is not run here
     "python3 -m venv": "test_quick_start.py installs the package",
     ".venv/bin/pip install": "the same",
     "export PATH=": "the same",
+    "anabranch launch --on": "tests/commands/fleet/test_over_ssh.py types them, or test_quick_start.py",
+    "anabranch attach": "the same",
     "ssh ": "there is nobody to log in at",
     "anabranch calibrate": "it needs ten minutes of a recording; tests/simulate/test_calibrate.py has simulated ones",
     "anabranch status --watch": "it goes on until Ctrl-C; tests/commands/output/test_terminal.py has what it shows",

@@ -1,9 +1,10 @@
-"""docs/join.md, typed as written into an environment that has Anabranch from a wheel, and not from this checkout."""
+"""The two guides for beginners, typed into an environment that has Anabranch from a wheel, not from this checkout."""
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sysconfig
@@ -44,7 +45,7 @@ class Terminals:
         with log.open("wb") as out:
             process = subprocess.Popen(
                 f"{self.setup}\nexec env {line}", shell=True, cwd=self.clone, stdout=out, stderr=out,
-                env=environment | {"OMP_NUM_THREADS": "1"}, start_new_session=True,
+                env=environment | {"OMP_NUM_THREADS": "1", "HOME": str(self.clone.parent)}, start_new_session=True,
             )  # fmt: skip
         self._stack.enter_context(process)
         self._stack.callback(_kill, process)
@@ -72,7 +73,8 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
 def test_the_quick_start_trains_two_experiments_from_an_installed_wheel(tmp_path):
     lines = lines_of(ROOT / "docs/join.md")
     venv, install, path, up, launch, torchrun, _ssh, status, export, second, jobs, export_first = lines
-    assert lines_of(ROOT / "README.md")[:5] == lines[:5]
+    *installation, over_ssh, locally = lines_of(ROOT / "docs/quick-start.md")
+    assert lines_of(ROOT / "README.md")[:4] == [over_ssh, *installation] == [over_ssh, *lines[:3]]
     subprocess.run(["git", "clone", "--quiet", ROOT, clone := tmp_path / "clone"], check=True)
     with ExitStack() as stack:
         terminals = Terminals(clone, stack)
@@ -84,6 +86,10 @@ def test_the_quick_start_trains_two_experiments_from_an_installed_wheel(tmp_path
         terminals.setup = path
         (clone / "anabranch").rename(tmp_path / "source")
         assert str(packages) in terminals.run("python -c 'import anabranch; print(anabranch.__file__)'")
+
+        assert "the script has written runs/sorter/" in terminals.run(locally)
+        assert terminals.weights("runs/sorter").size
+        shutil.rmtree(clone / "runs")
 
         host, log = terminals.start(up)
         join = re.compile(r"^join with: +ANABRANCH_URL='(\S+)' anabranch launch -- ", re.MULTILINE)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import ssl
 import subprocess
 import sys
@@ -17,17 +16,12 @@ from urllib.request import Request, urlopen
 import pytest
 import yaml
 
+from tests.support.manifests import OBJECTS, pod, started
 from tests.support.network.ports import free_port
 from tests.support.tools import etcd_path, kube_apiserver_path, redis_server_path, require
 from tests.support.wait import PATIENCE_S, wait_until_sync
 from tests.support.zygote import Forked
 
-FILES = sorted((Path(__file__).parents[2] / "deploy").glob("kubernetes*.yaml"))
-OBJECTS = {
-    f"{item['kind']} {item['metadata']['name']}": item
-    for file in FILES
-    for item in yaml.safe_load_all(file.read_text())
-}
 PATHS = {"Service": "api/v1", "StatefulSet": "apis/apps/v1", "Deployment": "apis/apps/v1", "Job": "apis/batch/v1"}
 TOKEN = "for-this-test"
 
@@ -103,27 +97,6 @@ def test_an_api_server_takes_every_object(tmp_path):
 # --- what the containers start -----------------------------------------------------------------------------
 
 
-def pod(name: str) -> dict[str, Any]:
-    return OBJECTS[name]["spec"]["template"]["spec"]
-
-
-def started(name: str, here: dict[str, str]) -> tuple[list[str], dict[str, str]]:
-    """Arguments and environment of its container's program, as Kubernetes makes them. `here`: what is elsewhere in
-    this test."""
-    [container] = pod(name)["containers"]
-    variables: dict[str, str] = {}
-
-    def filled(text: str) -> str:
-        text = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], text)
-        for there, now in here.items():
-            text = text.replace(there, now)
-        return text
-
-    for variable in container["env"]:
-        variables[variable["name"]] = filled(variable.get("value", "it-0"))
-    return [filled(word) for word in container["args"]], variables
-
-
 @pytest.mark.processes
 @pytest.mark.parametrize("worker", ["Deployment anabranch-worker", "Job anabranch-spot"])
 def test_its_containers_start_and_answer_their_probes(tmp_path, worker):
@@ -171,7 +144,7 @@ def test_a_worker_of_the_job_is_replaced_if_its_pod_is_evicted(tmp_path, ends, s
     assert left.exists() == (ends == "evicted")
 
 
-@pytest.mark.parametrize("name", ["StatefulSet anabranch", "Deployment anabranch-worker", "Job anabranch-spot"])
+@pytest.mark.parametrize("name", [name for name in OBJECTS if not name.startswith("Service") and "redis" not in name])
 def test_pods_have_time_to_leave_and_no_rights(name):
     [container] = pod(name)["containers"]
     drain_s = next((word.partition("=")[2] for word in container["args"] if word.startswith("--drain-s=")), "10")

@@ -3,7 +3,7 @@
 Installing is best effort: as root on a Debian-like system it asks apt-get, elsewhere it says what to install. What
 Debian may not have comes from conda-forge, if micromamba is there, into a folder of the virtual environment. A test
 that needs a missing program is skipped. With ANABRANCH_REQUIRE_TOOLS=1 it fails instead, and so does `--install`.
-The oldest supported trainers count as one such tool: pip puts them into a folder that a test puts first on the path.
+The oldest supported trainers, Ray and Jupyter count as such tools: pip puts each into a folder for `PYTHONPATH`.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -23,11 +24,16 @@ from tests.support import rare_collections, warm_starts
 
 REQUIRE_VARIABLE = "ANABRANCH_REQUIRE_TOOLS"
 PROGRAMS = Path(__file__).parents[2] / ".venv" / "programs"  # the Makefile puts its `bin` last on PATH
-OLDEST_TRAINERS = PROGRAMS.with_name("oldest-trainers")
 # The trainers, and the packages of which this transformers cannot use the versions in constraints.txt.
 _OLDEST_PINS = (
     "transformers==4.56.2 pytorch-lightning==2.5.0 huggingface_hub==0.35.3 tokenizers==0.22.1 datasets==4.1.1"
 )
+#: Python packages that would change how the trainers behave, so each list has a folder of its own.
+APART = {
+    "oldest-trainers": f"--no-deps {_OLDEST_PINS}",  # They use the environment's torch.
+    "ray": "--no-deps ray==2.61.0",
+    "jupyter": "ipykernel==7.4.0 nbclient==0.11.0",
+}
 _POLICY = Path("/usr/sbin/policy-rc.d")
 _BROWSERS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 _PLAYWRIGHT_BROWSERS = (
@@ -79,8 +85,17 @@ def etcd_path() -> str | None:
 
 def oldest_trainers_path() -> str | None:
     """The folder with the oldest transformers and Lightning that `launch` supports."""
-    pins = OLDEST_TRAINERS / "pins.txt"
-    return str(OLDEST_TRAINERS) if pins.exists() and pins.read_text() == _OLDEST_PINS else None
+    return packages_path("oldest-trainers")
+
+
+def packages_path(name: str) -> str | None:
+    """The folder of one entry of `APART`, for `PYTHONPATH`."""
+    pins = PROGRAMS.with_name(name) / "site-packages" / "pins.txt"
+    return str(pins.parent) if pins.exists() and pins.read_text() == APART[name] else None
+
+
+def system_path(name: str) -> str | None:
+    return shutil.which(name) or shutil.which(name, path="/usr/sbin")
 
 
 def _program(name: str) -> str | None:
@@ -111,7 +126,12 @@ TOOLS: dict[str, Callable[[], str | None]] = {
     "llama.cpp": llama_server_path,
     "kubernetes-server": kube_apiserver_path,
     "etcd": etcd_path,
-    "oldest-trainers": oldest_trainers_path,
+    "openssh-server": partial(system_path, "sshd"),
+    "rsync": partial(system_path, "rsync"),
+    "iproute2": partial(system_path, "ip"),
+    "slurm-wlm": partial(system_path, "slurmctld"),
+    "munge": partial(system_path, "munged"),
+    **{name: partial(packages_path, name) for name in APART},
 }
 # Its packages: the program in each.
 CONDA_FORGE = {
@@ -120,8 +140,8 @@ CONDA_FORGE = {
     "kubernetes-server": "kube-apiserver",
     "etcd": "etcd",
 }
-# Only slow tests need these, and they take 1.9 GB of the disk.
-SLOW = ("llama.cpp", "kubernetes-server", "etcd", "oldest-trainers")
+# Only slow tests need these, and they take over 2 GB of the disk.
+SLOW = ("llama.cpp", "kubernetes-server", "etcd", "openssh-server", "rsync", "iproute2", "slurm-wlm", "munge", *APART)
 
 
 @contextmanager
@@ -183,21 +203,21 @@ def _conda_install(package: str) -> None:
     link.symlink_to(Path("..", package, "bin", program))
 
 
-def _install_oldest_trainers() -> None:
-    """Without their dependencies, so that they use the environment's torch."""
-    shutil.rmtree(OLDEST_TRAINERS, ignore_errors=True)  # other versions, or what an interrupted installation left
-    options = ["--quiet", "--disable-pip-version-check", "--no-deps", "--target", OLDEST_TRAINERS]
+def _pip_install(name: str) -> None:
+    folder = PROGRAMS.with_name(name) / "site-packages"  # By that name, Anabranch tells libraries from a project.
+    shutil.rmtree(folder.parent, ignore_errors=True)  # other versions, or what an interrupted installation left
+    options = ["--quiet", "--disable-pip-version-check", "--target", folder]
     done = subprocess.run(
-        [sys.executable, "-m", "pip", "install", *options, *_OLDEST_PINS.split()],
+        [sys.executable, "-m", "pip", "install", *options, *APART[name].split()],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
         check=False,
     )
     if done.returncode != 0:
-        _say(f"pip install {_OLDEST_PINS} failed with {done.returncode}:\n{done.stdout[-2000:]}")
+        _say(f"pip install {APART[name]} failed with {done.returncode}:\n{done.stdout[-2000:]}")
         return
-    (OLDEST_TRAINERS / "pins.txt").write_text(_OLDEST_PINS)
+    (folder / "pins.txt").write_text(APART[name])
 
 
 def _say(line: str) -> None:
@@ -214,10 +234,10 @@ def install(*, slow: bool) -> bool:
     packages = missing(slow=slow)
     if not packages:
         return True
-    if "oldest-trainers" in packages:
-        packages.remove("oldest-trainers")
-        _say("installing the oldest trainers with pip")
-        _install_oldest_trainers()
+    for name in (name for name in APART if name in packages):
+        packages.remove(name)
+        _say(f"installing {name} with pip")
+        _pip_install(name)
     if debian := [name for name in packages if name not in CONDA_FORGE]:
         if shutil.which("apt-get") is None or os.geteuid() != 0:
             _say(f"please install {', '.join(debian)} (Debian: sudo apt-get install {' '.join(debian)})")

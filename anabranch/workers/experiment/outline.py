@@ -158,7 +158,8 @@ def _behavior(
         return loader.collate_fn(examples if loader.batch_sampler is not None else examples[0])
 
     loss = None
-    if script.loss is not None and rank_and_size()[1] == 1:  # A loss may need all ranks.
+    are_alike = (launch := launched()) is not None and launch.are_alike  # The probe takes seconds, and tells nothing.
+    if script.loss is not None and rank_and_size()[1] == 1 and not are_alike:  # A loss may need all ranks.
         loss = probed_loss(model, script.loss, batch, held.including(of_data))
     return {
         "examples": None if is_stream(loader) else len(dataset),

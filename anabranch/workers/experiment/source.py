@@ -14,6 +14,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from anabranch.workers.experiment.cells import notebook_code
 from anabranch.workers.experiment.machine import NAMES, PATH, SCRIPT, is_location, short_digest
 from anabranch.workers.launch.options import files_seen
 
@@ -46,7 +47,9 @@ class Source:
         """The default is the modules that this process has imported."""
         self.digests: dict[str, str] = {}
         self.texts: set[str] = set()
-        files = _imported() if files is None else files
+        if files is None:
+            files = _imported()
+            self.digests = {name: short_digest("\0".join(self._words(one))) for name, one in notebook_code().items()}
         large, waiting = _large_packages(files), list(files.items())
         for name, file in waiting:
             if name.partition(".")[0] in large or (tree := _parsed(file)) is None:

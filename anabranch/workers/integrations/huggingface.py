@@ -213,7 +213,8 @@ def _check(args: TrainingArguments) -> None:
     if args.n_gpu > 1:
         raise UsageError(
             f"n_gpu = {args.n_gpu}: the Trainer would use torch.nn.DataParallel; start it with "
-            f"`torchrun --nproc-per-node {args.n_gpu}`, or let it see one device (CUDA_VISIBLE_DEVICES=0)"
+            f"`torchrun --nproc-per-node {args.n_gpu}` or `anabranch launch --per-gpu`, or let it see one device "
+            "(CUDA_VISIBLE_DEVICES=0)"
         )
 
 

@@ -116,6 +116,11 @@ def choice_of(session: Participation) -> Choice:
     return _choices.pop(session, None) or Choice(allowed(False))
 
 
+def forget_jobs() -> None:
+    """Make the next training the first of a new launch."""
+    _histories.clear()
+
+
 def note_finish() -> None:
     _latest[0].note_finish()
 

@@ -38,6 +38,8 @@ class LaunchOptions:
     group: str = ""  # the launches that belong together
     draw: int = 0  # seeds the program's generators and its hashes, unless it is 0
     dry_run: bool = False
+    own_folder: bool = False  # The launcher may take the results from any one worker.
+    are_alike: bool = False  # One launcher has given all workers of the run the same files and packages.
 
     def environment(self, url: str) -> dict[str, str]:
         paths = [str(STARTUP), *filter(None, [os.environ.get("PYTHONPATH")])]
@@ -47,9 +49,12 @@ class LaunchOptions:
         return {**os.environ, **ours}
 
 
+connected: list[LaunchOptions] = []  # by `anabranch.connect`, which does not concern child processes
+
+
 def launched() -> LaunchOptions | None:
     text = os.environ.get(VARIABLE)
-    return LaunchOptions(**json.loads(text)) if text else None
+    return LaunchOptions(**json.loads(text)) if text else next(iter(connected), None)
 
 
 def files_seen() -> FilesSeen:

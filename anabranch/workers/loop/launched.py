@@ -18,6 +18,7 @@ from anabranch.workers.disclosure.references import References
 from anabranch.workers.experiment.script import Script
 from anabranch.workers.job.choice import join_job
 from anabranch.workers.job.worker import JobWorker
+from anabranch.workers.launch.options import connected, launched
 from anabranch.workers.loop.accumulation import accelerate_steps, check_accelerate
 from anabranch.workers.loop.data import LoopData
 from anabranch.workers.loop.decisions import Decisions
@@ -46,6 +47,14 @@ T = TypeVar("T")
 LOOK_EVERY = 256  # steps between two looks at the tensors beside the model, after more frequent ones at first
 WAITING_SHARE = 0.1  # of its time that a worker may spend waiting for merges at the ends of epochs
 
+_in_notebook: set[LaunchedLoop] = set()  # the loops that are open
+
+
+def abandon_open_loops() -> None:
+    """A script's exit ends its loop, but a cell's failure may not."""
+    for loop in list(_in_notebook):
+        loop._abandon(RuntimeError("the notebook has connected anew"))
+
 
 class LaunchedLoop(Loop):
     def __init__(self, plan: Plan, options: dict[str, Any], *, divisible: bool) -> None:
@@ -63,6 +72,8 @@ class LaunchedLoop(Loop):
         self._writes_last = False  # after the loop
         script = script_of(plan, self._data.loader, divisible=divisible)
         self._session = session = join_job(None, plan.model, plan.optimizers, script, step=plan.start, **options)
+        if connected:
+            _in_notebook.add(self)
         try:
             self._enter(script)
         except BaseException as error:
@@ -108,6 +119,8 @@ class LaunchedLoop(Loop):
 
     @property
     def is_writer(self) -> bool:
+        if (launch := launched()) is not None and launch.own_folder:
+            return True
         return self._decisions.is_writer(self._session.name) if self._is_open else self._writes_last
 
     # --- the outer loop -----------------------------------------------------------------------------------
@@ -423,5 +436,6 @@ class LaunchedLoop(Loop):
 
     def _release(self) -> None:
         self._is_open = self._has_batches = False
+        _in_notebook.discard(self)
         self._pause.close()
         self._stack.close()

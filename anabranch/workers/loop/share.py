@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import MutableMapping
 from typing import Any, cast
 
 import torch
 
 from anabranch.errors import UsageError
+from anabranch.queue.client.url import URL_VARIABLE
 from anabranch.workers.common.arguments import whole
+from anabranch.workers.common.notes import show
 from anabranch.workers.disclosure.values import is_stateful
 from anabranch.workers.job.job import total_steps
 from anabranch.workers.launch.options import launched
@@ -39,8 +42,9 @@ def share(
 ) -> Loop:
     """Share a training loop among the workers of a run. Call it just before the loop, on all ranks.
 
-    Under `anabranch launch`, it joins the run and blocks until `model` holds the global weights. Otherwise the loop
-    trains exactly as it would without this call. The script keeps its own calls of the optimizer and the scheduler.
+    Under `anabranch launch` or after `connect`, it joins the run and blocks until `model` holds the global weights.
+    Otherwise the loop trains exactly as it would without this call. The script keeps its own calls of the optimizer
+    and the scheduler.
 
     Args:
         model: The model, which may be compiled, wrapped in DDP or prepared by Accelerate.
@@ -89,7 +93,14 @@ def share(
         state=_state(state),
         is_in_epochs=epochs is not None and epochs == int(epochs),
     )
-    return StandaloneLoop(plan) if launched() is None else LaunchedLoop(plan, options, divisible=divisible)
+    if launched() is not None:
+        return LaunchedLoop(plan, options, divisible=divisible)
+    if os.environ.get(URL_VARIABLE):
+        show(
+            f"this loop trains alone, although {URL_VARIABLE} is set. To join that run, start the script with "
+            "`anabranch launch`, or in a notebook call anabranch.connect() first"
+        )
+    return StandaloneLoop(plan)
 
 
 def _first_step(start: int, start_epoch: int, epoch_steps: int) -> int:

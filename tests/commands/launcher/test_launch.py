@@ -112,3 +112,11 @@ def test_a_preemption_notice_terminates_the_program(url, tmp_path):
             server.shutdown()
     assert (done.returncode, done.stdout) == (-signal.SIGTERM, "work sent\n")
     assert "gcp is preempting this machine" in done.stderr
+
+
+def test_a_standalone_torchrun_does_not_wait_for_kubeflows_other_pods(url, monkeypatch):
+    for name, value in {"NNODES": "2", "NODE_RANK": "1", "MASTER_ADDR": "127.0.0.2", "MASTER_PORT": "29500"}.items():
+        monkeypatch.setenv(f"PET_{name}", value)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
+    done = launch(url, "--", *torchrun, "--no-python", "sh", "-c", "echo $RANK of $WORLD_SIZE")
+    assert done.stdout == "0 of 1\n"

@@ -115,7 +115,7 @@ def _seed(module: Any) -> None:
 _seeds: list[str] = []
 
 
-class _Finder:
+class Finder:
     """Finds a module as the other finders do, and seeds it or attaches the callback once it has been executed."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
@@ -158,10 +158,18 @@ def _run_the_hidden_sitecustomize() -> None:
         spec.loader.exec_module(module)
 
 
+def _keep_torchrun_standalone() -> None:
+    """Kubeflow sets these for a job on several nodes, for which `torchrun --standalone` would wait forever."""
+    if "--standalone" in getattr(sys, "argv", ()):
+        for name in ("PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT"):
+            os.environ.pop(name, None)
+
+
 if __name__ == "sitecustomize":
+    _keep_torchrun_standalone()
     _seeds += filter(None, [_claim_seed()])
     for loaded in filter(None, map(sys.modules.get, ("random", *GENERATORS))):
         _seed(loaded)
-    sys.meta_path.insert(0, _Finder())
+    sys.meta_path.insert(0, Finder())
     _run_the_hidden_sitecustomize()
     FilesSeen().watch()

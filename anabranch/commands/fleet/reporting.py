@@ -1,0 +1,64 @@
+"""Shows the output of one worker at a time, and each error once."""
+
+from __future__ import annotations
+
+import shlex
+from collections import deque
+
+from anabranch.commands.fleet.program import RECENT_LINES
+from anabranch.commands.fleet.site import Launch
+from anabranch.commands.fleet.worker import Worker
+
+TAIL_LINES = 10  # of a script that has failed without a traceback
+_TRACEBACK = "Traceback (most recent call last)"
+
+
+class Reporter:
+    def __init__(self, launch: Launch) -> None:
+        self._launch, self._screen = launch, launch.screen
+        self._shown: Worker | None = None
+        self._printed = deque[str](maxlen=5 * RECENT_LINES)
+        self._of_errors: set[str] = set()  # lines that another worker need not repeat
+
+    def line(self, worker: Worker, line: str) -> None:
+        if self._shown is None or self._shown.state not in ("running", "finished"):
+            if self._shown is not worker:
+                self._screen.say(
+                    f"showing the output of {worker.name}; {self._launch.record}/logs has every worker's"
+                )
+            self._shown = worker
+        if worker is self._shown and line not in self._of_errors:
+            self._print(line)
+
+    def _print(self, line: str) -> None:
+        self._printed.append(line)
+        self._screen.output(line)
+
+    def ended(self, worker: Worker) -> None:
+        if worker.state == "lost":
+            self._screen.say(f"{worker.name} cannot be used: {worker.problem}")
+        elif worker.state == "failed":
+            lines = worker.lines()
+            error = lines[next((at for at, line in enumerate(lines) if _TRACEBACK in line), -TAIL_LINES) :]
+            if not self._printed or _exception_in(error) not in self._printed:
+                for line in error:
+                    self._print(line)
+            is_first, self._of_errors = not self._of_errors, self._of_errors | {*error}
+            log = worker.program.log.relative_to(self._launch.record.root)
+            self._screen.say(f"{worker.name}: the script has failed with exit status {worker.status}; see {log}")
+            left_out = (*self._launch.project.ignored, *self._launch.project.keys) * is_first
+            if name := next((name for name in left_out if name.rstrip("/") in _exception_in(error)), ""):
+                self._screen.say(f"{name} was not sent to the machines. --send {shlex.quote(name)} sends it")
+
+    def results_from(self, worker: Worker) -> None:
+        """Its last notes may concern its files."""
+        if worker is not self._shown:
+            for line in worker.lines()[-TAIL_LINES:]:
+                if line.startswith("anabranch: ") and "files" in line:
+                    self._screen.say(f"{worker.name}: {line.removeprefix('anabranch: ')}")
+
+
+def _exception_in(lines: list[str]) -> str:
+    """Return the first line after the last traceback's frames, or else the last line."""
+    after = max((at for at, line in enumerate(lines) if _TRACEBACK in line), default=len(lines)) + 1
+    return next((line for line in lines[after:] if not line.startswith(" ")), lines[-1] if lines else "")

@@ -1,0 +1,200 @@
+"""Which files travel to the machines, and which come back."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from anabranch.commands.fleet import project, results
+from anabranch.commands.fleet.remote import folder
+from anabranch.errors import UsageError
+
+PRIVATE_KEY = '{"private_key": "-----BEGIN PRIVATE KEY-----\\n' + "A" * 40 + '"}'
+
+
+def write(root: Path, *names: str, text: str = "x") -> None:
+    for name in names:
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+def sent(root, *arguments, send=()):
+    return set(project.choose(root, ["python", *arguments], send).files)
+
+
+@pytest.fixture
+def root(tmp_path):
+    write(tmp_path, "p/train.py", "p/data/a.csv", "p/data/b.csv", "p/lib/keep.log", "p/lib/other.log", "p/lib/x.tmp")
+    write(tmp_path, "p/.gitignore", text="data/\n*.log\n.gitignore\n")
+    write(tmp_path, "p/lib/.gitignore", text="!keep.log\n*.tmp\n")
+    return tmp_path / "p"
+
+
+USUAL = {"train.py", "lib/keep.log"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "more"),
+    [
+        ([], set()),
+        (["."], set()),
+        (["--report_to", "data", "--log-with=data"], set()),
+        (["--data", "data"], {"data/a.csv", "data/b.csv"}),
+        (["--data=./data/a.csv"], {"data/a.csv"}),
+        (["data.files=[data/b.csv,lib/x.tmp]"], {"data/b.csv", "lib/x.tmp"}),
+        (["--prompt", "a" * 5000], set()),
+    ],
+)
+def test_an_ignored_file_is_sent_only_if_the_command_names_it(root, arguments, more):
+    assert sent(root, *arguments) == USUAL | more
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_rules_that_windows_has_written_hold(root, encoding):
+    write(root, "größe.csv")
+    (root / ".gitignore").write_bytes("größe.csv\r\ndata/\r\n*.log\r\n.gitignore\r\n".encode(encoding))
+    assert sent(root) == USUAL
+
+
+def test_the_rules_of_the_enclosing_repository_hold_unless_they_ignore_the_project(root):
+    write(root.parent, ".git/info/exclude", text="keep.log\nnotes.md\n")
+    write(root, "notes.md", "patients.csv")
+    write(root.parent, ".gitignore", text="/p/patients.csv\n")
+    assert sent(root) == USUAL
+    write(root.parent, ".gitignore", text="/p/patients.csv\n/p/\n")
+    assert sent(root) >= USUAL
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        ".env",
+        ".env.local",
+        "prod.env",
+        "tls/server.pem",
+        "id_ed25519",
+        ".aws/config",
+        "lib/.netrc",
+        "runs/a/server-url",
+    ],
+)
+def test_a_key_stays_even_if_the_command_or_a_folder_names_it(root, name):
+    write(root, name)
+    assert sent(root, name, "lib", send=["."]) & {name} == set()
+    [left_out] = project.choose(root, ["python"]).keys
+    assert name in sent(root, send=[left_out])
+
+
+def test_a_key_is_known_by_its_content_too(root):
+    write(root, "account.json", "deploy", text=PRIVATE_KEY)
+    assert project.choose(root, ["python"]).keys == ["account.json", "deploy"]
+
+
+def test_environments_and_launches_are_never_sent(root):
+    write(root, "env/pyvenv.cfg", "env/bin/python", ".anabranch/1/launch.json", "lib/__pycache__/a.pyc")
+    assert sent(root, "env/bin/python", send=["."]) == sent(root, "data", "lib", ".gitignore")
+
+
+def test_data_outside_the_project_must_be_on_the_machines_unless_its_link_is_sent(root):
+    write(root.parent, "store/rows.csv")
+    (root / "store").symlink_to(store := root.parent / "store")
+    (root / "loop").symlink_to(root)
+    found = project.choose(root, ["python", "../store", str(root / "train.py"), "/no/such/output"])
+    assert (found.required, found.linked) == (["../store", str(root / "train.py")], [str(store)])
+    assert found.links == {"store": str(store), "loop": "."}
+    assert project.choose(root, ["python", "store/rows.csv"]).required == [str(store)]
+    assert sent(root, send=["store", "loop"]) == USUAL | {"store/rows.csv", "loop"}
+
+
+@pytest.mark.parametrize("path", ["missing", "..", "/etc/hosts"])
+def test_send_takes_only_the_projects_paths(root, path):
+    with pytest.raises(UsageError, match="expected a file or folder within"):
+        sent(root, send=[path])
+
+
+def test_a_home_folder_is_no_project(root, monkeypatch):
+    monkeypatch.setenv("HOME", str(root))
+    with pytest.raises(UsageError, match="launch from the project's folder"):
+        sent(root)
+
+
+def test_the_snapshot_has_the_code_and_large_data_is_watched(root, tmp_path):
+    write(root, "large.bin", text="x" * (project.COPIED_FILE_BYTES + 1))
+    found = project.choose(root, ["python"])
+    found.take_snapshot(root, tmp_path / "snapshot")
+    assert found.copied == USUAL
+    assert found.changed(root, ["large.bin"]) == []
+    write(root, "large.bin", "train.py", text="edited")
+    assert found.changed(root, ["large.bin"]) == ["large.bin"]
+    assert (tmp_path / "snapshot/train.py").read_text() == "x"
+
+
+def test_the_variables_that_the_project_reads_are_found(root):
+    write(
+        root,
+        "train.py",
+        text="os.environ['LR'], os.getenv(\"SEED\", 1), environ.get('HOME'), environ['UNSET'], 'OTHER'",
+    )
+    write(root, "run.sh", "c.yaml", text="${EPOCHS:-3} ${oc.env:WIDTH} $CUDA_VISIBLE_DEVICES")
+    found = project.choose(root, ["python"])
+    found.copied = set(found.files)
+    names = ["LR", "SEED", "HOME", "OTHER", "EPOCHS", "WIDTH", "CUDA_VISIBLE_DEVICES"]
+    assert set(found.variables_read(root, dict.fromkeys(names, "1"))) == {"LR", "SEED", "EPOCHS", "WIDTH"}
+
+
+# --- on the machine ---------------------------------------------------------------------------------------
+
+
+def test_a_new_launch_starts_from_exactly_the_projects_files(tmp_path):
+    place, there = str(tmp_path), tmp_path / folder.PROJECT
+    files = {name: [1, 1, 1] for name in ("same", "edited here", "overwritten there", "removed")}
+    assert folder.prepare(place, "1", files, ["empty"], [])["needed"] == sorted(files)
+    write(there, *files)
+    folder.seal(place, "1", files)
+    write(there, "overwritten there", "out/checkpoint-5/model", "__pycache__/a.pyc", text="by the script")
+    assert set(folder.written(place)) == {"overwritten there", "out/checkpoint-5/model"}
+    assert folder.prepare(place, "1", files, ["empty"], [])["needed"] == []
+    assert (there / "out/checkpoint-5/model").exists(), "a restarted worker keeps its checkpoints"
+    del files["removed"]
+    found = folder.prepare(place, "2", files | {"edited here": [1, 1, 2]}, ["new"], ["/", "/no/such/data"])
+    assert (found["needed"], found["missing"]) == (["edited here", "overwritten there"], ["/no/such/data"])
+    assert {one.name for one in there.iterdir()} == {*files, "new"}
+
+
+# --- the results ------------------------------------------------------------------------------------------
+
+
+def test_results_replace_no_changed_file_and_lose_none(root, tmp_path):
+    write(root, "sent.txt", "changed.txt", "history.log", "a file", text="before")
+    found, fetched = project.choose(root, ["python"]), tmp_path / "fetched"
+    began_ns = max(one.lstat().st_ctime_ns for one in root.iterdir()) + 1
+    while (root / "new.log").touch() or (root / "new.log").stat().st_ctime_ns < began_ns:
+        pass
+    write(root, "changed.txt", "new.log", text="the user's")
+    write(
+        fetched,
+        *(names := ["sent.txt", "changed.txt", "history.log", "new.log", "out/model", "a file/x"]),
+        text="result",
+    )
+    (fetched / "away").symlink_to(tmp_path)
+    (fetched / "out/last").symlink_to("model")
+    write(tmp_path, "private")
+    names += ["away", "away/private", "out/last"]
+    placed = results.place(names, fetched, root, found, began_ns, tmp_path / "replaced")
+    assert (placed.held_back, placed.links) == (["a file/x", "changed.txt", "new.log"], ["away", "away/private"])
+    assert placed.moved == ["history.log", "out/last", "out/model", "sent.txt"]
+    assert {(root / name).read_text() for name in placed.moved} == {"result"}
+    assert {(root / name).read_text() for name in ("changed.txt", "new.log")} == {"the user's"}
+    assert (fetched / "changed.txt").read_text() == "result"
+    assert (tmp_path / "replaced/history.log").read_text() == "before"
+    assert (tmp_path / "private").exists()
+    assert not os.path.lexists(root / "away")
+
+
+@pytest.mark.parametrize(
+    "name", ["../x", "/etc/x", "a/../../x", ".git/hooks/pre-commit", ".GIT/config", ".anabranch/salt"]
+)
+def test_a_machine_cannot_name_a_file_outside_the_project(name):
+    assert not results.is_wanted(name)
