@@ -59,7 +59,10 @@ WaitS = Annotated[
     ),
 ]
 OwnFolder = Annotated[
-    bool, typer.Option("--own-folder", help="No other worker writes to this worker's folder.", hidden=True)
+    str,
+    typer.Option(
+        "--own-folder", help="This worker's alone. A file there tells of a job that was left unfinished.", hidden=True
+    ),
 ]
 Alike = Annotated[
     bool, typer.Option("--alike", help="All workers of the run have the same files and packages.", hidden=True)
@@ -109,7 +112,7 @@ def launch(
     max_upload: MaxUpload = None,
     max_download: MaxDownload = None,
     spot: Spot = None,
-    own_folder: OwnFolder = False,
+    own_folder: OwnFolder = "",
     alike: Alike = False,
 ) -> None:
     """Run an unchanged Trainer, TRL or Lightning program on several machines, or as one worker of a run.

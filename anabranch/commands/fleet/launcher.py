@@ -21,7 +21,7 @@ from anabranch.commands.fleet import collection
 from anabranch.commands.fleet.hosting import Hosting, OwnHosting
 from anabranch.commands.fleet.planning import machines_in
 from anabranch.commands.fleet.project import some
-from anabranch.commands.fleet.record import Record
+from anabranch.commands.fleet.record import Record, Stage
 from anabranch.commands.fleet.reporting import Reporter
 from anabranch.commands.fleet.screen import Screen
 from anabranch.commands.fleet.site import Launch, Site
@@ -94,7 +94,7 @@ class _Launcher:
             await asyncio.sleep(LOOK_S)
         return await self._conclude()
 
-    def _enter(self, state: Any) -> None:
+    def _enter(self, state: Stage) -> None:
         if self._plan.state != state:
             self._plan.state = state
             self._launch.record.store(self._plan)
@@ -195,9 +195,8 @@ class _Launcher:
     def _take(self, status: dict[str, Any]) -> None:
         ours = {worker.name for worker in self._workers}
         live = {one["name"] for one in status.get("members", ()) if not one["gone"]}
-        if (
-            self._plan.url and live.isdisjoint(ours) and not (live and len(ours) == 1)
-        ):  # An invitation has its own name.
+        may_be_invited = live and len(ours) == 1  # It then has the invitation's name.
+        if self._plan.url and live.isdisjoint(ours) and not may_be_invited:
             return  # The user's host may still show an earlier job.
         merged = {row["name"]: row["applied"] for row in status.get("ledger", ())}
         self._work |= {name: merged.get(name, 0) for name in ours & {*live, *merged}}
@@ -274,13 +273,15 @@ class _Launcher:
             self._say(f"no longer waiting for {some(late)}, since another worker has finished")
         await self._stop_workers()
         await end_tasks(*self._others)
-        if self._in_state("finished"):
+        # The script alone would also end so if all workers give up, as at a search's pruned last trial.
+        is_unanimous = not (self._in_state("failed") or self._in_state("lost") or self._in_state("stopped"))
+        if done := self._in_state("finished") or self._in_state("unfinished") * is_unanimous:
             self._enter("collecting")
             if self._plan.is_detached and (unknown := self._unreached()):
                 self._say(f"a worker may still run on {some(unknown)}, which cannot be reached")
             ending = asyncio.create_task(self._hosting.end(stops=True), name="end the host")
             self._others = [ending]
-            return await self._unless_interrupted(self._collect())
+            return await self._unless_interrupted(self._collect(done))
         if failed := self._in_state("failed"):
             await self._unless_interrupted(self._rescue(failed[0]))
         if self._plan.is_detached and self._unreached():
@@ -288,7 +289,7 @@ class _Launcher:
         self.release()
         if failed or (failed := self._in_state("stopped")):
             return failed[0].status if failed[0].status > 0 else 128 - failed[0].status
-        raise UsageError("no machine could run the script")
+        raise UsageError("no machine could finish the job")
 
     async def _unless_interrupted(self, work: Coroutine[Any, Any, int]) -> int:
         task = asyncio.create_task(work, name="fetch")
@@ -299,11 +300,9 @@ class _Launcher:
                 return INTERRUPTED
         return task.result()
 
-    async def _collect(self) -> int:
+    async def _collect(self, workers: list[Worker]) -> int:
         """A worker writes no checkpoint of the time for which it was absent, so the steadiest one comes first."""
-        for worker in sorted(
-            self._in_state("finished"), key=lambda one: (one.restarts, -self._work.get(one.name, 0))
-        ):
+        for worker in sorted(workers, key=lambda one: (one.restarts, -self._work.get(one.name, 0))):
             try:
                 names = await collection.fetch(self._launch, worker)
             except MachineFailed as error:

@@ -38,6 +38,7 @@ class Exit:
     status: int | None  # negative for a signal; None if the launch has not started the program there
     was_stopped: bool = False  # by a launcher, or for lack of one
     is_full: bool = False  # The disk is.
+    has_given_up: bool = False  # its last job, as after an error that the script has caught
 
 
 class Program:

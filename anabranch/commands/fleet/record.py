@@ -25,6 +25,8 @@ from anabranch.commands.run_setup.run_directory import RunDirectory
 from anabranch.errors import UsageError
 
 M = TypeVar("M", bound=BaseModel)
+#: A launch is `collecting` from its first finished worker until the files are here.
+Stage = Literal["starting", "training", "collecting", "finished"]
 
 
 class Plan(BaseModel):
@@ -50,8 +52,7 @@ class Plan(BaseModel):
     place: str = ""  # the folder below `projects` on the machines, which no other active launch has
     started: list[str] = []  # the machines on which a worker may run
     began_ns: int = 0  # by the clock of the project's file system
-    #: A launch is `collecting` from its first finished worker until the files are here.
-    state: Literal["starting", "training", "collecting", "finished"] = "starting"
+    state: Stage = "starting"
 
 
 class Record:

@@ -37,6 +37,8 @@ class Reporter:
     def ended(self, worker: Worker) -> None:
         if worker.state == "lost":
             self._screen.say(f"{worker.name} cannot be used: {worker.problem}")
+        elif worker.state == "unfinished":
+            self._screen.say(f"{worker.name}: the script has exited with status 0, but has not finished its last job")
         elif worker.state == "failed":
             lines = worker.lines()
             error = lines[next((at for at, line in enumerate(lines) if _TRACEBACK in line), -TAIL_LINES) :]
@@ -52,6 +54,10 @@ class Reporter:
 
     def results_from(self, worker: Worker) -> None:
         """Its last notes may concern its files."""
+        if worker.restarts:
+            self._screen.say(
+                f"{worker.name} was restarted, so it has no checkpoints of the time for which it was away"
+            )
         if worker is not self._shown:
             for line in worker.lines()[-TAIL_LINES:]:
                 if line.startswith("anabranch: ") and "files" in line:

@@ -25,8 +25,9 @@ KEY_VARIABLE = "ANABRANCH_KEY"
 _FROM_OUTSIDE = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP)
 _LEFT = 75  # An operator has drained the worker or stopped the run.
 
-#: A worker has `failed` if its script has, and is `lost` if its machine cannot be used.
-State = Literal["preparing", "running", "finished", "failed", "lost", "stopped"]
+#: A worker has `failed` if its script has, and is `lost` if its machine cannot be used. An `unfinished` one has
+#: exited with 0, but without its last job's result.
+State = Literal["preparing", "running", "finished", "unfinished", "failed", "lost", "stopped"]
 
 
 class Worker:
@@ -107,7 +108,7 @@ class Worker:
         if (status := end.status) is None:
             return ""
         if status == 0 and not end.was_stopped:  # A script that handles the signal may exit with 0 too.
-            self.state = "finished"
+            self.state = "unfinished" if end.has_given_up else "finished"
         elif self._is_stopped or (status == _LEFT and not end.was_stopped):
             self.state = "stopped"
         elif end.is_full:
@@ -129,7 +130,8 @@ class Worker:
         variables[URL_VARIABLE] = str(url)
         if self._gpu is not None:
             variables |= {"CUDA_VISIBLE_DEVICES": self._gpu, "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
-        options = ["--own-folder", "--group", plan.id, *([] if url.invitation else ["--name", self.name])]
+        options = ["--own-folder", site.place(self.name), "--group", plan.id]
+        options += [] if url.invitation else ["--name", self.name]
         options += ["--alike"] * (not plan.url and plan.packages.is_exact)
         options += [*["--again"] * (plan.again and not self.restarts), *plan.options]
         paths = [str(PurePosixPath(self.folder, path)) for path in plan.packages.paths]

@@ -18,6 +18,7 @@ from typing import Any
 
 from redis.asyncio import Redis
 
+from anabranch.commands.fleet.remote.keeper import UNFINISHED
 from anabranch.commands.launcher.supervision import supervise
 from anabranch.errors import CommandRefused, ServerUnreachable, UsageError
 from anabranch.queue.client.connection import CONNECT_S, connect, plainly
@@ -29,7 +30,7 @@ from anabranch.queue.client.visits import read_notice
 from anabranch.queue.protocol.host import Notice
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import no_such_run, read_run
-from anabranch.workers.launch.options import LaunchOptions
+from anabranch.workers.launch.options import LaunchOptions, has_left_its_job
 
 log = logging.getLogger("anabranch.launch")
 
@@ -105,6 +106,8 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
                 "Lightning Trainer. A custom loop needs `anabranch.share` (docs/training-loop.md), and "
                 "Python must not ignore PYTHONPATH (-E, -I, -S)"
             )
+        if status == 0 and options.get("own_folder") and has_left_its_job(started):
+            Path(options["own_folder"], UNFINISHED).touch()
         return 0 if Path(f"{started}.shown").exists() else status  # A dry run ends its script with a failure.
 
 

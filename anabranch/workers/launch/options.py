@@ -38,7 +38,7 @@ class LaunchOptions:
     group: str = ""  # the launches that belong together
     draw: int = 0  # seeds the program's generators and its hashes, unless it is 0
     dry_run: bool = False
-    own_folder: bool = False  # The launcher may take the results from any one worker.
+    own_folder: str = ""  # under `launch --on`, which may take the results from any one worker
     are_alike: bool = False  # One launcher has given all workers of the run the same files and packages.
 
     def environment(self, url: str) -> dict[str, str]:
@@ -88,6 +88,13 @@ def note_start() -> None:
         ignored = [int(number) for number in signal.Signals if signal.getsignal(number) == signal.SIG_IGN]
         with started.open("a") as file:
             file.write(" ".join(map(str, [os.getpid(), *ignored])) + "\n")
+
+
+def has_left_its_job(started: Path) -> bool:
+    """Whether the program did not finish the last job that it joined, according to `job/history.py`."""
+    with suppress(FileNotFoundError):
+        return Path(f"{started}.jobs").read_text().split()[-2:-1] == ["joined"]
+    return False
 
 
 def started_trainers(started: Path) -> dict[int, list[int]]:

@@ -151,6 +151,19 @@ def test_an_error_of_the_script_is_shown_once_and_gives_its_status(laptop):
     laptop.no_process_is_left()
 
 
+def test_a_script_that_catches_its_error_and_exits_with_0_does_not_end_the_job(laptop):
+    launch = laptop.launch("gpu1,gpu2")
+    laptop.joined("gpu1", "gpu2")
+    (mark := laptop.machines.home("gpu1") / "small-gpu").touch()
+    try:
+        launch.says("gpu1: the script has exited with status 0, but has not finished its last job")
+    finally:
+        mark.unlink()
+    laptop.pace.touch()
+    launch.ends()
+    assert laptop.result()["machine"] == "gpu2"
+
+
 @pytest.fixture
 def small_disk(machines):
     """gpu1 has a disk of 110 MB at this path."""
