@@ -50,6 +50,18 @@ ALLOWED: dict[str, float] = {
     "ledger_fields": 100,
     "server_bytes": 2e6,
 }
+KEPT_BRIEFLY: dict[str, float] = {
+    "core.state.DEPARTED_KEPT": 4,
+    "core.state.EARLIER_KEPT": 4,
+    "core.rounds.opening.ROUNDS_KEPT": 8,
+    "model.duplicates.ABSENT": 8,
+    "reporting.history.NAMES_KEPT": 6,
+    "reporting.history.RUN_ROWS": 4,
+    "reporting.history.MEMBER_ROWS": 4,
+    "reporting.history.LATELY_S": 2.0,
+    "reporting.history.WRITE_EVERY_S": 0.5,
+    "reporting.tape._RECENT": 20,
+}
 
 
 def flat_spec(run: str) -> RunSpec:
@@ -68,6 +80,14 @@ def flat_spec(run: str) -> RunSpec:
 def _frequent_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rounds follow reports."""
     monkeypatch.setattr("anabranch.workers.member.heartbeat.LEAST_S", 0.02)
+
+
+@pytest.fixture(autouse=True)
+def _short_memories(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These stores are bounded. At their usual sizes they would still fill after the warm-up, which looks like a
+    leak, and the more so the longer the test takes."""
+    for name, value in KEPT_BRIEFLY.items():
+        monkeypatch.setattr(f"anabranch.orchestrator.{name}", value)
 
 
 @pytest.fixture(autouse=True)
