@@ -49,6 +49,7 @@ MUTABLE = frozenset(
         "limits.speed_factor",
         "limits.quarantine",
         "data.epochs",
+        "job.divide_evaluation",
         "job.exact_epochs",
         "job.global_batch",
         "job.measured_rates",
@@ -98,6 +99,7 @@ _SINCE: dict[str, int] = {
     "job.measured_rates": 8,
     "job.min_inner_steps": 8,
     "job.spares": 8,
+    "job.divide_evaluation": 9,
 }
 _NEWEST = max(_SINCE.values())
 
@@ -310,6 +312,7 @@ class JobSpec(Section):
     scale_clipping: bool = True  # a higher limit on the gradient norm of such a part (`optimizer/clipping.py`)
     min_inner_steps: Annotated[int, Field(ge=1, le=8)] = 1  # the lowest automatic H (`rounds/short_interval.py`)
     spares: bool = True  # use fewer workers where the links are too slow for all (`core/job/spares.py`)
+    divide_evaluation: bool = True  # `workers/job/evaluation/`
 
 
 class EvaluationSpec(Section):

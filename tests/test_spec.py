@@ -299,6 +299,7 @@ CHANGES: dict[str, object] = {
     "evaluation.by": "evaluators",
     "evaluation.patience": 2,
     "evaluation.prompt": "Why?",
+    "job.divide_evaluation": False,
     "job.exact_epochs": True,
     "job.global_batch": True,
     "job.micro_batch": "keep",
@@ -396,6 +397,8 @@ def test_members_of_an_older_schema_are_told_what_they_know():
     """They refuse any other key, and hear of no differences."""
     spec = parse_spec({"rounds": {"quorum": 3}})
     told = spec.model_dump(mode="json")
+    del told["job"]["divide_evaluation"]
+    assert spec.to_wire(8) == told
     del told["job"]["spares"]
     del told["job"]["measured_rates"], told["job"]["min_inner_steps"]
     assert spec.to_wire(7) == told

@@ -23,7 +23,7 @@ from anabranch.queue.protocol.messages import Recipe
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.workers.job.optimizer.fixed_scaling import can_boost
 from anabranch.workers.job.optimizer.response import response_of
-from anabranch.workers.job.optimizer.scaling import Scaling
+from anabranch.workers.job.optimizer.scaling import Scaling, noise_of
 from anabranch.workers.job.optimizer.step import OptimizerStep, Part
 from anabranch.workers.job.splitting import choose
 from anabranch.workers.member.steps.planner import StepPlanner
@@ -85,6 +85,8 @@ class Script:
             torch.nn.utils.clip_grad_norm_(self.model.parameters(), self._workload.max_norm)
         self._optimizer.step()
         self._optimizer.zero_grad()
+        if self.planner is not None:
+            self.planner.sizes.noise = noise_of([self._scaling])
         return tokens, float(loss.detach())
 
 

@@ -106,6 +106,10 @@ class WholeClassifier(ShortFineTuning):
     steps, batch, learning_rate, max_norm, intents = 800, 16, 1e-3, 1.0, 77
 
 
+class ShortClassifier(WholeClassifier):
+    steps = 400
+
+
 class BatchNormCNN(Fashion):
     """Separable convolutions with BatchNorm, from scratch with SGD and clipping, as in torchvision's recipes."""
 
@@ -171,6 +175,7 @@ RECIPES: dict[str, Callable[[Folders], Workload]] = {
     "job-full": WholeFineTuning,
     "job-lora": WholeLoRA,
     "job-classifier": WholeClassifier,
+    "job-short-classifier": ShortClassifier,
     "job-cnn": WholeCNN,
     "job-gpt": partial(WholeGPT, learning_rate=2.5e-3),
     "job-short": ShortFineTuning,

@@ -42,6 +42,14 @@ def hard_fleets() -> Jobs:
     return Jobs(UNTUNED_JOBS, fleets, JOB_SEEDS)
 
 
+def slow_links() -> Jobs:
+    fleets = {
+        f"{count} workers, {mbit:g} Mbit/s": Trial(method="job", speeds=(1,) * count, link_mbit=mbit)
+        for count, mbit in ((8, 10), (3, 2.5), (8, 2.5))
+    }
+    return Jobs({"classifier, 400 steps": "job-short-classifier"} | UNTUNED_JOBS, fleets, JOB_SEEDS)
+
+
 def rates() -> Rates:
     return Rates({label: (name, RECIPES[name](Folders()).learning_rate) for label, name in JOBS.items()}, *TUNING)
 
@@ -184,7 +192,9 @@ def networks() -> Comparison:
 STUDIES: dict[str, Comparison | Jobs | Rates | Staleness] = {
     study.__name__: study()
     for study in (
-        jobs, hard_fleets, rates, skew, poisoning, rules, truncation, momentum, settings, fleets, networks, staleness,
+        jobs, hard_fleets, slow_links, rates, skew, poisoning, rules, truncation, momentum, settings, fleets,
+        networks, staleness,
     )
 }  # fmt: skip
-PUBLISHED = ("jobs", "hard_fleets", "rates", "skew", "networks", "staleness")  # The others are only printed.
+#: The others are only printed.
+PUBLISHED = ("jobs", "hard_fleets", "slow_links", "rates", "skew", "networks", "staleness")

@@ -69,8 +69,8 @@ class Jobs:
         return [*seeded, *map(self._shorter, names)]
 
     def _ways(self, name: str) -> list[Trial]:
-        link = self.links.get(name, Trial.link_mbit)
-        return [Trial(name, "alone"), *(replace(one, workload=name, link_mbit=link) for one in self.fleets.values())]
+        fleets = [replace(one, link_mbit=self.links.get(name, one.link_mbit)) for one in self.fleets.values()]
+        return [Trial(name, "alone"), *(replace(one, workload=name) for one in fleets)]
 
     def _shorter(self, name: str) -> Trial:
         return Trial(name, "alone", seed=self.seeds[0], steps=round(SHORTER * workload_of(name, Folders()).steps))

@@ -89,7 +89,7 @@ FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
                    "step": count, "loss": loss, "score": loss, "reason": text},
     "job_status": JOB_STATUS,
     "proposal": {"incarnation": count, "key": st.text(min_size=1, max_size=8), "value": st.binary(max_size=8),
-                 "comparable_only": st.booleans()},
+                 "comparable_only": st.booleans(), "transient": st.booleans()},
     "facts_request": {"incarnation": count, "page": count},
     "facts": {"facts": st.dictionaries(st.text(min_size=1, max_size=8), st.binary(max_size=8), max_size=2),
               "page": st.none() | count, "pages": count},

@@ -40,8 +40,8 @@ DROPPED_KEPT = 1000
 
 #: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
 #: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, 4 is 0.5.0, 5 is 0.5.1, 6 is
-#: 0.6.0, 7 is 0.7.0 and 8 is 0.8.0.
-REVISION = 9
+#: 0.6.0, 7 is 0.7.0, 8 is 0.8.0 and 9 is 0.8.1 to 0.10.0.
+REVISION = 10
 
 Closed = Literal["all arrived", "grace expired"]
 Huge = Annotated[int, PlainSerializer(str)]  # may pass msgpack's 64 bits
@@ -114,6 +114,7 @@ class JobState:
     raised_at: int = 0  # the merge count when that H last proved too small
     spares: dict[int, int] = field(default_factory=dict)  # their last items per step (`job/spares.py`)
     larger_parts: bool | None = None  # `job/larger_parts.py`; None for a job that keeps earlier rules
+    link_factor: int = 1  # by which slow links enlarge the parts (`job/larger_parts.py`)
 
 
 @dataclass
@@ -137,6 +138,8 @@ class JobEnd:
     no_best: str = ""
     unmerged: tuple[int, float] | None = None  # the merge count, and since when the last steps wait for another merge
     evaluating_since: dict[int, tuple[int, float]] = field(default_factory=dict)  # by incarnation: steps, time
+    transient: dict[str, bytes] = field(default_factory=dict)  # facts of the latest evaluations (`job/facts.py`)
+    has_little_gain: bool = False  # The user was told so (`job/progress.py`).
 
 
 @dataclass

@@ -51,6 +51,8 @@ STATE_NOT_STORED = {
 JOB_END_NOT_STORED = {
     **dict.fromkeys(("trained_at", "unmerged", "evaluating_since"), "the timeout restarts with the new leader"),
     **dict.fromkeys(("best", "best_claim", "no_best"), "workers ask for the best model again"),
+    "transient": "workers evaluate the parts that they lack",
+    "has_little_gain": "the new leader says it again",
 }
 FRAGMENT_NOT_STORED = {"in_hand": "its inbox entries are read again", "opened_at": "set by its next round"}
 ROUND_NOT_STORED = {

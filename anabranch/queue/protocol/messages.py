@@ -24,7 +24,7 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 8
+SCHEMA = 9
 OLDEST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -154,6 +154,7 @@ class Capacity(_Body):
     grain: Items  # Steps are multiples of this.
     items_per_s: Rate = 0.0  # 0 before its first measurement
     alone_per_s: Rate = 0.0  # with the recipe's whole batch
+    noise: Later[Rate] = 0.0  # from schema 9: the items whose mean gradient is half noise; 0 if unknown
 
 
 Leased = Annotated[list[Lease], Field(max_length=64)]
@@ -274,11 +275,13 @@ class Proposal(Message):
     """Proposes a fact of the job. The run keeps the first value of each key, and answers with `Facts`."""
 
     introduced = 6
+    since: ClassVar[dict[str, int]] = {"transient": 9}
 
     incarnation: Count
     key: FactKey
     value: FactValue
     comparable_only: bool = False  # an evaluation's result, which a worker with the job's held-out data should give
+    transient: bool = False  # It matters only during an evaluation, so the run does not store it.
 
 
 class FactsRequest(Message):

@@ -12,7 +12,7 @@ from typing import Any
 from anabranch.errors import AnabranchError, ServerError, UsageError
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.messages import JobStatus, Recipe
-from anabranch.workers.job.optimizer.scaling import Factors, Scaling
+from anabranch.workers.job.optimizer.scaling import Factors, Scaling, noise_of
 from anabranch.workers.job.spares import SpareNotice
 from anabranch.workers.job.step_clock import StepClock
 from anabranch.workers.member.steps.data_ranges import DataFeed, Items, JobRequest
@@ -22,6 +22,7 @@ from anabranch.workers.member.versions.final_model import publish_fragments
 from anabranch.workers.session.controls import Controls
 
 SCHEMA = 5  # the first message schema with jobs
+NOISE_SCHEMA = 9  # and the first with `Capacity.noise`
 POLL_S = 0.02
 MERGES_S = 10.0  # before an evaluation
 RESULT_S = 1800.0  # to wait for the final or the best model, and to download it
@@ -54,6 +55,7 @@ class JobLink:
                 "synchronizer with this release while no worker is live"
             )
         self._controls, self._vitals = controls, client.vitals
+        self._tells_noise = incarnation.record.schema >= NOISE_SCHEMA
         wake = partial(client.range_requests.wake_through, background.call_soon)
         request = JobRequest(recipe, sizes.capacity, own_data)
         feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake, request)
@@ -122,6 +124,7 @@ class JobLink:
             for size, seconds in self._clock.read():
                 self.planner.sizes.record(size, seconds)
             self.planner.end(self._current, None)
+            self.planner.sizes.noise = self._tells_noise * noise_of(self.scalings)
             self._vitals.capacity, self._current = self.planner.sizes.capacity, None
 
     def _wait(self, *, idle: bool) -> bool:
@@ -143,8 +146,11 @@ class JobLink:
             time.sleep(POLL_S)
         self._vitals.waiting_for_data = False
 
-    def await_merges(self) -> None:
-        """Wait briefly until the local model is the global one, so that its loss describes the run's checkpoint."""
+    def await_merges(self) -> bool:
+        """Wait briefly until the local model is the global one, so that its loss describes the run's checkpoint.
+
+        Returns whether it is.
+        """
         self._await_model()
         controls, deadline = self._controls, time.monotonic() + MERGES_S
         while (latest := controls.client.current) and latest.ledger.most_held():
@@ -153,6 +159,7 @@ class JobLink:
             controls.await_data(True)
             time.sleep(POLL_S)
         self._vitals.idle = self._vitals.waiting_for_data = False
+        return latest is not None and not latest.ledger.most_held()
 
     def pause(self, paused: bool) -> None:
         """Keep an evaluation or a save out of the speed, and tell the run that this worker is not stuck."""

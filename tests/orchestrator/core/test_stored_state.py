@@ -94,13 +94,23 @@ def a_job() -> JobState:
     return JobState(
         msg.Recipe(steps=5, batch=5, epoch_steps=3, start=1, seed=9), dataset_items=14, settled=7.0, done=9.0,
         discount=0.5, batches={7: 4}, stage="stopping", reason="early", closed=True, evaluated_step=3,
-        inner_steps=2, raised_at=5, spares={8: 1},
+        inner_steps=2, raised_at=5, spares={8: 1}, link_factor=4,
     )  # fmt: skip
 
 
 def a_job_end() -> JobEnd:
     evaluation = ScriptEvaluation(3, 300, (a_register(), None, -0.5), ranked=True)
-    return JobEnd(NOW - 1.0, [evaluation], "answered", claim("a"), "none", (4, NOW - 2.0), {1: (3, NOW - 3.0)})
+    return JobEnd(
+        NOW - 1.0,
+        [evaluation],
+        "answered",
+        claim("a"),
+        "none",
+        (4, NOW - 2.0),
+        {1: (3, NOW - 3.0)},
+        {"key": b"1"},
+        True,
+    )
 
 
 def a_report() -> msg.Progress:

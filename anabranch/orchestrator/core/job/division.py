@@ -1,13 +1,14 @@
 """Divides a recipe's batch among workers, and discounts the work of a fleet whose batch exceeds it.
 
 Each worker gets a part in proportion to its speed, so all make about the recipe's number of steps. Where the parts
-cannot be small enough, the fleet's batch is k times the recipe's, and an item counts as 1/√k (docs/launch.md).
+cannot be small enough, the fleet's batch is k times the recipe's. Its step then counts as √k steps, or as fewer if
+the gradients have too little noise for a larger batch to remove (docs/defaults.md).
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from statistics import fmean
+from statistics import fmean, median
 
 from anabranch.queue.protocol.messages import Capacity
 
@@ -45,5 +46,18 @@ def oversize(batch: int, workers: Mapping[int, Capacity], parts: Mapping[int, in
     return parts[number] / share / batch
 
 
-def discount(oversize: float) -> float:
-    return 1.0 if oversize <= TOLERATED else max(LEAST_DISCOUNT, round(oversize**-0.5, 2))
+def noise(batch: int, workers: Mapping[int, Capacity]) -> float | None:
+    """Return the ratio of noise to signal in the squared gradient of the recipe's batch, if it was measured."""
+    measured = [one.noise for one in workers.values() if one.noise]
+    return median(measured) / batch if measured else None
+
+
+def discount(oversize: float, noise: float | None = None) -> float:
+    """Return the work that one item counts as. The measured gain is AdaScale's (Johnson et al. 2020).
+
+    A longer step than √k would often be unstable, whatever the noise allows.
+    """
+    if oversize <= TOLERATED:
+        return 1.0
+    most: float = oversize**-0.5
+    return max(LEAST_DISCOUNT, round(most if noise is None else min(most, (1 + noise) / (oversize + noise)), 2))

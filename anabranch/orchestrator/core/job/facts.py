@@ -1,7 +1,8 @@
 """Stores what all workers of a job must agree on, such as an evaluation's result. The first value of a key wins.
 
 The run does not interpret facts (`workers/disclosure/schema.py` lists them). It keeps them in pages, so that a new
-fact changes little of the stored state, and a page fits into one message.
+fact changes little of the stored state, and a page fits into one message. The transient facts by which
+workers divide an evaluation are kept only in memory.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from anabranch.queue.protocol.messages import Facts, FactsRequest, Proposal
 PAGE_BYTES = 16 * 1024  # A page takes no further fact beyond this size.
 ENTRY_BYTES = 8  # msgpack's own, at most
 MOST_PAGES = 256  # The first page has the job's settings and stays; the second is dropped to make room.
+MOST_TRANSIENT = 1024
 
 
 def asked(state: State, event: Received, message: Proposal | FactsRequest) -> Iterator[Instruction]:
@@ -31,8 +33,14 @@ def asked(state: State, event: Received, message: Proposal | FactsRequest) -> It
         answer = Facts(facts=page, page=message.page, pages=len(job.facts))
         yield Send(f"{member.name} asked for the job's facts", answer)
         return
-    value = next((page[message.key] for page in job.facts if message.key in page), None)
-    if value is None:
+    if message.transient:
+        transient = state.job_end.transient
+        if message.key not in transient and len(transient) >= MOST_TRANSIENT:
+            del transient[next(iter(transient))]
+        value = transient.setdefault(message.key, message.value)
+    elif (stored := next((page[message.key] for page in job.facts if message.key in page), None)) is not None:
+        value = stored
+    else:
         if message.comparable_only and _should_leave_it_to_others(state, member):
             return
         _store(job, message.key, value := message.value)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from itertools import islice
 
 from anabranch.orchestrator.core.instructions import Instruction, Note, Send
-from anabranch.orchestrator.core.job import division, larger_parts
+from anabranch.orchestrator.core.job import division, larger_parts, links
 from anabranch.orchestrator.core.job.equal_loss import END_CYCLES
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
 from anabranch.queue.protocol.messages import JOB_RESOLUTION, Capacity, JobStatus, RangeRequest, Recipe
@@ -21,6 +21,8 @@ AHEAD_SHARE = 1 / 16  # of a worker's remaining work that it may hold, so that a
 AHEAD_STEPS, AHEAD_S = 2, 0.5  # It may always hold this much, to hide the time that a request takes.
 MOST_WORKERS = 2048  # as many as one announcement can list; later ones wait for a place
 LAST_STEPS = 2  # Reports of the trained items may trail the updates by a step.
+LITTLE_GAIN = 0.2  # Below this power of the oversize, the user is told. Noisy gradients reach 0.5.
+SETTLED_STEPS, SETTLED_SHARE = 30, 0.1  # until either of which gradients have unusually little noise
 REST_CYCLES, REST_S = 4, 1.0  # A model's second half takes so many cycles to download, which matters from this time.
 
 
@@ -103,12 +105,15 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
     """Divide the batch again, and broadcast the job's status if it has changed."""
     fleet, done = _training(state, job), trained(state, job)
     yield from larger_parts.review(state, job, {number: one for number, one in fleet.items() if one.items_per_s})
-    batches = division.divide(larger_parts.fleet_batch(job), fleet, job.batches)
+    batches = division.divide(job.recipe.batch * larger_parts.factor(job), fleet, job.batches)
     oversize = division.oversize(job.recipe.batch, _measured(fleet) if state.revision >= 8 else fleet, batches)
     exact = state.spec.job.exact_epochs or not job.recipe.steps
-    discount = 1.0 if exact else division.discount(oversize) if fleet else job.discount
-    if (discount < 1) != (job.discount < 1) and job.stage == "training" and not job.larger_parts:
+    noise = division.noise(job.recipe.batch, fleet)
+    discount = 1.0 if exact else division.discount(oversize, noise) if fleet else job.discount
+    if (discount < 1) != (job.discount < 1) and job.stage == "training" and larger_parts.factor(job) == 1:
         yield Note(_explain(oversize, discount), "job", {"discount": discount})
+    if noise is not None and discount < 1 and job.stage == "training":
+        yield from _note_little_gain(state, job, oversize, discount * oversize)
     advanced = abs(done - job.done) * JOB_RESOLUTION > (length(state, job) or job.dataset_items)
     if always or advanced or (batches, discount) != (job.batches, job.discount):
         job.batches, job.discount, job.done = batches, discount, done
@@ -130,6 +135,19 @@ def _explain(oversize: float, discount: float) -> str:
     )
 
 
+def _note_little_gain(state: State, job: JobState, oversize: float, gain: float) -> Iterator[Instruction]:
+    steps = job.done / job.recipe.batch - job.recipe.start
+    is_settled = steps >= min(SETTLED_STEPS, SETTLED_SHARE * job.recipe.steps)
+    if is_settled and gain < oversize**LITTLE_GAIN and not state.job_end.has_little_gain:
+        state.job_end.has_little_gain = True
+        yield Note(
+            f"further machines hardly help this job so far: they train {oversize:.1f} times its batch, but its "
+            f"gradients have so little noise that such a step is worth only {gain:.1f} steps. The model is not "
+            "affected, and the gain usually grows later in the training",
+            "job",
+        )
+
+
 def status(state: State, job: JobState) -> JobStatus:
     fleet = {number: one for number, one in workers(state).items() if number in job.batches}
     shares, end = division.shares(fleet), state.job_end
@@ -147,8 +165,7 @@ def status(state: State, job: JobState) -> JobStatus:
 
 
 def cycle_s(state: State) -> float:
-    """Return the time in which an update of the whole model crosses the slowest link of the job's workers."""
-    return max((state.members[number].transfer_s for number in workers(state)), default=0.0) * len(state.fragments)
+    return links.update_s(state, workers(state))
 
 
 def ends_on_a_slow_link(state: State) -> bool:

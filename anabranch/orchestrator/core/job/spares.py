@@ -1,4 +1,4 @@
-"""Keeps workers as spares where slow links would make a job end worse than its fastest machine in the same time.
+"""Keeps workers as spares where slow links would make a job end worse than on one machine, or later at equal loss.
 
 A spare finishes the examples that it holds, and gets no more. It keeps applying the versions, so it can take over at
 once, and it ends with the final model. The host cannot tell how far a recipe's workers drift apart, and assumes the
@@ -12,13 +12,12 @@ from functools import partial
 
 from anabranch._util.values import brief
 from anabranch.orchestrator.core.instructions import Instruction, Note
-from anabranch.orchestrator.core.job import division, equal_loss, progress
+from anabranch.orchestrator.core.job import division, equal_loss, larger_parts, links, progress
 from anabranch.orchestrator.core.rounds import short_interval
 from anabranch.orchestrator.core.state import JobState, Member, State
 from anabranch.orchestrator.core.status.findings import several
 from anabranch.queue.protocol.messages import Capacity
 
-SLOW_LINK_S = 3.0  # for an update of the whole model. A busy machine can cause shorter times without any network.
 SHORTEST_JOB_S = 20.0
 MARGIN = 1.25  # by which another choice must be better, once there are spares
 RETIRE_S, RECALL_S = 5.0, 20.0  # for which noisy measurements must favor a change
@@ -50,10 +49,13 @@ def review(state: State, job: JobState, hangs: Callable[[Member], bool], now: fl
     if called := before.keys() - spares:
         yield Note(f"no longer kept as a spare: {_names(state, called)}", "spares")
     if added := spares - before.keys():
+        later = "so together they would probably reach a given loss later"
+        worse = "so together they would merge too rarely, and end with a worse model"
+        why = later if _choose_by_speed(state, job, fleet).keys() != fleet.keys() else worse
         yield Note(
             f"the links are too slow for {len(fleet)} workers: an update of the model takes "
-            f"{brief(_link_s(state, fleet))} s, and the fastest machine needs only {brief(_alone_s(job, fleet))} s "
-            f"for the job, so together they would probably reach a given loss later. Kept as a spare: "
+            f"{brief(links.update_s(state, fleet))} s, and the fastest machine needs only "
+            f"{brief(_alone_s(job, fleet))} s for the job, {why}. Kept as a spare: "
             f"{_names(state, added)}. To train on all of them: anabranch set URL job.spares=false",
             "spares",
         )
@@ -67,14 +69,30 @@ def _allows_spares(state: State, fleet: Fleet) -> bool:
 
 def _choose(state: State, job: JobState, fleet: Fleet) -> Fleet:
     """Return the workers that should train."""
+    chosen = _choose_by_speed(state, job, fleet)
+    margin = MARGIN if job.spares else 1.0
+    if margin * _alone_s(job, fleet) < SHORTEST_JOB_S:
+        return chosen
+    training = {number: one for number, one in fleet.items() if number not in job.spares}
+
+    def is_safe(some: Fleet) -> bool:
+        room = 1.0 if some.keys() <= training.keys() else margin  # Spares return only with some to spare.
+        return not larger_parts.ends_worse(state, job, some, room)
+
+    if is_safe(chosen):
+        return chosen
+    gain = partial(_speedup, state, job, _alone_s(job, fleet))
+    best = max(filter(is_safe, _smaller(state, chosen)), key=gain)
+    return training if training and is_safe(training) and margin * gain(training) >= gain(best) else best
+
+
+def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
     margin, alone_s = MARGIN if job.spares else 1.0, _alone_s(job, fleet)
     usual_period_s = short_interval.USUAL * job.recipe.batch / sum(one.items_per_s for one in fleet.values())
-    if margin * _link_s(state, fleet) < max(SLOW_LINK_S, usual_period_s) or margin * alone_s < SHORTEST_JOB_S:
+    if margin * links.update_s(state, fleet) < max(links.SLOW_S, usual_period_s) or margin * alone_s < SHORTEST_JOB_S:
         return fleet
     gain = partial(_speedup, state, job, alone_s)
-    by_link = sorted(fleet.items(), key=lambda item: state.members[item[0]].transfer_s)
-    smaller = [dict(by_link[:count]) for count in range(2, len(fleet), 1 + len(fleet) // MOST_TRIED)]
-    best = max([*(dict([one]) for one in by_link), *smaller], key=gain)
+    best = max(_smaller(state, fleet), key=gain)
     if gain(fleet) >= margin * min(1.0, gain(best)):
         return fleet
     training = {number: one for number, one in fleet.items() if number not in job.spares}
@@ -82,12 +100,18 @@ def _choose(state: State, job: JobState, fleet: Fleet) -> Fleet:
     return training if is_settled and margin * gain(training) >= gain(best) else best
 
 
+def _smaller(state: State, fleet: Fleet) -> list[Fleet]:
+    """List each worker alone, and groups of those with the fastest links."""
+    by_link = sorted(fleet.items(), key=lambda item: state.members[item[0]].transfer_s)
+    groups = [dict(by_link[:count]) for count in range(2, len(fleet), 1 + len(fleet) // MOST_TRIED)]
+    return [*(dict([one]) for one in by_link), *groups]
+
+
 def _speedup(state: State, job: JobState, alone_s: float, fleet: Fleet) -> float:
-    batch, link_s = job.recipe.batch, _link_s(state, fleet)
+    batch, link_s = job.recipe.batch, links.update_s(state, fleet)
     discount = division.discount(division.oversize(batch, fleet, division.divide(batch, fleet, {})))
     speeds = [discount * one.items_per_s if len(fleet) > 1 else one.alone_per_s for one in fleet.values()]
-    rounds_s = short_interval.cycle_s(state.pacing, link_s / len(state.fragments), state.averages.sync_s or 0.0)
-    period_s = max(rounds_s, batch / sum(speeds))
+    period_s = max(links.period_s(state, fleet), batch / sum(speeds))
     relative = [speed * alone_s / _items(job) for speed in speeds]
     return equal_loss.speedup(alone_s, relative, period_s, link_s, equal_loss.FROM_SCRATCH)
 
@@ -99,10 +123,6 @@ def _items(job: JobState) -> int:
 
 def _alone_s(job: JobState, fleet: Fleet) -> float:
     return _items(job) / max(one.alone_per_s for one in fleet.values())
-
-
-def _link_s(state: State, fleet: Fleet) -> float:
-    return len(state.fragments) * max(state.members[number].transfer_s for number in fleet)
 
 
 def _names(state: State, numbers: set[int]) -> str:

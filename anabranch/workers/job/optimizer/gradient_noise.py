@@ -13,13 +13,13 @@ from statistics import harmonic_mean
 import numpy as np
 import torch
 
-from anabranch.workers.model.devices import deferred_download
+from anabranch.workers.model.devices import deferred_download, upload
 
 TENSORS, ELEMENTS = 24, 256  # the size of the sample
 LAGS = 3
 WINDOW = 16  # steps whose samples are evaluated together. The first windows are shorter.
 DECAY = 0.95  # of old measurements, per step
-LEAST_AGREEMENT = 1e-3
+AGREEMENT = 1e-3, 1 - 1e-6  # its bounds, between which the scale is positive and finite
 
 
 class GradientNoise:
@@ -33,6 +33,7 @@ class GradientNoise:
         self.scale = 0.0
         self._window = 2
         self._sampled: list[tuple[torch.Tensor, torch.Tensor]] = []  # parameters, and positions in their gradients
+        self._uploading: list[torch.Tensor] = []  # The device reads them later, so they are kept until a wait.
         self._samples: list[torch.Tensor] = []
         self._items: list[int] = []
         self._coming: tuple[Callable[[], object], list[torch.Tensor], float] | None = None
@@ -44,6 +45,7 @@ class GradientNoise:
         if self._coming is not None:
             (await_copies, samples, size), self._coming = self._coming, None
             await_copies()
+            self._uploading.clear()
             self._measure(torch.stack(samples), size)
         if not self._samples and (not self._sampled or any(_gradient(one) is None for one, _ in self._sampled)):
             self._choose(parameters)
@@ -64,7 +66,8 @@ class GradientNoise:
         for at in random.permutation(len(found))[:TENSORS]:
             parameter, gradient = found[at]
             positions = torch.from_numpy(random.integers(gradient.numel(), size=ELEMENTS))
-            self._sampled.append((parameter, positions.to(gradient.device, non_blocking=True)))
+            self._uploading.append(positions)
+            self._sampled.append((parameter, upload(positions, gradient.device)))
 
     def _measure(self, samples: torch.Tensor, items: float) -> None:
         values = samples.double().numpy()  # [steps, tensors, elements]
@@ -77,7 +80,7 @@ class GradientNoise:
         self._cosines = kept * self._cosines + [np.nansum(one) for one in cosines]
         self._counts = kept * self._counts + counts
         self._sizes = kept * self._sizes + counts[0] * items
-        agreement = np.clip(np.max(np.abs(self._cosines) / np.maximum(self._counts, 1)), LEAST_AGREEMENT, 1)
+        agreement = np.clip(np.max(np.abs(self._cosines) / np.maximum(self._counts, 1)), *AGREEMENT)
         self.scale = float(self._sizes / self._counts[0] * (1 / agreement - 1))
 
 

@@ -10,6 +10,7 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.workers.job.facts import JobFacts
+from anabranch.workers.job.optimizer.fixed_scaling import is_adam
 from anabranch.workers.model.comparison import ALLOW_VARIABLE
 
 log = logging.getLogger("anabranch.worker")
@@ -46,6 +47,29 @@ class ScaledRates:
             rate.detach().copy_(value)
         self._numbers.clear()
         self._tensors.clear()
+
+
+class ShortenedMomentum:
+    """Lets Adam's momentum fade as fast per step of the job as it does alone, and restores it exactly.
+
+    With β₁ = 0.9, the momentum trails the gradient by ten steps. If each step stands for two, that would be twenty.
+    """
+
+    def __init__(self) -> None:
+        self._groups: list[tuple[dict[str, Any], Any, Any]] = []  # group, the script's betas, the changed ones
+
+    def shorten(self, optimizer: Any, stride: float) -> None:
+        self.restore()
+        for group in optimizer.param_groups if stride != 1 and is_adam(optimizer) else ():
+            if isinstance((betas := group.get("betas", [None]))[0], float):
+                group["betas"] = (betas[0] ** stride, *betas[1:])
+                self._groups.append((group, betas, group["betas"]))
+
+    def restore(self) -> None:
+        for group, betas, changed in self._groups:
+            if group["betas"] is changed:
+                group["betas"] = betas
+        self._groups.clear()
 
 
 class RateComparison:

@@ -8,6 +8,7 @@ too. The measured ratio of the norms undoes this (docs/defaults.md).
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from anabranch.workers.job.optimizer.gradient_noise import GradientNoise
@@ -19,11 +20,12 @@ STICKY = 1.05  # A factor changes only by more than this, because a compiled opt
 
 @dataclass(frozen=True)
 class Factors:
-    """For one optimizer's learning rate, clipping limit and weight decay."""
+    """For one optimizer's learning rate, clipping limit and weight decay, and the `stride` for its momentum."""
 
     rate: float = 1.0
     limit: float = 1.0
     decay: float = 1.0
+    stride: float = 1.0  # the script's steps that this one stands for, if that is more than one
 
 
 class Scaling:
@@ -47,12 +49,18 @@ class Scaling:
         stride = min(stride, max(1.0, self._norm_ratio(self._batch / fleet_items) ** -2))
         self._stride = _sticky(self._stride, stride * min(1.0, MOST_RATIO / ratio))
         self._normalizer = _sticky(self._normalizer, self._norm_ratio(self._division) ** response.normalization)
-        return Factors(self._stride * self._normalizer, ratio, self._normalizer**-response.decays_with_rate)
+        decay = self._normalizer**-response.decays_with_rate
+        return Factors(self._stride * self._normalizer, ratio, decay, max(1.0, self._stride))
 
     def _norm_ratio(self, division: float) -> float:
         """Return the expected norm of the gradient of batch ÷ `division` items, relative to the whole batch's."""
         noise = self.noise.scale / self._batch
         return math.sqrt((1 + noise * division) / (1 + noise))
+
+
+def noise_of(scalings: Iterable[Scaling]) -> float:
+    """Return the noise scale that limits a step of all optimizers, or 0 if none is known."""
+    return min((one.noise.scale for one in scalings if one.noise.scale), default=0.0)
 
 
 def _sticky(old: float, new: float) -> float:

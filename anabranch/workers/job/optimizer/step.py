@@ -1,8 +1,8 @@
 """Owns all that a job does to the script's optimizer step, under the Trainer, Lightning and plain loops.
 
-`begin` sets the factors on the rate, weight decay and clipping limit. The front end may then make up for missing
-micro-batches, or keep the step from changing the weights. The rates are scaled only while `optimizer.step` runs, so
-the script and its schedulers never see that.
+`begin` sets the factors on the rate, weight decay, momentum and clipping limit. The front end may then make up for
+missing micro-batches, or keep the step from changing the weights. The rates are scaled only while `optimizer.step`
+runs, so the script and its schedulers never see that.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from anabranch.workers.common.patching import replace
 from anabranch.workers.job.optimizer.clipping import Limit
 from anabranch.workers.job.optimizer.fixed_scaling import fixed_factors
 from anabranch.workers.job.optimizer.gradient_noise import GradientNoise
-from anabranch.workers.job.optimizer.rates import ScaledRates
+from anabranch.workers.job.optimizer.rates import ScaledRates, ShortenedMomentum
 from anabranch.workers.job.optimizer.scaling import Factors
 from anabranch.workers.model.optimizer_copies import has_hooks, inner
 
@@ -49,6 +49,7 @@ class OptimizerStep:
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self.optimizers = [inner(optimizer) for optimizer in optimizers]
         self._rates, self._decays = ScaledRates(), ScaledRates("weight_decay")
+        self._momentum = ShortenedMomentum()
         self._noises: dict[int, GradientNoise] = {}
         self._limits: list[Limit] = []
         self._after_all: Callable[[], None] = lambda: None
@@ -192,7 +193,8 @@ class OptimizerStep:
         factors = self._factors[id(optimizer)]
         self._rates.scale(optimizer, rate := self._part.rate * factors.rate)
         self._decays.scale(optimizer, factors.decay)
-        return self.is_void or rate != 1 or factors.decay != 1
+        self._momentum.shorten(optimizer, factors.stride)
+        return self.is_void or rate != 1 or factors.decay != 1 or factors.stride != 1
 
     def _observe(self, optimizer: Any) -> None:
         """Sample the gradients once: before the optimizer may overwrite them, unless a closure computes them."""
@@ -202,6 +204,7 @@ class OptimizerStep:
     def _restore(self) -> None:
         self._rates.restore()
         self._decays.restore()
+        self._momentum.restore()
 
     def _after_step(self, optimizer: Any, *_: object) -> None:
         self._restore()

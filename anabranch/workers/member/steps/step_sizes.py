@@ -55,6 +55,7 @@ class StepSizes:
         self._warm: set[int] = set()  # shapes that have had their first step
         self._window: deque[tuple[int, float]] = deque(maxlen=WINDOW)
         self.items_per_s = self._mean_size = self._unmeasured_s = 0.0
+        self.noise = 0.0  # as in `Capacity`, and set by the owner
         self._overhead = 0.0  # a step's fixed time, in items
 
     @property
@@ -63,7 +64,9 @@ class StepSizes:
         if rate and (size := self._mean_size) < self.micro:
             alone = rate * self.micro / size * (self._overhead + size) / (self._overhead + self.micro)
         least = next(self.shapes.available(self._least))
-        return _capacity(least=least, most=self._most, grain=self._grain, items_per_s=rate, alone_per_s=alone)
+        return _capacity(
+            least=least, most=self._most, grain=self._grain, items_per_s=rate, alone_per_s=alone, noise=self.noise
+        )
 
     @property
     def is_comparing(self) -> bool:

@@ -57,3 +57,14 @@ def test_a_site_with_its_own_data_leaves_an_evaluation_to_the_others(state):
     assert ask(state, "b", Proposal, key="loss", value=b"2", comparable_only=True) is None
     assert ask(state, "a", Proposal, key="loss", value=b"1", comparable_only=True).facts == {"loss": b"1"}
     assert ask(state, "b", Proposal, key="next", value=b"2").facts == {"next": b"2"}
+
+
+def test_transient_facts_are_few_and_never_stored(state, monkeypatch):
+    monkeypatch.setattr(facts, "MOST_TRANSIENT", 2)
+
+    def propose(key, value):
+        return ask(state, "a", Proposal, key=key, value=value, transient=True).facts[key]
+
+    assert [propose(key, b"1") for key in "abc"] == [b"1"] * 3
+    assert (propose("c", b"2"), propose("a", b"2")) == (b"1", b"2")
+    assert (state.job.facts, len(state.job_end.transient)) == ([], 2)

@@ -114,3 +114,12 @@ def test_the_host_warns_only_of_a_drift_that_remains(given, warns):
         world.engine.elapse(0.25)
         kinds |= {finding.kind for finding in findings(world.state, world.now)}
     assert ("rare merges" in kinds) == warns
+
+
+@pytest.mark.parametrize(
+    ("workers", "link_s", "revision", "part"), [(8, 8.0, 9, 6), (8, 3.0, 10, 6), (8, 8.0, 10, 24), (3, 20.0, 10, 24)]
+)
+def test_parts_grow_until_slow_links_allow_a_short_interval(workers, link_s, revision, part):
+    fleet = started(workers, link_s, revision, steps=100)
+    assert part_after(fleet, 60) == part
+    assert notices(fleet)

@@ -109,3 +109,15 @@ def test_the_model_gives_a_worked_example():
 
 def test_an_existing_run_keeps_all_its_workers():
     assert not parse_stored(RunSpec().to_wire(7)).job.spares
+
+
+@pytest.mark.parametrize(("revision", "kept"), [(9, 0), (10, 4)])
+def test_fewer_workers_train_where_even_whole_batches_would_end_worse(revision, kept):
+    fleet = Fleet(600, 8)
+    fleet.world.state.revision, fleet.recipe = revision, fleet.recipe.model_copy(update={"averaged": True})
+    for name in "abcdefgh":
+        worker = fleet.join(name, noise=0.05)
+        worker.up_s = worker.down_s = 3.0
+    fleet.world.engine.elapse(12)
+    assert len(spares(fleet)) == kept
+    assert ["end with a worse model" in said for said in fleet.events("spares")] == [True] * bool(kept)

@@ -9,6 +9,7 @@ from anabranch.errors import UsageError
 from anabranch.workers.integrations.supported import SUPPORTED, check_version
 from anabranch.workers.job.metrics import shareable
 from anabranch.workers.job.optimizer.rates import RateComparison
+from anabranch.workers.job.optimizer.scaling import Factors
 from anabranch.workers.job.optimizer.step import OptimizerStep, Part
 
 
@@ -84,3 +85,15 @@ def test_the_installed_trainers_are_the_newest_supported_ones(caplog):
     assert "lightning 2.10.0.dev0 is newer" in caplog.text
     with pytest.raises(UsageError, match=r"install a release from 4\.56 to"):
         check_version("transformers", "4.9.2")
+
+
+@pytest.mark.parametrize(("kind", "used"), [(torch.optim.AdamW, 0.81), (torch.optim.RAdam, 0.9)])
+def test_a_step_that_stands_for_two_lets_adams_momentum_fade_twice(kind, used):
+    weight, seen = torch.nn.Parameter(torch.zeros(1)), []
+    step = OptimizerStep([optimizer := kind([weight])])
+    with ExitStack() as stack:
+        step.install(stack)
+        optimizer.register_step_pre_hook(lambda *_: seen.append(optimizer.param_groups[0]["betas"]))
+        step.begin(Part(8, 8, factors=[Factors(stride=2)]))
+        optimizer.step()
+    assert (seen, optimizer.param_groups[0]["betas"]) == ([(pytest.approx(used), 0.999)], (0.9, 0.999))

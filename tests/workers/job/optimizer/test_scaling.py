@@ -1,6 +1,7 @@
 """The mean of the workers' scaled steps is the step that the script makes alone."""
 
 import asyncio
+import weakref
 from contextlib import ExitStack
 from functools import partial
 
@@ -216,3 +217,17 @@ def test_an_averaged_merge_does_not_lengthen_updates_that_disagree():
     [fragment], deltas = layout_for(RunSpec(), [("bias", [64])]).fragments, list(np.eye(4, 64, dtype=np.float32))
     merge = partial(next_version, merger_for(RunSpec()), fragment, VersionData(0 * deltas[0]), deltas, [1] * 4)
     assert [merge(broadcast="fp32", averaged=on).theta[0] for on in (True, False)] == [-0.25, -0.5]
+
+
+def test_the_sampled_positions_outlive_their_upload(monkeypatch):
+    """MPS reads them only when it gets to the copy."""
+    uploaded = []
+    monkeypatch.setattr(
+        "anabranch.workers.job.optimizer.gradient_noise.upload",
+        lambda host, _: uploaded.append(weakref.ref(host)) or host.clone(),
+    )
+    weights, noise = [torch.nn.Parameter(torch.ones(9)) for _ in range(3)], GradientNoise()
+    sum(weights).sum().backward()
+    for alive in (3, 3, 0):  # The third step has waited for the first two.
+        noise.observe(weights, 1)
+        assert sum(one() is not None for one in uploaded) == alive
