@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from anabranch.workers.sampling.groups import Groups
 from anabranch.workers.sampling.order import is_stream, plain_loader
 
 
@@ -23,6 +24,7 @@ class Script:
     start: int = 0
     limit: int | None = None  # micro-batches of an epoch, if the script does not use all of the loader's
     settings: Mapping[str, str] = field(default_factory=dict)  # compared with the first worker's
+    groups: Groups | None = None  # if the trainer generates its examples from prompts
     strict: bool = False  # A difference from the job is an error, and not only a warning.
     # Only the comparison with a job uses these (`experiment/outline.py`):
     is_seeded: bool = True  # The seed is the same in every process.

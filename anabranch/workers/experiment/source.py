@@ -21,13 +21,14 @@ from anabranch.workers.launch.options import files_seen
 PARSED_BYTES = 1 << 20  # of a package. A larger one, such as a library's clone, is compared byte by byte.
 
 _OURS = (str(Path(__file__).parents[2]) + os.sep, sysconfig.get_path("stdlib") + os.sep, "<frozen")
+_OF_LIBRARIES = {"site-packages", "dist-packages", ".cache", "unsloth_compiled_cache"}
 
 
 @cache
 def is_project(file: str) -> bool:
-    """Whether code from this file is the user's. Libraries generate code in strings and in hidden cache folders."""
+    """Whether code from this file is the user's. Libraries generate code in strings and in cache folders."""
     parts = set(file.replace("/", os.sep).split(os.sep))  # `Path` is slow for a trainer's 5,000 modules.
-    return not (file.startswith(_OURS) or file == "<string>" or parts & {"site-packages", "dist-packages", ".cache"})
+    return not (file.startswith(_OURS) or file == "<string>" or parts & _OF_LIBRARIES)
 
 
 def file_of(module: Any) -> str:

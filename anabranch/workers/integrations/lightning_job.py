@@ -237,7 +237,9 @@ class SharedLoop:
     @contextmanager
     def _rehearsal(self) -> Iterator[None]:
         """Let the optimizers only run their closures, and restore the buffers, such as BatchNorm's statistics."""
-        buffers = [(buffer, buffer.clone()) for buffer in self._module.buffers()]
+        # The matrices of integers are quantized weights, which do not change.
+        changing = (one for one in self._module.buffers() if one.is_floating_point() or one.ndim < 2)
+        buffers = [(buffer, buffer.to("cpu", copy=True)) for buffer in changing]
         with self.worker.optimizer_step.held(self._trainer.optimizers):
             yield
         with torch.no_grad():

@@ -27,7 +27,7 @@ class Net(torch.nn.Module):
         self.note = note
 
     def forward(self, number, inputs, labels):
-        if self.training:
+        if self.training and torch.is_grad_enabled():
             self.note(number.tolist())
         return {"loss": (self.layers(inputs)[:, 0] - labels).square().mean()}
 
