@@ -6,6 +6,7 @@ the text that its message adds to the generation prompt.
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
 from collections.abc import Iterator
@@ -138,10 +139,9 @@ def _shared(prompt: str, text: str) -> int:
 def _for_training(template: str) -> str:
     try:
         variant = import_module("trl.chat_template_utils").get_training_chat_template
-    except ImportError as error:  # a fallback would give this worker other tokens than its peers
-        raise UsageError(
-            f"chat data needs trl; in the Anabranch checkout, run: pip install '.[hf]' ({error})"
-        ) from error
+        inspect.signature(variant).bind(None, require_prefix_preservation=False)
+    except (ImportError, AttributeError, TypeError) as error:  # A fallback would give other tokens than its peers'.
+        raise UsageError(f"chat data needs trl 1.20 or later; run: pip install 'trl>=1.20' ({error})") from error
     with suppress(ValueError):  # TRL does not know this template
         template = variant(SimpleNamespace(chat_template=template), require_prefix_preservation=False) or template
     return _TODAY.sub(lambda found: repr(DAY.strftime(found[2])), template)

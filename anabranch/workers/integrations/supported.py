@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from typing import Any
 
 from anabranch._version import VERSION
 from anabranch.errors import UsageError
@@ -25,3 +26,21 @@ def check_version(library: str, version: str) -> None:
             "%s %s is newer than the releases that Anabranch %s was tested with (%s): compare the result of a short "
             "job with the script run alone", library, version, VERSION, span,
         )  # fmt: skip
+
+
+def refuse_deepspeed(args: Any) -> None:
+    """`accelerate launch` configures it through the environment, which sets only the Trainer's plugin."""
+    if args.deepspeed:
+        setting, remedy = (
+            f"deepspeed = {args.deepspeed!r}: it must be empty",
+            "set fsdp = True (FSDP2), or leave both out",
+        )
+    elif getattr(args, "deepspeed_plugin", None) is not None:
+        setting = "Accelerate's configuration has distributed_type: DEEPSPEED, which is not possible"
+        remedy = "choose FSDP with fsdp_version: 2, or MULTI_GPU"
+    else:
+        return
+    raise UsageError(
+        f"{setting}, because DeepSpeed keeps the parameters where a run cannot synchronize them; {remedy} "
+        "(DistributedDataParallel)"
+    )

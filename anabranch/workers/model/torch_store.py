@@ -65,7 +65,9 @@ class TorchStore:
             for f in layout.fragments
         ]
         if rounded := [n for n, p in named.items() if p.requires_grad and p.dtype.itemsize < torch.float32.itemsize]:
-            log.warning(
+            # A launched script has this precision alone too, and TRL chooses it for the adapters of QLoRA.
+            log.log(
+                logging.DEBUG if launched() is not None or all("lora_" in n for n in rounded) else logging.WARNING,
                 "%d parameters are in half precision (%s …): they round global updates, and lose those smaller "
                 "than their spacing; use float32 parameters with autocast", len(rounded), rounded[0],
             )  # fmt: skip

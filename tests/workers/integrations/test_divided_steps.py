@@ -1,6 +1,7 @@
 """The Trainer and Lightning on a real worker that the run gives only a part of the batch."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 import pytorch_lightning as pl
@@ -9,7 +10,10 @@ import transformers
 from torch.utils.data import DataLoader
 
 from anabranch.errors import UsageError
+from anabranch.workers.experiment.source import is_project
 from anabranch.workers.integrations import huggingface, lightning
+from anabranch.workers.integrations.lightning_job import SharedLoop
+from anabranch.workers.job.optimizer.step import OptimizerStep
 from anabranch.workers.job.remedies import Suspects
 from anabranch.workers.model.optimizer_copies import find_copies
 from anabranch.workers.model.placement import Placement
@@ -206,3 +210,19 @@ def test_a_launched_script_is_told_to_replace_its_layer_wise_optimizer(monkeypat
     with pytest.raises(UsageError, match="Replace a layer-wise one") as raised:
         find_copies(list(Line().parameters()), transformers.trainer_pt_utils.LayerWiseDummyOptimizer())
     assert "join" not in str(raised.value)
+
+
+def test_a_rehearsal_restores_statistics_without_copying_quantized_weights():
+    module, copied = torch.nn.BatchNorm1d(1), []
+    module.register_buffer("qweight", torch.zeros(4, 4, dtype=torch.int32))
+    module.qweight.to = module.qweight.clone = lambda *_, **__: copied.append("qweight")
+    loop = SimpleNamespace(_module=module, _trainer=SimpleNamespace(optimizers=[]))
+    loop.worker = SimpleNamespace(optimizer_step=OptimizerStep([]))
+    with SharedLoop._rehearsal(loop):
+        module(torch.ones(2, 1))
+    assert (module.running_mean.item(), module.num_batches_tracked.item(), copied) == (0, 0, [])
+
+
+def test_code_that_unsloth_generates_is_not_the_projects():
+    assert is_project("/home/me/train.py")
+    assert not is_project("/home/me/unsloth_compiled_cache/UnslothSFTTrainer.py")
