@@ -332,6 +332,7 @@ ELSEWHERE |= {"job.exact_epochs", "job.global_batch", "job.micro_batch"}  # the 
 ELSEWHERE |= {"job.measured_rates"}  # workers/job/test_scaling.py
 ELSEWHERE |= {"job.rate_boost", "job.scale_clipping"}  # workers/job/test_rate_boost.py and test_clipping.py
 ELSEWHERE |= {"job.min_inner_steps", "job.spares"}  # core/job/test_short_interval.py and test_spares.py
+ELSEWHERE |= {"job.divide_evaluation"}  # workers/job/evaluation/test_division.py
 
 
 def settings(model: type[BaseModel] = RunSpec, path: str = "") -> set[str]:

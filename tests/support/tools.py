@@ -26,7 +26,8 @@ REQUIRE_VARIABLE = "ANABRANCH_REQUIRE_TOOLS"
 PROGRAMS = Path(__file__).parents[2] / ".venv" / "programs"  # the Makefile puts its `bin` last on PATH
 # The trainers, and the packages of which this transformers cannot use the versions in constraints.txt.
 _OLDEST_PINS = (
-    "transformers==4.56.2 pytorch-lightning==2.5.0 huggingface_hub==0.35.3 tokenizers==0.22.1 datasets==4.1.1"
+    "transformers==4.56.2 pytorch-lightning==2.5.0 trl==0.18.0 "
+    "huggingface_hub==0.35.3 tokenizers==0.22.1 datasets==4.1.1"
 )
 #: Python packages that would change how the trainers behave, so each list has a folder of its own.
 APART = {
@@ -84,7 +85,7 @@ def etcd_path() -> str | None:
 
 
 def oldest_trainers_path() -> str | None:
-    """The folder with the oldest transformers and Lightning that `launch` supports."""
+    """The folder with the oldest transformers, TRL and Lightning that `launch` supports."""
     return packages_path("oldest-trainers")
 
 

@@ -48,7 +48,8 @@ _OUTPUT = re.compile(r"_(dir|addr|host|url)$|^(run_name|project)$|^(hub|trackio)
 #: - `declared`: what the script has passed to `job.agree`, to `state=` or to a scheduler.
 #: - `record`: a loop's record, whose texts `references.py` has replaced.
 #: - `own`: Anabranch's own words, known settings, names of variables, and references to tensors or keyed digests.
-Content = Literal["numbers", "metrics", "declared", "record", "own"]
+#: - `encrypted`: predictions that `predictions.py` has encrypted, or a reference to them.
+Content = Literal["numbers", "metrics", "declared", "record", "own", "encrypted"]
 
 #: The facts of a job (`job/facts.py`). Steps in their keys are those of the recipe.
 FACTS: dict[str, Content] = {
@@ -57,6 +58,9 @@ FACTS: dict[str, Content] = {
     r"outline( \w+ at \d+)?": "own",  # its sealed outline, unless a host has compared the scripts
     "first step": "numbers",  # from which the job's evaluations are stored
     r"evaluation at \d+( \+ \d+ batches|, by callbacks)?": "metrics",
+    # By these transient facts, workers divide an evaluation (`job/evaluation/`):
+    r"evaluation at \d+( \+ \d+ batches)?, (arrival \d+|start|parts|evaluator|claim \w+ \d+)": "numbers",
+    r"evaluation at \d+( \+ \d+ batches)?, part \w+ \d+": "encrypted",
     r"metrics of epoch \d+": "metrics",  # that Lightning's callbacks monitor
     r"plateau \d+, call \d+": "numbers",  # what a plateau scheduler has got
     r"rates at \d+": "numbers",  # a sample of the learning rates (`job/optimizer/rates.py`)

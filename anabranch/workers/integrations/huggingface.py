@@ -23,6 +23,7 @@ from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.predictions import IGNORED as IGNORED  # was released under this module's name
 from anabranch.workers.integrations.predictions import Count, is_countable_on_host, predictions
 from anabranch.workers.integrations.problem_type import predicted_problem_type
+from anabranch.workers.integrations.supported import refuse_deepspeed
 from anabranch.workers.session.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
@@ -144,11 +145,15 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         if self.tokens is None and all(map(is_countable_on_host, batches)):
             self._counter.count_ahead(batches)
 
-    def count_step(self, optimizer: Any, examples: int = 1, factor: float = 1.0) -> None:
-        """The `examples` count if the batches show no tokens. The `factor` makes up for missing micro-batches."""
+    def count_step(
+        self, optimizer: Any, examples: int = 1, factor: float = 1.0, *, by_examples: bool = False
+    ) -> None:
+        """The `examples` count if the batches show no tokens, or `by_examples` unless the script counts for itself.
+        The `factor` makes up for missing micro-batches."""
         assert self.session is not None
         assert self._counter is not None
         tokens, loss = self._counter.take(factor)
+        tokens = 0 if by_examples and self.tokens is None else tokens
         if getattr(optimizer, "step_was_skipped", False):
             # Gradients overflowed under fp16, so no rank stepped. This may persist until new weights are adopted.
             self.session.skip()
@@ -205,11 +210,7 @@ def _check(args: TrainingArguments) -> None:
             f"fsdp_config = {args.fsdp_config!r}: only FSDP2 is supported; set "
             'fsdp_config = {"version": 2}, or leave fsdp out (DistributedDataParallel)'
         )
-    if args.deepspeed:
-        raise UsageError(
-            f"deepspeed = {args.deepspeed!r}: it must be empty, because DeepSpeed keeps the parameters where a run "
-            "cannot synchronize them; set fsdp = True (FSDP2), or leave both out (DistributedDataParallel)"
-        )
+    refuse_deepspeed(args)
     if args.n_gpu > 1:
         raise UsageError(
             f"n_gpu = {args.n_gpu}: the Trainer would use torch.nn.DataParallel; start it with "

@@ -2,20 +2,37 @@
 
 The events of an evaluation are held back until the run has chosen a result, and are then given to the callbacks with
 that result. A worker that comes after the choice does not evaluate at all.
+
+The workers divide an evaluation (`huggingface_predictions.py`). If they cannot, and nothing depends on its result,
+one of them makes it while the others train on. Those log the result when it arrives.
 """
 
 from __future__ import annotations
 
+import copy
+import logging
+import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, NamedTuple
 
-from anabranch.workers.common.patching import wrap
+from anabranch.workers.common.patching import replace, wrap
 from anabranch.workers.disclosure.schema import is_needed_metric
+from anabranch.workers.integrations.huggingface_predictions import divide_predictions
 from anabranch.workers.job.metrics import shareable
 from anabranch.workers.job.worker import JobWorker
 
+log = logging.getLogger("anabranch.worker")
+
 _ARGUMENT = {"on_log": "logs", "on_evaluate": "metrics"}  # of the events that carry results
+POLL_S = 0.05
+
+
+class _Delegated(NamedTuple):
+    key: str
+    evaluator: int
+    step: int
+    epoch: float | None
 
 
 class Evaluations:
@@ -35,7 +52,10 @@ class Evaluations:
         self._is_evaluating = False
         name = trainer.args.metric_for_best_model
         self._metric = name and (name if name.startswith("eval_") else f"eval_{name}")
+        self._delegated: list[_Delegated] = []
         wrap(stack, trainer, "evaluate", self._evaluate)
+        if worker.division is not None:
+            divide_predictions(trainer, worker.division, stack)
 
     def defers(self, event: str, named: Mapping[str, Any]) -> bool:
         if self._events is None or event not in _ARGUMENT:
@@ -64,9 +84,17 @@ class Evaluations:
         # The Trainer ranks neither `eval_on_start`, nor a model that it does not save.
         is_ranked = control.should_evaluate and (control.should_save or self._saves_after_every_evaluation())
         results, own = worker.known(key), None
-        if results is None or (own_data and (self.has_trained or self._own is None)):
-            worker.begin_evaluation(step, ranked=is_ranked)
-            stack.enter_context(worker.paused())
+        if results is None and self._only_logs() and (evaluator := worker.delegate(key)) is not None:
+            state, control.should_evaluate = self._trainer.state, False
+            self._delegated.append(_Delegated(key, evaluator, state.global_step, state.epoch))
+            return {}
+        self.announce_delegated(waits=worker.finished)
+        is_needed = results is None or (own_data and (self.has_trained or self._own is None))
+        if is_needed:
+            worker.prepare_evaluation(key, step, ranked=is_ranked)
+            is_needed = own_data or (results := worker.known(key)) is None
+        if is_needed:
+            stack.enter_context(worker.evaluating())
             own = self._measure(evaluate)
             self._own = [(event, dict(values)) for event, values in own]
             ours = [(event, shareable(self._needed(values), self._metric, len(own))) for event, values in own]
@@ -83,6 +111,34 @@ class Evaluations:
         if is_ranked:
             self._rank(step, metrics)
         return metrics
+
+    def _only_logs(self) -> bool:
+        """Whether no decision and no code of the script waits for an evaluation's result."""
+        trainer = self._trainer
+        hooks = [getattr(one, name) for one in trainer.callback_handler.callbacks for name in _ARGUMENT]
+        owners = (getattr(one, "__module__", "") or "" for one in (*hooks, type(trainer)._maybe_log_save_evaluate))
+        is_plain = all(module.partition(".")[0] in ("transformers", "trl", "anabranch") for module in owners)
+        return is_plain and not self._metric and trainer.hp_search_backend is None and trainer.control.should_evaluate
+
+    def announce_delegated(self, *, waits: bool = False) -> None:
+        """Give the callbacks the results that other workers have computed meanwhile, under their own steps."""
+        while self._delegated:
+            key, evaluator, step, epoch = self._delegated[0]
+            is_present = self._worker.is_present(evaluator)
+            if (results := self._worker.known(key)) is not None:
+                with ExitStack() as stack:
+                    replace(stack, self._trainer.state, "global_step", step)
+                    replace(stack, self._trainer.state, "epoch", epoch)
+                    replace(stack, self._trainer, "control", copy.copy(self._trainer.control))
+                    self._announce(results, None)
+            elif not is_present:
+                log.warning("the log lacks the evaluation at step %d, because the worker that made it has left", step)
+            elif waits:
+                time.sleep(POLL_S)
+                continue
+            else:
+                return
+            del self._delegated[0]
 
     def _needed(self, metrics: Mapping[str, Any]) -> dict[str, Any]:
         is_site = self._worker.script.own_data

@@ -7,6 +7,7 @@ are alone. Only the content of a step changes, through `get_batch_samples` and `
   losses are normalized as in a whole step, and its gradient is then scaled up for the missing micro-batches.
 - A step that the other workers have done already has only padding, and no optimizer step.
 - A worker that is ahead of the job makes further optimizer steps before the Trainer's step ends.
+- In GRPO and RLOO, a whole generation counts as one micro-batch here (`trl_generation.py`).
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ from anabranch.workers.integrations.huggingface_evaluation import Evaluations
 from anabranch.workers.integrations.huggingface_script import script_of
 from anabranch.workers.integrations.huggingface_totals import Totals
 from anabranch.workers.integrations.membership import Membership
-from anabranch.workers.integrations.supported import check_version
+from anabranch.workers.integrations.supported import check_version, refuse_deepspeed
+from anabranch.workers.integrations.trl_generation import Generations, check_trainer
 from anabranch.workers.job.worker import JobWorker
 
 log = logging.getLogger("anabranch.worker")
@@ -61,6 +63,7 @@ def share_training(train: partial[Any], trainer: Any) -> Any:
         return train()
     check_version("transformers", transformers.__version__)
     _check(trainer.args)
+    check_trainer(trainer)
     save_in_turn(trainer)
     with callback, ExitStack() as stack:
         loading = stack.enter_context(ExitStack())
@@ -164,9 +167,11 @@ class _SharedLoop:
         self._early: _Early | None = None
         self._fetch = trainer.get_batch_samples
         # A trainer that collects or generates a step's batches itself may normalize its loss by them.
-        self._normalizes_itself = (
+        groups = self._worker.groups
+        self._normalizes_itself = groups is None and (
             script.whole_steps or getattr(self._fetch, "__module__", "") != "transformers.trainer"
         )
+        self._generations = None if groups is None else Generations(trainer, groups, stack)
         wrap(stack, trainer, "get_batch_samples", self._get_batch_samples)
         wrap(stack, trainer, "training_step", self._training_step)
         wrap(stack, trainer.accelerator, "clip_grad_norm_", self._clip_grad_norm)
@@ -188,9 +193,11 @@ class _SharedLoop:
         if self._epoch_is_over or self._step >= worker.total_steps:  # The Trainer then ends a stream's epoch.
             return [], None
         self._batches, self._count, items = [], count, None
+        if worker.groups is not None:
+            self._count = count * worker.groups.per_step // worker.script.accumulation
         self._totals.begin_step()
-        if worker.has_turn(self._step, count):
-            batches = worker.take()
+        if worker.has_turn(self._step, self._count):
+            batches = worker.take(self._step)
             items = self._begin(batches)
             self._empty = _emptied(self._batches[0])
         elif worker.must_leave:
@@ -276,6 +283,10 @@ class _SharedLoop:
             self._norm = original(*args, **named)
         return self._norm
 
+    def _on_step_begin(self, emit: Emit) -> Any:
+        self._evaluations.announce_delegated()
+        return emit()
+
     def _on_substep_end(self, emit: Emit) -> Any:
         return self._trainer.control if self._is_padding else emit()
 
@@ -300,8 +311,18 @@ class _SharedLoop:
         return control
 
     def _note_own_step(self) -> None:
-        self._callback.count_step(self._trainer.optimizer, self._worker.rank_items, self._factor)
+        if not self._worker.repeats:
+            self._count_step()
         self._has_loss = self._evaluations.has_trained = self._checkpoints.has_trained = True
+
+    def _count_step(self) -> None:
+        """An update weighs as much as its completions, whose lengths the loss has accounted for already."""
+        optimizer, worker = self._trainer.optimizer, self._worker
+        if self._generations is None or worker.groups is None:
+            self._callback.count_step(optimizer, worker.rank_items, self._factor)
+            return
+        completions, self._generations.completions = self._generations.completions, 0
+        self._callback.count_step(optimizer, completions, self._factor / worker.groups.reuse, by_examples=True)
 
     def _train_until(self, step: int) -> None:
         """Make optimizer steps without the Trainer's loop, until the job has done `step` steps."""
@@ -346,6 +367,8 @@ class _SharedLoop:
     def _stop_if_asked(self, control: Any) -> None:
         worker = self._worker
         if control.should_training_stop and not worker.finished and not worker.is_signalled:
+            if worker.repeats:
+                self._count_step()
             worker.stop(self._step, "a callback asked for it")
         control.should_training_stop |= worker.finished
 
@@ -391,6 +414,7 @@ class _SharedLoop:
         self._stop_if_asked(control)
         if not worker.finished:
             self._leave()
+        self._evaluations.announce_delegated(waits=True)
         worker.announce_end(self._trainer.state.global_step)
         self._checkpoints.settle_best(self._evaluations.has_missed_some)
         self._is_training = False
@@ -416,6 +440,7 @@ def _emptied(batch: Any) -> _Padding:
 
 
 def _check(args: Any) -> None:
+    refuse_deepspeed(args)  # before it takes minutes to start
     parallel = getattr(args, "parallelism_config", None)
     for name in ("tp_size", "cp_size", "sp_size"):
         if (size := getattr(parallel, name, None) or 1) > 1:

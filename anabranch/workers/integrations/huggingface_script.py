@@ -8,12 +8,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from anabranch.errors import UsageError
 from anabranch.workers.common.patching import replace
 from anabranch.workers.experiment.configuration import configuration_of
 from anabranch.workers.experiment.script import Script
 from anabranch.workers.integrations.independence import has_independent_examples
 from anabranch.workers.integrations.own_seed import has_own_seed
+from anabranch.workers.integrations.trl_generation import groups_of, shares_generations
 from anabranch.workers.launch.options import with_launch_options
 
 # The outline has these under other names, which do not depend on the release of transformers.
@@ -35,8 +35,9 @@ def script_of(trainer: Any, own_data: bool) -> Script:
         loader,
         trainer.state.max_steps,
         args.gradient_accumulation_steps,
-        divisible=lambda: has_independent_examples(trainer, loader),
-        whole_steps=_shares_generations(args),
+        divisible=lambda: has_independent_examples(trainer, loader, partial(_loss, trainer)),
+        whole_steps=shares_generations(args),
+        groups=groups_of(trainer, loader),
         own_data=with_launch_options(own_data=own_data)["own_data"],
         seed=(args.seed if args.data_seed is None else args.data_seed) % 2**31,
         start=trainer.state.global_step,
@@ -71,16 +72,3 @@ def _loss(trainer: Any, batch: Any) -> Any:
     with ExitStack() as stack, trainer.compute_loss_context_manager():
         replace(stack, trainer, "log", lambda *_, **__: None)
         return trainer.compute_loss(trainer.model, trainer._prepare_inputs(batch))
-
-
-def _shares_generations(args: Any) -> bool:
-    """Whether the micro-batches of a step train on one batch of generations, as in TRL's GRPO and RLOO."""
-    if not (shared := getattr(args, "steps_per_generation", None)):
-        return False
-    shared *= getattr(args, "num_iterations", 1)
-    if args.gradient_accumulation_steps % shared:
-        raise UsageError(
-            f"steps_per_generation × num_iterations = {shared}: it must divide gradient_accumulation_steps = "
-            f"{args.gradient_accumulation_steps}, because consecutive steps of a shared job run on different machines"
-        )
-    return True

@@ -21,6 +21,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from anabranch.workers.common.patching import replace, wrap, wrap_class
 from anabranch.workers.disclosure.schema import is_needed_metric
 from anabranch.workers.integrations.lightning_checks import callbacks_of_kind
+from anabranch.workers.integrations.lightning_validation import divide_validation
 from anabranch.workers.job.metrics import shareable
 from anabranch.workers.job.worker import JobWorker
 
@@ -81,15 +82,19 @@ class Monitors:
         within = 0 if step > self.index else loop.batch_progress.current.ready % worker.script.accumulation
         self._key = f"evaluation at {worker.point(step)}" + f" + {within} batches" * bool(within)
         is_known = self.is_for_job and worker.known(self._key) is not None
+        is_needed = not self._is_before_the_job and (not is_known or (worker.script.own_data and self.has_trained))
+        if is_needed and self.is_for_job:
+            worker.prepare_evaluation(self._key, step, ranked=self._is_ranked())
+            is_needed = worker.script.own_data or worker.known(self._key) is None
         with ExitStack() as stack:
-            if self._is_before_the_job or (is_known and not (worker.script.own_data and self.has_trained)):
+            stack.enter_context(worker.evaluating() if is_needed else worker.paused())
+            if not is_needed:
                 loop.val_loop.setup_data()
                 replace(
                     stack, loop.val_loop, "_max_batches", [min(n, FEW_BATCHES) for n in loop.val_loop._max_batches]
                 )
-            elif self.is_for_job:
-                worker.begin_evaluation(step, ranked=self._is_ranked())
-            stack.enter_context(worker.paused())
+            elif worker.division is not None and worker.division.is_prepared:
+                divide_validation(self._trainer, worker.division, stack)
             return original()
 
     def _is_ranked(self) -> bool:

@@ -19,10 +19,11 @@ from anabranch.workers.job.optimizer.fixed_scaling import can_boost
 from anabranch.workers.job.optimizer.rates import RateComparison
 from anabranch.workers.job.optimizer.response import Response, response_of
 from anabranch.workers.job.optimizer.scaling import Scaling
-from anabranch.workers.job.splitting import Splitting, choose
+from anabranch.workers.job.splitting import Splitting, by_groups, choose
 from anabranch.workers.job.verification import check_joined
 from anabranch.workers.launch.options import launched
 from anabranch.workers.model.optimizer_copies import inner
+from anabranch.workers.sampling.groups import Groups
 from anabranch.workers.sampling.order import BatchOrder, is_stream, plain_loader
 from anabranch.workers.sampling.sources import DatasetSource, Source
 from anabranch.workers.sampling.streams import StreamSource
@@ -48,16 +49,25 @@ class Admission:
         self._strict = script.strict and not self._choice.is_forced
         lead, least = session._on_rank_0, 1
         existing, start = lead(self._look)
+        setting = lead(lambda controls: _settings(controls).job.micro_batch)
+        self.groups = groups = self._groups(existing, setting)
+        self.reuse = reuse = groups.reuse if groups else 1
         self.source = source = self._source(existing)
-        batch = source.micro * script.accumulation
         self._own = Recipe(
-            steps=script.steps, batch=batch, epoch_steps=script.epoch_steps, start=start, seed=script.order_seed
+            steps=-(-script.steps // reuse),
+            batch=groups.batch if groups else source.micro * script.accumulation,
+            epoch_steps=script.epoch_steps // reuse,
+            start=start // reuse,
+            seed=script.order_seed,
         )
         if session.stopped is None:
-            setting = lead(lambda controls: _settings(controls).job.micro_batch)
             self.scales_clipping = lead(lambda controls: _settings(controls).job.scale_clipping)
-            splitting = choose(
-                source, batch, session._model, setting, script.divisible, whole_steps=script.whole_steps
+            splitting = (
+                by_groups(groups, setting)
+                if groups
+                else choose(
+                    source, self._own.batch, session._model, setting, script.divisible, whole_steps=script.whole_steps
+                )
             )
             least = splitting.least
             lead(lambda controls: self._enter(controls, splitting))
@@ -86,11 +96,33 @@ class Admission:
             )
         return controls.client.job, min(start, self._script.steps)
 
+    def _groups(self, existing: JobStatus | None, setting: str) -> Groups | None:
+        """Return the script's groups, if the job counts prompts. Before release 0.11, every job counted rows."""
+        if (groups := self._script.groups) is None:
+            return None
+        counts_prompts = groups.is_known or setting == "divide"
+        rows = BatchOrder(plain_loader(self._script.loader), rank_and_size()[1]).micro * rank_and_size()[1]
+        if existing is not None and existing.recipe.batch in (groups.batch, rows * self._script.accumulation):
+            counts_prompts = existing.recipe.batch == groups.batch
+        if not counts_prompts and groups.reuse > 1:
+            raise UsageError(
+                f"{groups.reuse} optimizer steps train on each generation, and this trainer has its own code for "
+                "that: let steps_per_generation × num_iterations divide gradient_accumulation_steps. If it treats "
+                "each prompt's completions apart from the others, start the host with --set job.micro_batch=divide"
+            )
+        return groups if counts_prompts else None
+
     def _source(self, existing: JobStatus | None) -> Source:
         script, plain, (rank, ranks) = self._script, plain_loader(self._script.loader), rank_and_size()
         own_seed = self._session.data_seed if script.own_data else None
         if self._choice.stream is not None:
             return self._choice.stream
+        if self.groups is not None:  # Every rank loads all prompts of a step, and keeps its share of their rows.
+            order = BatchOrder(self.groups.loader, 1)
+            order.check(script.seed, at_least=1)
+            prompts = DatasetSource(self.groups.loader, order, 0, 1, own_seed)
+            prompts.unit = "prompt"
+            return prompts
         if is_stream(plain):
             examples = (plain.batch_size or 1) * ranks
             return StreamSource(script.loader, examples, own_seed=own_seed, limit=script.epoch_batches or None)
@@ -123,16 +155,22 @@ class Admission:
                 "the first worker's stream and batch size (per device, times the devices), or --own-data"
             ) from None
         if status is not None and status.stage == "training":
-            show(splitting.describe(status.recipe, source.unit, others=len(status.incarnations) - 1))
+            steps = status.recipe.steps if self.reuse == 1 else self._script.steps
+            show(
+                splitting.describe(
+                    status.recipe.model_copy(update={"steps": steps}),
+                    source.unit,
+                    others=len(status.incarnations) - 1,
+                )
+            )
             if may_average and not all(responses):
                 show(
                     f"the steps of {type(optimizers[responses.index(None)]).__name__} cannot be corrected for a "
                     "divided batch, so several workers may learn more slowly per step than one. Compare the loss"
                 )
         if status is not None and status.recipe.averaged:
-            self.link.scalings = [
-                Scaling(response or Response(), status.recipe.batch, self._script.start) for response in responses
-            ]
+            batch, earlier = status.recipe.batch, self._script.start // self.reuse
+            self.link.scalings = [Scaling(response or Response(), batch, earlier) for response in responses]
 
     def _admit(self, link: JobLink) -> JobStatus | None:
         try:
@@ -154,9 +192,9 @@ class Admission:
                 "schedule is stretched to it",
                 *(f"{one.steps:,} steps with a batch of {one.batch:,}" for one in (recipe, own)),
             )
-        step = int(self.status.done / recipe.batch * own.steps / recipe.steps)
+        step = int(self.status.done / recipe.batch * own.steps / recipe.steps) * self.reuse
         if (own.steps, own.batch) == (recipe.steps, recipe.batch):
-            self.rates = RateComparison(facts, own.steps, step, strict=self._strict)
+            self.rates = RateComparison(facts, self._script.steps, step, strict=self._strict)
         if not finished and self.link is not None:
             self._check_checkpoint(step)
 
@@ -164,7 +202,8 @@ class Admission:
         """A checkpoint of this job is ahead of it if its worker died with unmerged work."""
         start = self._script.start
         point = round(start * self.recipe.steps / self._own.steps)
-        if start <= step + AHEAD_STEPS or point == self.recipe.start or self.facts.known(f"checkpoint at {point}"):
+        is_first = point // self.reuse == self.recipe.start
+        if start <= step + AHEAD_STEPS * self.reuse or is_first or self.facts.known(f"checkpoint at {point}"):
             return
         problem = f"this script resumes from a checkpoint of step {start:,}, but the job is at step {step:,}"
         if self._strict and self.facts.are_shared:

@@ -35,15 +35,15 @@ class Attachments:
                     claims.append(claim)
                 return (await put(memoryview(pack([one.model_dump() for one in claims])), "msgpack")).model_dump()
 
-        return self._transfer(work, "upload the loop's state", within_s)
+        return self._transfer(work, "upload an attachment", within_s)
 
     def download(self, reference: Any) -> bytes:
         async def work(connection: RunConnection) -> bytes:
             listing = await connection.blobs.get(Claim.model_validate(reference), STATE_LIMIT)
-            claims = read_claims(bytes(listing), "the parts of a loop's state")
+            claims = read_claims(bytes(listing), "the parts of an attachment")
             return b"".join([await connection.blobs.get(one, STATE_LIMIT) for one in claims])
 
-        data: bytes = self._transfer(work, "download the loop's state", TRANSFER_S)
+        data: bytes = self._transfer(work, "download an attachment", TRANSFER_S)
         return data
 
     def stored_facts(self) -> dict[str, bytes]:

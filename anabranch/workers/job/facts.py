@@ -8,6 +8,7 @@ A run with schema 5 has no facts, and a stopped one takes no new ones. Each work
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 from functools import partial
@@ -23,6 +24,8 @@ POLL_S = 0.002
 ASK_AGAIN_S = 3.0  # An answer is lost in a gap of the broadcast.
 APPEND_S = 5.0
 COMPARABLE_S = 60.0  # to wait for the result of a worker that has the job's held-out data
+
+_TRANSIENT = re.compile(r"evaluation at (\d+)[^,]*, (?!by callbacks)")
 
 
 class JobFacts:
@@ -51,20 +54,29 @@ class JobFacts:
         value = self._client.facts.get(key)
         return None if value is None else messages.unpack(value)
 
-    def propose(self, key: str, value: Any, *, comparable_only: bool = False) -> None:
-        """Propose a value without waiting for the answer."""
+    def propose(self, key: str, value: Any, *, comparable_only: bool = False, transient: bool = False) -> None:
+        """Propose a value without waiting for the answer. The run soon forgets a `transient` one."""
         check_fact(key, value)
-        self._send(partial(messages.Proposal, key=key, value=messages.pack(value), comparable_only=comparable_only))
+        flags = {"comparable_only": comparable_only, "transient": transient}
+        self._send(partial(messages.Proposal, key=key, value=messages.pack(value), **flags))
 
-    def agree(self, key: str, value: Any, *, comparable_only: bool = False) -> Any:
+    def agree(self, key: str, value: Any, *, comparable_only: bool = False, transient: bool = False) -> Any:
         """Return the job's value, which is this one unless another came first. Waits during an outage."""
         until = time.monotonic() + COMPARABLE_S
         self._await(
             lambda: key in self._client.facts,
-            lambda: self.propose(key, value, comparable_only=comparable_only and time.monotonic() < until),
+            lambda: self.propose(
+                key, value, comparable_only=comparable_only and time.monotonic() < until, transient=transient
+            ),
         )
         self._read_stopped_job()
         return messages.unpack(self._client.facts.get(key) or messages.pack(value))
+
+    def forget_evaluations(self, before: int) -> None:
+        """Drop the transient facts of the evaluations before this step."""
+        for key in list(self._client.facts):
+            if (found := _TRANSIENT.match(key)) and int(found[1]) < before:
+                del self._client.facts[key]
 
     def series(self, name: str) -> list[Any]:
         """Return the values that workers have appended under this name."""

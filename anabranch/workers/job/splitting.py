@@ -11,6 +11,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from anabranch.queue.protocol.messages import Recipe
 from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.member.steps.step_sizes import StepSizes
+from anabranch.workers.sampling.groups import Groups
 from anabranch.workers.sampling.sources import Source
 
 BATCH_NORM_LEAST = 16  # examples per rank. Statistics of fewer are too noisy (Wu and He 2018, Group Normalization).
@@ -31,7 +32,7 @@ class Splitting:
 
     def describe(self, recipe: Recipe, unit: str, others: int) -> str:
         """Return the start-up message: the job, and how much further machines would help."""
-        count = "one micro-batch" if recipe.batch == 1 else f"{recipe.batch:,} micro-batches"
+        count = f"one {unit}" if recipe.batch == 1 else f"{recipe.batch:,} {unit}{'es' * unit.endswith('h') or 's'}"
         batch = f"with a batch of {recipe.batch:,}" if unit == "example" else f"of {count}"
         company = f"together with {others} other worker{'s' * (others != 1)}" if others else "alone so far"
         useful, why = recipe.batch // self.least, f" ({self.why})" if self.why else ""
@@ -40,6 +41,13 @@ class Splitting:
         else:
             gain = f"Workers cannot split a batch{why}, so it takes about four of them to halve the time"
         return f"training a job of {recipe.steps:,} steps {batch}, {company}. {gain}"
+
+
+def by_groups(groups: Groups, setting: str) -> Splitting:
+    """Divide a step's generations always, and their prompts unless `job.micro_batch` keeps them together."""
+    prompts = groups.batch // groups.per_step
+    grain, why = (prompts, 'job.micro_batch is "keep"') if setting == "keep" else (groups.grain, groups.why)
+    return Splitting(grain, groups.batch, grain, prompts, why)
 
 
 def choose(

@@ -2,14 +2,17 @@
 
 A trainer passes through every step of the job. For each, it asks `has_turn`, and trains what `take` gives it, or
 nothing if the job is already further. It then trains the `extra_steps` until the job has done that step too. Steps
-are counted as the script counts them; `point` converts them to the recipe's, which are the same on all workers.
+are counted as the script counts them; `point` converts them to numbers that are the same on all workers.
+
+Where several optimizer steps train on one generation (`sampling/groups.py`), they are one step of the recipe, and the
+worker that has generated makes all of them.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
 
@@ -20,6 +23,7 @@ from anabranch.workers.job import remedies
 from anabranch.workers.job.admission import Admission
 from anabranch.workers.job.choice import note_finish
 from anabranch.workers.job.departure import end_script
+from anabranch.workers.job.evaluation.division import Division
 from anabranch.workers.job.facts import JobFacts
 from anabranch.workers.job.link import RESULT_S, JobLink, Turn
 from anabranch.workers.job.optimizer.scaling import Factors
@@ -56,6 +60,8 @@ class JobWorker:
         complete: Whether all of the job's work is merged.
         finished: Whether the script has also passed its last step, and the model holds the final weights.
         optimizer_step: The current step of the script's optimizers, which `take` begins.
+        division: Divides the job's evaluations. Only rank 0 may have one.
+        repeats: The optimizer steps that this worker has yet to make on its last generation.
     """
 
     def __init__(self, session: Participation, script: Script, stack: ExitStack) -> None:
@@ -64,6 +70,8 @@ class JobWorker:
         self.total_steps, self.epoch_steps = script.steps, script.epoch_steps
         self._admission = admission = Admission(session, script)
         self._source, self._recipe, self._link = admission.source, admission.recipe, admission.link
+        self.groups, self._reuse, self.repeats = admission.groups, admission.reuse, 0
+        self._turns = -(-script.steps // self._reuse)  # the script's length in steps of a recipe
         if self._link is not None and isinstance(self._source, DatasetSource):
             self._link.planner.is_ragged = self._source.is_ragged
         self._placement = None if self._link is None else self._link.placement
@@ -78,16 +86,23 @@ class JobWorker:
         self._over = self._lead(lambda _: self._link is None)  # no more steps will come
         self.complete = self._over and self._lead(_load_from_a_stopped_run)
         self.step, self.finished = 0, False
-        if is_rank_0():
-            self._result = Result(session._model, self._link, self.facts)
+        self.division: Division | None = None
+        self._lead(self._equip)
         self._read_progress()
         self._most_missed = 0  # steps in a row that other workers trained
-        self.first_step = self._own_step(self.agree("first step", max(self.point(self.step), self._recipe.start)))
+        first = max(self.point(self.step), self._recipe.start * self._reuse)
+        self.first_step = self._own_step(self.agree("first step", first))
         self.optimizer_step = OptimizerStep(session._optimizers)
         noises = [] if self._link is None else [scaling.noise for scaling in self._link.scalings]
         self.optimizer_step.install(stack, scales_clipping=admission.scales_clipping, noises=noises)
         if admission.status is not None and admission.status.stage == "trained":
             self.reserve()
+
+    def _equip(self, controls: Controls) -> None:
+        self._result = Result(self._session._model, self._link, self.facts)
+        if self._link is not None and not self.script.own_data:  # A site's predictions stay with its data.
+            model = self.script.holds.get("the module", self._session._model)
+            self.division = Division(controls, self.facts, model, can_divide=rank_and_size()[1] == 1)
 
     @property
     def facts(self) -> JobFacts:
@@ -97,7 +112,7 @@ class JobWorker:
     @property
     def start(self) -> int:
         """The step of the checkpoint from which the job began, or 0."""
-        return self._own_step(self._recipe.start)
+        return self._own_step(self._recipe.start * self._reuse)
 
     def synchronized(self) -> frozenset[str]:
         """Return the names of the run's tensors."""
@@ -121,10 +136,10 @@ class JobWorker:
     # --- progress -----------------------------------------------------------------------------------------
 
     def point(self, step: int) -> int:
-        return round(step * self._recipe.steps / self.total_steps)
+        return round(step * self._recipe.steps / self._turns)
 
     def _own_step(self, point: int) -> int:
-        return round(point * self.total_steps / self._recipe.steps)
+        return round(point * self._turns / self._recipe.steps)
 
     def place(self, step: int) -> Place:
         """Locate the step that follows `step` completed ones. A stream is read up to there."""
@@ -149,7 +164,7 @@ class JobWorker:
 
     def _advance(self, done: float) -> None:
         done += 0.5 * self.complete  # as the run rounds
-        reached = int(done / (self._recipe.steps * self._recipe.batch) * self.total_steps + 1e-3)
+        reached = int(done / (self._recipe.steps * self._recipe.batch) * self._turns * self._reuse + 1e-3)
         self.step = max(self.step, min(reached, self.total_steps - (not self.complete)))
         self._read_at = time.monotonic()
 
@@ -190,7 +205,7 @@ class JobWorker:
         self._reserved = self._timed = False
 
     def _end(self) -> None:
-        self._over, self._reserved = True, False
+        self._over, self._reserved, self.repeats = True, False, 0
         self.optimizer_step.set_part(WHOLE)
         self._suspects.new_shape, self._suspects.holds_memory = 0, False
         if self._placement is not None:
@@ -203,6 +218,8 @@ class JobWorker:
     def has_turn(self, step: int, most: int, *, late: int = 0) -> bool:
         """Whether this worker trains the step after `step`, with at `most` micro-batches. It does not if the job is
         more than `late` steps further."""
+        if self.repeats:
+            return True
         self._most_missed = max(self._most_missed, self.step - step)
         if step + late < self.step and self._session.stopped is None:
             return False
@@ -240,8 +257,12 @@ class JobWorker:
             self._loaded, self._timed = self._load(), False
         return self._loaded
 
-    def take(self) -> list[Any]:
-        """Begin the reserved step, and load its micro-batches."""
+    def take(self, step: int = 0) -> list[Any]:
+        """Begin the reserved step, which follows `step`, and load its micro-batches. A repeat has one empty one."""
+        if self.repeats:
+            self.repeats -= 1
+            return [[]]
+        self.repeats = min(self._reuse, self.total_steps - step) - 1
         self._reserved, self.has_trained = False, True
         rate = self._session.warmup_factor * self._boost
         self.optimizer_step.begin(Part(self._size, self._recipe.batch, rate, self._factors))
@@ -295,7 +316,7 @@ class JobWorker:
     @property
     def part(self) -> float:
         """The share of one of the script's steps that the current step's items are."""
-        return self._size * self.total_steps / (self._recipe.steps * self._recipe.batch)
+        return self._size * self._turns / (self._recipe.steps * self._recipe.batch)
 
     def compare_rates(self, step: int) -> None:
         """Call this after training the step that follows `step`."""
@@ -304,14 +325,18 @@ class JobWorker:
 
     def extra_steps(self, step: int) -> Iterator[list[Any]]:
         """Yield micro-batches to train until the job has done `step` steps. At its end, load the final model."""
-        while (self.step < step or self._session.stopped is not None) and self.reserve() and self.step < step:
+        if self.repeats and step < self.total_steps:  # The script's next steps make them.
+            return
+        while self.repeats or (
+            (self.step < step or self._session.stopped is not None) and self.reserve() and self.step < step
+        ):
             yield self.take()
         if self.complete and step >= self.step:
             self.finish()
 
     def skip(self, step: int, stop: int) -> None:
         """Train nothing from the positions of these steps, because the script skips the rest of an epoch."""
-        self._source.skip(range(self.point(step) * self._recipe.batch, self.point(stop) * self._recipe.batch))
+        self._source.skip(range(*(self.point(one) // self._reuse * self._recipe.batch for one in (step, stop))))
         if self._reserved and not self._loaded and self._source.is_empty():
             self._drop()
 
@@ -356,6 +381,28 @@ class JobWorker:
             self._on_link(JobLink.await_merges)
         if self._link is not None and ranked:
             self._link.report("evaluating", step=self.point(step))
+
+    def prepare_evaluation(self, key: str, step: int, *, ranked: bool) -> None:
+        """Like `begin_evaluation`, for a front end that can use the `division`. The `key` is that of its result."""
+        is_merged = not self._over and self._on_link(JobLink.await_merges)
+        self._with_division(lambda division: division.prepare(key, is_merged=is_merged, is_final=self.finished))
+        self._with_division(lambda _: self.facts.forget_evaluations(self.point(step)))
+        self.begin_evaluation(step, ranked=ranked, waits=False)
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        with self.paused(), nullcontext() if self.division is None else self.division.evaluating():
+            yield
+
+    def delegate(self, key: str) -> int | None:
+        """Return the other worker that makes this evaluation, while this one trains on."""
+        return None if self._over else self._with_division(lambda division: division.delegate(key))
+
+    def is_present(self, worker: int) -> bool:
+        return bool(self._with_division(lambda division: division.is_present(worker)))
+
+    def _with_division(self, work: Callable[[Division], T]) -> T | None:
+        return self.on_rank_0(lambda: None if self.division is None else work(self.division))
 
     def report(self, step: int, loss: float | None, score: float | None = None) -> None:
         """Rank the run's checkpoint of this step by the `score`, or else by the loss. Lower is better."""

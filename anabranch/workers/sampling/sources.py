@@ -66,7 +66,7 @@ def without(positions: Indices, skipped: Iterable[range]) -> Indices:
     return positions
 
 
-class _Planned:
+class Planned:
     """A sampler of the planned micro-batches. It ends whenever it runs dry, because it must never block a loader."""
 
     def __init__(self, length: int) -> None:
@@ -79,6 +79,15 @@ class _Planned:
 
     def __len__(self) -> int:
         return self._length
+
+
+def following(original: DataLoader[Any], planned: Planned, **options: Any) -> DataLoader[Any]:
+    """Copy a loader with its class and options, and let it load the planned batches."""
+    loader = copy.copy(original)
+    sampler = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    # Without the script's generator, each machine's loader processes get other seeds for their augmentations.
+    vars(loader).update({sampler: planned, "_iterator": None, "generator": None, "in_order": True}, **options)
+    return loader
 
 
 def _processes_for_an_epoch(loader: DataLoader[Any]) -> Any:
@@ -116,10 +125,10 @@ class DatasetSource:
         self._least = 1
         self._skipped: list[range] = []
         self._steps: deque[_Step] = deque()
-        self._planned = _Planned(len(loader))
-        self._loader = self._copy(self._planned, persistent_workers=loader.num_workers > 0)
+        self._planned = Planned(len(loader))
+        self._loader = following(loader, self._planned, persistent_workers=loader.num_workers > 0)
         if loader.num_workers and loader.pin_memory and not loader.persistent_workers:
-            vars(self._loader)["_get_iterator"] = partial(_processes_for_an_epoch, self._copy(self._planned))
+            vars(self._loader)["_get_iterator"] = partial(_processes_for_an_epoch, following(loader, self._planned))
         self._batches: Iterator[Any] | None = None  # None: the loader has to start over
         if type(loader).__iter__ is not DataLoader.__iter__:
             self._try_loader(2)
@@ -127,19 +136,16 @@ class DatasetSource:
     def fingerprint(self) -> str:
         return ANY_DATASET
 
-    def _copy(self, planned: _Planned, **options: Any) -> DataLoader[Any]:
-        loader = copy.copy(self._original)
-        sampler = "sampler" if loader.batch_sampler is None else "batch_sampler"
-        # Without the script's generator, each machine's loader processes get other seeds for their augmentations.
-        vars(loader).update({sampler: planned, "_iterator": None, "generator": None, "in_order": True}, **options)
-        return loader
-
     def _try_loader(self, count: int) -> list[Any]:
         """Load the first micro-batch `count` times, and refuse a loader that does not follow its sampler."""
-        planned = _Planned(len(self._original))
+        planned = Planned(len(self._original))
         planned.waiting.extend([self._own_part(self.order.first(self.micro))] * count)
         with seeded(0):
-            loaded = list(islice(self._copy(planned, num_workers=0, persistent_workers=False, timeout=0), count + 1))
+            loaded = list(
+                islice(
+                    following(self._original, planned, num_workers=0, persistent_workers=False, timeout=0), count + 1
+                )
+            )
         if len(loaded) != count or planned.waiting:
             raise self._unfaithful()
         return loaded

@@ -1,12 +1,16 @@
-"""The comparison holds with the oldest supported transformers and Lightning, too."""
+"""The comparison holds with the oldest supported transformers, TRL and Lightning, too."""
 
+import os
+import subprocess
 import sys
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 
 import pytest
 
 from tests.support.tools import oldest_trainers_path, require
-from tests.support.zygote import ForkedTrainer
+from tests.support.zygote import ROOT, ForkedTrainer
 from tests.workers.comparison import comparing
 from tests.workers.comparison.matrix import draw, seeds
 
@@ -44,3 +48,15 @@ def test_one_worker(trainer, number, packages, tmp_path):
 @pytest.mark.parametrize("trainer", TRAINERS)
 def test_fleet(trainer, number, packages, tmp_path):
     comparing.with_a_fleet(drawn(trainer, number), tmp_path, packages)
+
+
+def test_the_oldest_trl_of_the_popular_tools_divides_its_steps(packages):
+    """LLaMA-Factory and Unsloth accept releases from 0.18."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_XDIST")}
+    run = partial(
+        subprocess.run, env=environment | {"PYTHONPATH": packages}, cwd=ROOT, capture_output=True, text=True
+    )
+    assert (Path(packages) / "trl-0.18.0.dist-info").is_dir()
+    done = run([sys.executable, "-m", "pytest", "-n0", "-m", "not soak", "tests/workers/integrations/test_trl.py"])
+    assert done.returncode == 0, done.stdout[-6000:]
+    assert " skipped" in done.stdout, "the tests of newer features"

@@ -1,64 +1,15 @@
 """Unchanged scripts under `anabranch launch`, as real processes of a real run."""
 
-import json
-import subprocess
-import sys
-from collections import Counter
 from contextlib import ExitStack
 
 import psutil
 import pytest
 
-from anabranch.workers.launch.options import LaunchOptions
-from tests.support.training import job_scripts
+from tests.support.training import sharded_trainer
 from tests.support.training.job_scripts import EXAMPLES
+from tests.support.training.launched_workers import LIMIT_S, PATIENT, Workers
 from tests.support.up import up
 from tests.support.wait import wait_until_sync
-from tests.support.zygote import ForkedTrainer
-
-LAUNCH = [sys.executable, "-s", "-m", "anabranch", "launch"]  # With -s, `warm` leaves it a real process.
-PATIENT = ["--set", "workers.heartbeat_s=3"]  # Starting interpreters keep both cores busy.
-LIMIT_S = 150
-
-
-class Workers:
-    def __init__(self, folder, stack):
-        self.folder, self._stack, self.processes = folder, stack, {}
-        self.forks = False  # whether scripts skip the launcher and their imports
-
-    def start(self, url, name, kind="trainer", before=(), **options):
-        script = [sys.executable, *before, job_scripts.__file__, kind, self.folder, name, json.dumps(options)]
-        log = self._stack.enter_context((self.folder / f"{name}.log").open("w"))
-        command = [*LAUNCH, url, "--name", name, "--ignore", "4", "--", *script] if url else script
-        if self.forks:
-            launch = LaunchOptions(str(self.folder / f"{name}.started"), name, id=name, ignore=["4"])
-            command = [sys.executable, "-m", "tests.workers.comparison.launched", job_scripts.__name__, *script[2:]]
-            process = ForkedTrainer(command, env=launch.environment(url), stdout=log, stderr=log)
-        else:
-            process = subprocess.Popen(command, stdout=log, stderr=log)
-        self.processes[name] = process
-        self._stack.callback(process.wait)
-        self._stack.callback(process.terminate)
-
-    def together(self, url, names, kind="trainer", **options):
-        for name in names:
-            self.start(url, name, kind, gate=str(self.folder / "go"), **options)
-        wait_until_sync(lambda: len(list(self.folder.glob("go.*"))) == len(names), "all have loaded", LIMIT_S)
-        (self.folder / "go").touch()
-
-    def log(self, name):
-        return (self.folder / f"{name}.log").read_text()
-
-    def result(self, name, rank=""):
-        assert self.processes[name].wait(LIMIT_S) == 0, self.log(name)
-        return json.loads((self.folder / f"{name}{rank}.json").read_text())
-
-    def steps(self, name):
-        path = self.folder / f"{name}.steps"
-        return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
-
-    def examples(self, *names):
-        return Counter(number for name in names for step in self.steps(name) for number in step["examples"])
 
 
 def has_ended(process):
@@ -155,3 +106,22 @@ def test_the_ranks_of_torchrun_are_one_worker_of_the_job(workers, tmp_path):
         first, second = workers.result("a", "0"), workers.result("a", "1")
     assert workers.examples("a0", "a1") == dict.fromkeys(range(EXAMPLES), 2)
     assert (first["weights"], first["step"]) == (second["weights"], 26)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("warm")
+def test_two_trainers_with_fsdp2_end_on_one_model_that_is_as_good_as_alone(workers, tmp_path):
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "2"]
+    workers.script, gate = sharded_trainer, tmp_path / "go"
+    workers.start(None, "alone", before=torchrun)
+    with up(tmp_path / "run", *PATIENT) as run:
+        for name in "ab":
+            workers.start(run.url, name, before=torchrun, gate=str(gate))
+        wait_until_sync(lambda: len(list(tmp_path.glob("go.*"))) == 4, "all ranks have loaded", LIMIT_S)
+        gate.touch()
+        alone, a, b = (workers.result(name, "0") for name in ("alone", "a", "b"))
+    assert a == b
+    assert (a["kinds"], a["step"]) == (["DTensor"], alone["step"])
+    assert a["loss"] < 1.1 * alone["loss"] < 3, "it begins at 5.5"
+    assert len({(tmp_path / name / "model.safetensors").read_bytes() for name in "ab"}) == 1
+    assert not any("trained nothing" in workers.log(name) for name in "ab")

@@ -1,0 +1,1 @@
+"""Divides a job's evaluations among its workers."""

@@ -1,0 +1,228 @@
+"""Decides whether a worker shares an evaluation with the others, and gives a front end the result of every batch.
+
+The front end passes these results through its trainer's own loop, so the metrics are computed as they are alone. The
+first batch of the first evaluation shows whether that is possible, and worth its transfers. It runs on rank 0.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+
+from anabranch.merge.codecs import encoded_bytes
+from anabranch.workers.common.notes import show
+from anabranch.workers.disclosure.predictions import Cipher, can_be_sent, on_device, tensor_bytes
+from anabranch.workers.job.evaluation import meeting
+from anabranch.workers.job.evaluation.parts import Parts
+from anabranch.workers.job.evaluation.state import ScriptState, weights_of
+from anabranch.workers.job.facts import JobFacts
+from anabranch.workers.sampling.held_out import HeldOut, has_numbered_batches
+from anabranch.workers.session.controls import Controls
+
+SCHEMA = 9  # the first message schema with transient facts
+LEAST_S = 2.0  # A shorter evaluation is not worth a meeting.
+FIRST_PATIENCE_S, LONGEST_STEP_S = 2.0, 10.0  # Until its length is known, workers wait this long, and for a step.
+PARTS_PER_WORKER = 8
+MOST_BYTES = 2**26  # of all results, which is a member's least quota
+TELLING_BYTES, USUAL_BYTES_PER_S = 2**18, 1.25e6  # A smaller fragment's time shows the latency, not the bandwidth.
+
+
+class Step(Protocol):
+    """How a front end evaluates one batch."""
+
+    owner: Any  # the object with the script's own method for that
+    without: list[Any]  # what may change meanwhile, because the results have it or nothing depends on it
+    obstacle: str  # why the results that it has computed do not suffice, or ""
+
+    def __call__(self, number: int, batch: Any) -> Any:
+        """Return tensors and plain values."""
+
+    def rewind(self) -> None:
+        """Undo what the calls did to `without`, because the results of all batches follow."""
+
+
+@dataclass
+class _Cost:
+    """Of the evaluation of one dataset by this worker alone."""
+
+    seconds: float = 0.0
+    bytes: int = 0
+    obstacle: str = ""
+    said: bool = False
+
+
+class Division:
+    def __init__(self, controls: Controls, facts: JobFacts, model: torch.nn.Module, *, can_divide: bool) -> None:
+        self._controls, self._facts, self._model, self._can_divide = controls, facts, model, can_divide
+        self._costs: list[_Cost] | None = None  # for each dataset; None before the first evaluation with company
+        self._whole_s = 0.0  # that the last evaluation took, if it was not divided
+        self._key = self._weights = ""  # of the current evaluation; no key if this worker has it to itself
+        self._datasets = 0  # of the current evaluation so far
+        self._is_final = self._was_divided = self._is_evaluating = False
+
+    @property
+    def _is_enabled(self) -> bool:
+        incarnation = self._controls.client.current
+        if incarnation is None or incarnation.record.schema < SCHEMA or self._controls.stopped():
+            return False
+        return incarnation.settings.job.divide_evaluation and len(meeting.training(self._controls)) > 1
+
+    @property
+    def _saved_s(self) -> float:
+        """The time that the datasets which are worth dividing take alone."""
+        return sum(cost.seconds for cost in self._costs or () if not self._why_not(cost))
+
+    def _why_not(self, cost: _Cost) -> str:
+        if cost.obstacle or cost.seconds < LEAST_S:
+            return cost.obstacle or "it is short"
+        if cost.bytes > MOST_BYTES or self._transfer_s(cost.bytes) > cost.seconds / 2:
+            return f"its predictions have {cost.bytes / 1e6:,.1f} MB, which would take too long to send"
+        return ""
+
+    def _transfer_s(self, size: int) -> float:
+        incarnation, layout = self._controls.client.current, self._controls.layout
+        assert incarnation is not None
+        assert layout is not None
+        update = sum(encoded_bytes(incarnation.record.spec.workers.codec, one.size) for one in layout.fragments)
+        fragment = update / len(layout.fragments)
+        measured_s = size / fragment * incarnation.transfers.transfer_s
+        return measured_s if fragment >= TELLING_BYTES else min(measured_s, size / USUAL_BYTES_PER_S)
+
+    # --- before an evaluation -----------------------------------------------------------------------------
+
+    def delegate(self, key: str) -> int | None:
+        """Return the other worker that makes this evaluation, if it is long and cannot be divided."""
+        if not self._is_enabled or self._whole_s < LEAST_S or self._saved_s:
+            return None
+        own = self._controls.client.incarnation
+        evaluator: int = self._facts.agree(f"{key}, evaluator", own, transient=True)
+        return None if evaluator == own or not self.is_present(evaluator) else evaluator
+
+    def is_present(self, worker: int) -> bool:
+        job = self._controls.client.job
+        return job is not None and worker in job.incarnations and not self._controls.stopped()
+
+    def prepare(self, key: str, *, is_merged: bool, is_final: bool) -> None:
+        """Meet the others, if this worker's work `is_merged`. A model that `is_final` is the same everywhere."""
+        self._key, self._is_final = "", is_final
+        if not self._is_enabled or not (is_merged or is_final):
+            return
+        controls, facts, saved_s = self._controls, self._facts, self._saved_s
+        if not is_final:
+            meeting.arrive(controls, facts, key)
+        if not self._can_divide or (self._costs is not None and not saved_s):
+            return
+        first_s = FIRST_PATIENCE_S + min(LONGEST_STEP_S, controls.client.vitals.step_s)
+        if is_final or meeting.meet(controls, facts, key, saved_s / 3 if saved_s else first_s):
+            self._key, self._weights = key, weights_of(self._model)
+        else:  # The others have begun, and will be done sooner than this worker alone.
+            facts.awaited(key, saved_s)
+
+    @property
+    def is_prepared(self) -> bool:
+        """Whether the evaluation that is under way may be divided."""
+        return self._is_evaluating and bool(self._key)
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        began, self._datasets, self._was_divided, self._is_evaluating = time.monotonic(), 0, False, True
+        try:
+            yield
+            if self._key and self._costs is None:  # The script's evaluation has its own loop.
+                self._costs = []
+            self._whole_s = 0.0 if self._was_divided else time.monotonic() - began
+        finally:
+            self._key, self._is_evaluating = "", False
+
+    # --- one dataset --------------------------------------------------------------------------------------
+
+    def results(self, loader: Any, step: Step, limit: int | None = None) -> tuple[int, Iterator[Any]] | None:
+        """Return the number of batches and their results, or None if the front end evaluates as it does alone.
+
+        The iterator does the work, so it is read once the trainer has put the model into evaluation mode.
+        """
+        if not self.is_prepared:
+            return None
+        self._costs, self._datasets = self._costs or [], self._datasets + 1
+        if is_new := len(self._costs) < self._datasets:
+            self._costs.append(
+                _Cost(obstacle="" if has_numbered_batches(loader) else "its loader has no sampler of batches")
+            )
+        cost = self._costs[self._datasets - 1]
+        if cost.obstacle or (not is_new and self._why_not(cost)) or len(data := HeldOut(loader, limit)) < 2:
+            return None
+        return len(data), self._results(data, step, cost, is_new=is_new)
+
+    def _results(self, data: HeldOut, step: Step, cost: _Cost, *, is_new: bool) -> Iterator[Any]:
+        secret, first = data.secret(), []
+        if not secret:
+            cost.obstacle = "its batches have no tensors or texts from which to derive a key"
+        elif weights_of(self._model) != self._weights:
+            cost.obstacle = "the script evaluates other weights than it trains"
+        elif is_new:
+            first = [self._try(data, step, cost)]
+        if not self._why_not(cost):
+            first.clear()
+            yield from self._divided(data, step, cost, secret)
+            return
+        began, numbers = time.monotonic(), range(len(first), len(data))
+        while first:
+            yield first.pop()
+        for number, batch in zip(numbers, data.load(numbers), strict=True):
+            cost.seconds = (time.monotonic() - began) * len(data) / (number + 1 - numbers.start)
+            if number == numbers[-1]:  # A trainer may not ask again after the last result.
+                self._explain(cost)
+            yield step(number, batch)
+
+    def _try(self, data: HeldOut, step: Step, cost: _Cost) -> Any:
+        batch = next(data.load([0]))
+        state, began = ScriptState(step.owner, self._model, [*step.without, data.dataset]), time.monotonic()
+        result = step(0, batch)
+        cost.bytes = tensor_bytes(result) * len(data)
+        can_send = cost.bytes > MOST_BYTES or can_be_sent(result)  # This also waits for the device.
+        cost.seconds = (time.monotonic() - began) * len(data)
+        if not can_send:
+            cost.obstacle = "its results are not only tensors and numbers"
+        elif changed := state.change():
+            cost.obstacle = f"it changes {changed}, which would lack the other workers' batches"
+        cost.obstacle = step.obstacle or cost.obstacle
+        return result
+
+    def _explain(self, cost: _Cost) -> None:
+        if not cost.said and cost.seconds >= LEAST_S and (why := self._why_not(cost)):
+            cost.said = True
+            show(f"the evaluation is not divided among the workers, because {why}")
+
+    def _divided(self, data: HeldOut, step: Step, cost: _Cost, secret: str) -> Iterator[Any]:
+        controls, facts, key = self._controls, self._facts, self._key
+        workers, own = meeting.training(controls), controls.client.incarnation
+        evaluate = partial(_evaluate, data, step)
+        assert controls.store is not None
+        with nullcontext() if self._is_final else controls.store.global_weights():
+            weights = [] if self._is_final else meeting.versions(controls), weights_of(self._model)
+            count = facts.agree(f"{key}, parts", PARTS_PER_WORKER * max(1, len(workers)), transient=True)
+            parts = Parts(facts, key, Cipher((key, self._datasets, weights, secret)), len(data), count)
+            state = ScriptState(step.owner, self._model, [*step.without, data.dataset])
+            begin_at = workers.index(own) / len(workers) if own in workers else 0.0
+            results = parts.gather(evaluate, own, begin_at, cost.seconds)
+            cost.seconds = parts.own_s / len(parts.own) * len(data) if parts.own_s else cost.seconds
+            if changed := state.change():
+                cost.obstacle = f"it changes {changed}, which would lack the other workers' batches"
+                parts.complete(evaluate, range(len(data)))
+                results = [parts.own[number] for number in range(len(data))]
+        self._was_divided = True
+        self._explain(cost)
+        step.rewind()
+        device = next(one.device for one in controls.store.parameters)
+        return (on_device(result, device) for result in results)
+
+
+def _evaluate(data: HeldOut, step: Step, numbers: list[int]) -> Iterator[Any]:
+    for number, batch in zip(numbers, data.load(numbers), strict=True):
+        yield on_device(step(number, batch), "cpu")
