@@ -15,6 +15,8 @@ import hashlib
 import json
 import os
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -35,9 +37,9 @@ POWER_SGD_RANK = 4
 SEED = 1
 
 
-def download() -> None:
-    AutoTokenizer.from_pretrained(MODEL)
-    AutoModelForSequenceClassification.from_pretrained(MODEL)
+def download(model: str = MODEL) -> None:
+    AutoTokenizer.from_pretrained(model)
+    AutoModelForSequenceClassification.from_pretrained(model)
 
 
 def as_device(model: Any, example_s: float, hurry: Path) -> None:
@@ -66,6 +68,15 @@ def read(data: Path, part: str) -> list[dict[str, str]]:
         return list(csv.DictReader(file))
 
 
+class Clock(TrainerCallback):
+    def __init__(self, own: Path) -> None:
+        self._own = own
+
+    def on_optimizer_step(self, *_: object, **__: object) -> None:
+        with self._own.with_suffix(".steps").open("a") as file:
+            file.write(f"{time.monotonic()}\n")
+
+
 def build(options: argparse.Namespace, own: Path) -> Trainer:
     set_seed(SEED)
     rows, tokenizer = read(options.data, "train"), AutoTokenizer.from_pretrained(MODEL)
@@ -82,13 +93,9 @@ def build(options: argparse.Namespace, own: Path) -> Trainer:
         batch = tokenizer(texts, truncation=True, max_length=16, padding=True, return_tensors="pt")
         return {**batch, "labels": torch.tensor([labels.index(row["category"]) for row in chosen])}
 
-    class Clock(TrainerCallback):
+    class Compression(TrainerCallback):
         def on_train_begin(self, *_: object, **__: object) -> None:
             compress(trainer.model_wrapped, options.hook)
-
-        def on_optimizer_step(self, *_: object, **__: object) -> None:
-            with own.with_suffix(".steps").open("a") as file:
-                file.write(f"{time.monotonic()}\n")
 
     settings = TrainingArguments(
         str(own), max_steps=options.steps, per_device_train_batch_size=options.batch,
@@ -98,7 +105,7 @@ def build(options: argparse.Namespace, own: Path) -> Trainer:
         # Gloo would mix up the chained all-reduces of several PowerSGD buckets.
         ddp_bucket_cap_mb=1024 if options.hook == "powersgd" else None,
     )  # fmt: skip
-    trainer = Trainer(model, settings, collate, rows, callbacks=[Clock()])
+    trainer = Trainer(model, settings, collate, rows, callbacks=[Compression(), Clock(own)])
     return trainer
 
 
@@ -110,7 +117,7 @@ def score(trainer: Trainer, data: Path) -> dict[str, Any]:
     return {"loss": round(output.loss.item(), 3), "accuracy": round(100 * accuracy, 1)}
 
 
-def main() -> None:
+def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--job", choices=RATES, required=True)
@@ -120,11 +127,12 @@ def main() -> None:
     parser.add_argument("--hook", choices=("", "bf16", "powersgd"), default="")
     parser.add_argument("--files", type=Path, required=True, help="FOLDER/NAME")
     parser.add_argument("--score", action="store_true")
-    options = parser.parse_args()
     torch.set_num_threads(1)
-    own = options.files
-    trainer = build(options, own)
-    own.with_suffix(".ready").touch()
+    return parser.parse_args()
+
+
+def timed(trainer: Trainer, own: Path, scores: Callable[[], dict[str, Any]]) -> None:
+    own.with_suffix(".ready").write_text(str(os.getpid()))
     while not own.with_name("go").exists():
         time.sleep(0.01)
     began = time.monotonic()
@@ -133,10 +141,14 @@ def main() -> None:
     weights = hashlib.sha256()
     for parameter in trainer.model.parameters():
         weights.update(parameter.detach().numpy())
-    if options.score:
-        os.nice(19)  # Other workers may still be timed.
-        result |= score(trainer, options.data)
-    own.with_suffix(".json").write_text(json.dumps(result | {"weights": weights.hexdigest()}))
+    os.nice(19)  # Other workers may still be timed.
+    own.with_suffix(".json").write_text(json.dumps(result | scores() | {"weights": weights.hexdigest()}))
+
+
+def main() -> None:
+    options = arguments()
+    trainer = build(options, options.files)
+    timed(trainer, options.files, partial(score, trainer, options.data) if options.score else dict)
 
 
 if __name__ == "__main__":
