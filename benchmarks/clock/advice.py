@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import encoded_bytes
-from anabranch.orchestrator.core.job import division, larger_parts
+from anabranch.orchestrator.core.job import division, larger_parts, links
 from anabranch.orchestrator.core.job.equal_loss import FINE_TUNING, FROM_SCRATCH, speedup
 from anabranch.orchestrator.core.job.progress import RANGES
 from anabranch.orchestrator.core.rounds import inner_steps, short_interval
@@ -53,13 +53,17 @@ JOBS = (
 
 
 def estimate(job: Job, mbit: float, workers: int = 4) -> tuple[int, float]:
-    """Return H and the speed-up at equal loss if all workers train."""
+    """Return H and the speed-up at equal loss. Workers that would make the model worse are spares."""
     rounds, size, bytes_per_s = RoundsSpec(), round(job.millions * 1e6), mbit * 1e6 / 8
     link_s, step_s = encoded_bytes("int4", size) / bytes_per_s, job.step_s / workers
     fragment = typical_fragment(size, rounds.fragments, job.rank)
     merge_s = merge_seconds(fragment, MergeRules("lift", truncated=True), workers)
     needed_s = short_interval.cycle_s(rounds, link_s / rounds.fragments, merge_s)
     factor = larger_parts.FACTOR if larger_parts.BEGIN.is_reached(workers, _h(step_s, needed_s), job.steps) else 1
+    if link_s >= links.SLOW_S and workers > 1:
+        fleet = larger_parts.Fleet(workers, max(1.0, needed_s / step_s), job.steps)
+        if fleet.drifts(factor := max(factor, fleet.factor())):
+            return estimate(job, mbit, workers // 2)
     # Four workers with half of the batch each drift as two do.
     step_s, speeds = factor * step_s, [factor * division.discount(factor)] * (workers // factor)
     steps = _h(step_s, needed_s)

@@ -145,18 +145,19 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         if self.tokens is None and all(map(is_countable_on_host, batches)):
             self._counter.count_ahead(batches)
 
-    def count_step(
-        self, optimizer: Any, examples: int = 1, factor: float = 1.0, *, by_examples: bool = False
-    ) -> None:
-        """The `examples` count if the batches show no tokens, or `by_examples` unless the script counts for itself.
-        The `factor` makes up for missing micro-batches."""
+    def count_step(self, optimizer: Any, examples: int = 1, factor: float = 1.0, *, generates: bool = False) -> None:
+        """The `examples` count if the batches show no tokens. The `factor` makes up for missing micro-batches.
+
+        A trainer that `generates` has weighed its completions already, and its loss does not show its progress.
+        """
         assert self.session is not None
         assert self._counter is not None
         tokens, loss = self._counter.take(factor)
-        tokens = 0 if by_examples and self.tokens is None else tokens
         if getattr(optimizer, "step_was_skipped", False):
             # Gradients overflowed under fp16, so no rank stepped. This may persist until new weights are adopted.
             self.session.skip()
+        elif generates:
+            self.session.step(tokens if self.tokens and tokens else examples)
         else:
             self.session.step(tokens or examples, self._logged_loss if loss is None else loss)
 

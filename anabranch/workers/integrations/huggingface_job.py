@@ -316,13 +316,10 @@ class _SharedLoop:
         self._has_loss = self._evaluations.has_trained = self._checkpoints.has_trained = True
 
     def _count_step(self) -> None:
-        """An update weighs as much as its completions, whose lengths the loss has accounted for already."""
-        optimizer, worker = self._trainer.optimizer, self._worker
-        if self._generations is None or worker.groups is None:
-            self._callback.count_step(optimizer, worker.rank_items, self._factor)
-            return
-        completions, self._generations.completions = self._generations.completions, 0
-        self._callback.count_step(optimizer, completions, self._factor / worker.groups.reuse, by_examples=True)
+        examples, generations = self._worker.rank_items, self._generations
+        if generations is not None:
+            examples, generations.completions = generations.completions, 0
+        self._callback.count_step(self._trainer.optimizer, examples, self._factor, generates=generations is not None)
 
     def _train_until(self, step: int) -> None:
         """Make optimizer steps without the Trainer's loop, until the job has done `step` steps."""

@@ -56,13 +56,14 @@ class _Step:
     obstacle = ""
 
     def __init__(self, trainer: Any, loader: Any, ignore_keys: Any, *, loss_only: bool) -> None:
-        self.owner, self._device = trainer, loader.device
+        self._trainer, self._device = trainer, loader.device
         self._predict, self._preprocess = trainer.prediction_step, trainer.preprocess_logits_for_metrics
         self._loss_only, self._ignore_keys = loss_only, ignore_keys
+        self.holds = [trainer, self._predict, self._preprocess]
         self.without = [trainer.callback_handler, trainer.train_dataset, trainer.optimizer]
 
     def __call__(self, number: int, batch: Any) -> Any:
-        trainer, utils = self.owner, import_module("accelerate.utils")
+        trainer, utils = self._trainer, import_module("accelerate.utils")
         batch = batch if self._device is None else utils.send_to_device(batch, self._device)
         size = import_module("transformers.trainer_pt_utils").find_batch_size(batch)
         logs: dict[str, Any] = {name: defaultdict(partial(defaultdict, list)) for name in _logs_of(trainer)}

@@ -87,7 +87,7 @@ class Monitors:
             worker.prepare_evaluation(self._key, step, ranked=self._is_ranked())
             is_needed = worker.script.own_data or worker.known(self._key) is None
         with ExitStack() as stack:
-            stack.enter_context(worker.evaluating() if is_needed else worker.paused())
+            stack.enter_context(worker.evaluating() if is_needed and self.is_for_job else worker.paused())
             if not is_needed:
                 loop.val_loop.setup_data()
                 replace(

@@ -6,21 +6,23 @@ instead of batches, and repeats these calls in their order.
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
 from importlib import import_module
 from inspect import signature
+from itertools import chain
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_map_only
 
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.common.patching import replace, wrap
 from anabranch.workers.job.evaluation.division import Division
 
 _BATCH_HOOKS = ("on_validation_batch_start", "on_validation_batch_end")
+_PACKAGES = ("pytorch_lightning.", "lightning.pytorch.")
 _METRIC, _COLLECTION = "torchmetrics.metric.Metric", "torchmetrics.collections.MetricCollection"
 
 
@@ -33,7 +35,7 @@ def divide_validation(trainer: Any, division: Division, stack: ExitStack) -> Non
         return
     if "dataloader_iter" in signature(trainer.lightning_module.validation_step).parameters:
         return
-    if not all(str(getattr(hook, "__module__", "")).startswith(f"{package}.") for hook in hooks):
+    if not all(str(getattr(hook, "__module__", "")).startswith(_PACKAGES) for hook in hooks):
         return  # The script's own hooks expect every batch.
     loaders = list(loop._combined_loader.flattened)
     for index, limit in enumerate(loop.max_batches):
@@ -80,22 +82,18 @@ class _Step:
     """The metrics are updated as usual, and are rewound if the calls of all batches follow."""
 
     def __init__(self, trainer: Any, index: int, package: str) -> None:
-        self._trainer, self._index, self.owner = trainer, index, trainer.lightning_module
+        self._trainer, self._index, self._module = trainer, index, trainer.lightning_module
+        self.holds = [self._module]
         self._batch_size = import_module(f"{package}.utilities.data").extract_batch_size
-        self._metrics = dict(_outermost_metrics(self.owner))
+        self._metrics = dict(_outermost_metrics(self._module))
         self.without = [one for metric in self._metrics.values() for one in metric.modules()]
         self.obstacle = ""
-        self._before: list[tuple[Any, dict[str, Any]]] | None = None
+        self._before: dict[str, list[tuple[Any, dict[str, Any]]]] = {}  # the states within each metric in use
         self._is_rewound = self._is_within = False
 
     def __call__(self, number: int, batch: Any) -> list[Any]:
-        trainer, module, index, calls = self._trainer, self.owner, self._index, list[Any]()
+        trainer, module, index, calls = self._trainer, self._module, self._index, list[Any]()
         loop = trainer.fit_loop.epoch_loop.val_loop
-        if self._before is None:
-            states = ((one, one.metric_state) for one in self.without if is_a(one, _METRIC))
-            self._before = [
-                (one, copy.deepcopy(state) | {"_update_count": one.update_count}) for one, state in states
-            ]
         batch = module._on_before_batch_transfer(trainer.precision_plugin.convert_input(batch), dataloader_idx=index)
         batch = trainer.strategy.batch_to_device(batch, dataloader_idx=index)
         named = loop._build_kwargs(batch, number, index if loop.num_dataloaders > 1 else None)
@@ -110,7 +108,7 @@ class _Step:
     def _log(self, calls: list[Any], batch: Any, original: Callable[..., None], *args: Any, **named: Any) -> None:
         given = dict(signature(original).bind(*args, **named).arguments)
         if is_a(given["value"], _METRIC):
-            names = (name for name, one in self.owner.named_modules() if one is given["value"])
+            names = (name for name, one in self._module.named_modules() if one is given["value"])
             given["value"] = next(names, given["value"])
         elif given.get("batch_size") is None and given.get("on_epoch") is not False:
             with suppress(Exception):  # Lightning raises the same error later, if it needs the size.
@@ -124,6 +122,9 @@ class _Step:
             return original(*args, **named)
         if method in ("compute", "reset"):
             self.obstacle = f"validation_step calls {name}.{method}()"
+        if name not in self._before:
+            parts = (one for one in self._metrics[name].modules() if is_a(one, _METRIC))
+            self._before[name] = [(one, _state_of(one)) for one in parts]
         calls.append((name, method, args, named))
         self._is_within = True
         try:
@@ -133,7 +134,7 @@ class _Step:
 
     def rewind(self) -> None:
         self._is_rewound = True
-        for metric, state in self._before or ():
+        for metric, state in chain.from_iterable(self._before.values()):
             for name, value in state.items():
                 setattr(metric, name, value)
 
@@ -141,10 +142,18 @@ class _Step:
         for name, method, args, named in calls:
             if method == "log":
                 value = named["value"]
-                self.owner.log(**named | {"value": self.owner.get_submodule(value) if type(value) is str else value})
+                self._module.log(
+                    **named | {"value": self._module.get_submodule(value) if type(value) is str else value}
+                )
             elif self._is_rewound:
                 with self._trainer.precision_plugin.val_step_context():
                     getattr(self._metrics[name], method)(*args, **named)
+
+
+def _state_of(metric: Any) -> dict[str, Any]:
+    with torch.inference_mode(False):  # The training may update this metric too.
+        state: dict[str, Any] = tree_map_only(torch.Tensor, torch.clone, metric.metric_state)
+    return state | {"_update_count": metric.update_count}
 
 
 def _outermost_metrics(module: torch.nn.Module, prefix: str = "") -> Iterator[tuple[str, Any]]:

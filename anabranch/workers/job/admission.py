@@ -33,6 +33,7 @@ from anabranch.workers.session.participation import Participation
 log = logging.getLogger("anabranch.worker")
 
 AVERAGING_SCHEMA = 8  # the first message schema with `Recipe.averaged`
+GROUPS_SCHEMA = 9  # and the first whose workers know jobs of prompts
 AHEAD_STEPS = 2  # by which any checkpoint may be ahead of the job
 
 
@@ -100,7 +101,8 @@ class Admission:
         """Return the script's groups, if the job counts prompts. Before release 0.11, every job counted rows."""
         if (groups := self._script.groups) is None:
             return None
-        counts_prompts = groups.is_known or setting == "divide"
+        schema = self._session._on_rank_0(_schema)  # An older run may have workers that would read prompts as rows.
+        counts_prompts = schema >= GROUPS_SCHEMA and (groups.is_known or setting == "divide")
         rows = BatchOrder(plain_loader(self._script.loader), rank_and_size()[1]).micro * rank_and_size()[1]
         if existing is not None and existing.recipe.batch in (groups.batch, rows * self._script.accumulation):
             counts_prompts = existing.recipe.batch == groups.batch

@@ -62,11 +62,10 @@ def trainer(model, options, path):
 
     kept = []
 
-    class Noting(transformers.Trainer):
-        def prediction_step(self, wrapped, inputs, *more, **named):
-            note(path, options, model, self.state.global_step, inputs)
-            kept.extend(inputs["number"].tolist() * options["keeps"])
-            return super().prediction_step(wrapped, inputs, *more, **named)
+    def predict(wrapped, inputs, *more, **named):
+        note(path, options, model, made.state.global_step, inputs)
+        kept.extend(inputs["number"].tolist() * options["keeps"])
+        return transformers.Trainer.prediction_step(made, wrapped, inputs, *more, **named)
 
     def widened(logits, _):
         noise = torch.rand(len(logits), 1024).repeat(1, options["width"] // 1024)
@@ -82,10 +81,11 @@ def trainer(model, options, path):
         learning_rate=1e-2, use_cpu=True, report_to="none", disable_tqdm=True, save_strategy="no",
         **options["arguments"],
     )  # fmt: skip
-    made = Noting(
+    made = transformers.Trainer(
         model, arguments, train_dataset=dataset(8 * EPOCH_STEPS, 1), eval_dataset=held_out(),
         compute_metrics=measure, preprocess_logits_for_metrics=widened,
     )  # fmt: skip
+    made.prediction_step = predict
     wait_at_gate(options)
     made.train()
     return [entry for entry in made.state.log_history if "eval_loss" in entry]
@@ -102,16 +102,20 @@ def lightning(model, options, path):
             super().__init__()
             self.net, self.kept = model, []
             self.accuracy = torchmetrics.Accuracy("multiclass", num_classes=2)
+            self.so_far = torchmetrics.SumMetric()  # of the training and the validation
             self.others = torchmetrics.MetricCollection({"first": torchmetrics.CatMetric()})
 
         def training_step(self, batch, index):
-            return self.net(**batch)["loss"]
+            output = self.net(**batch)
+            self.so_far.update(output["loss"].detach())
+            return output["loss"]
 
         def validation_step(self, batch, index):
             note(path, options, model, self.global_step, batch)
             self.kept.extend(batch["number"].tolist() * options["keeps"])
             output = self.net(**batch)
             self.accuracy(output["logits"], batch["labels"])
+            self.so_far.update(output["loss"])
             self.others.update(output["logits"][:, 0])
             self.log_dict({"eval_loss": output["loss"], "eval_accuracy": self.accuracy})
 

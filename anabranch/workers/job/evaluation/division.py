@@ -36,7 +36,7 @@ TELLING_BYTES, USUAL_BYTES_PER_S = 2**18, 1.25e6  # A smaller fragment's time sh
 class Step(Protocol):
     """How a front end evaluates one batch."""
 
-    owner: Any  # the object with the script's own method for that
+    holds: list[Any]  # the script's objects and functions that take part
     without: list[Any]  # what may change meanwhile, because the results have it or nothing depends on it
     obstacle: str  # why the results that it has computed do not suffice, or ""
 
@@ -182,7 +182,7 @@ class Division:
 
     def _try(self, data: HeldOut, step: Step, cost: _Cost) -> Any:
         batch = next(data.load([0]))
-        state, began = ScriptState(step.owner, self._model, [*step.without, data.dataset]), time.monotonic()
+        state, began = ScriptState(step.holds, self._model, [*step.without, data.dataset]), time.monotonic()
         result = step(0, batch)
         cost.bytes = tensor_bytes(result) * len(data)
         can_send = cost.bytes > MOST_BYTES or can_be_sent(result)  # This also waits for the device.
@@ -208,7 +208,7 @@ class Division:
             weights = [] if self._is_final else meeting.versions(controls), weights_of(self._model)
             count = facts.agree(f"{key}, parts", PARTS_PER_WORKER * max(1, len(workers)), transient=True)
             parts = Parts(facts, key, Cipher((key, self._datasets, weights, secret)), len(data), count)
-            state = ScriptState(step.owner, self._model, [*step.without, data.dataset])
+            state = ScriptState(step.holds, self._model, [*step.without, data.dataset])
             begin_at = workers.index(own) / len(workers) if own in workers else 0.0
             results = parts.gather(evaluate, own, begin_at, cost.seconds)
             cost.seconds = parts.own_s / len(parts.own) * len(data) if parts.own_s else cost.seconds

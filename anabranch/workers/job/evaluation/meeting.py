@@ -39,10 +39,10 @@ def meet(controls: Controls, facts: JobFacts, key: str, patience_s: float) -> bo
         return [facts.known(f"{key}, arrival {one}") for one in training(controls)]
 
     _adopt_until(controls, lambda: facts.known(f"{key}, start") is not None or all(arrivals()), patience_s)
-    newest = [max(column) for column in zip(versions(controls), *filter(None, arrivals()), strict=True)]
+    newest = [max(column) for column in zip(versions(controls), *filter(None, arrivals()), strict=False)]
     start = facts.agree(f"{key}, start", newest, transient=True)
     _adopt_until(controls, lambda: all(map(int.__ge__, versions(controls), start)), DOWNLOAD_S)
-    return bool(versions(controls) == start)
+    return bool(start) and versions(controls) == start
 
 
 def _adopt_until(controls: Controls, is_done: Callable[[], bool], within_s: float) -> None:

@@ -47,21 +47,19 @@ class Parts:
     def gather(self, evaluate: Evaluate, worker: int, begin_at: float, whole_s: float) -> list[Any]:
         """Each worker begins at another share of the parts, so that claims rarely collide."""
         count, first = len(self._parts), int(begin_at * len(self._parts))
-        waiting = [*range(first, count), *range(first)]
+        order = [*range(first, count), *range(first)]
         longest_s, pool = whole_s / count, ThreadPoolExecutor(TRANSFERS, "anabranch evaluation")
         try:
-            for part in list(waiting):
+            for part in order:
                 if self._claim(part, worker):
                     longest_s = max(longest_s, self._compute(part, evaluate, pool, whole_s))
-                    waiting.remove(part)
-                self._receive(waiting, pool)
+                self._receive(order, pool)
             deadline = time.monotonic() + PATIENCE * longest_s
-            while unheard := self._receive(waiting, pool):
+            while unheard := self._receive(order, pool):
                 if time.monotonic() < deadline:
                     time.sleep(POLL_S)
-                    continue
-                self._compute(unheard[0], evaluate, pool, whole_s)
-                waiting[:] = [part for part in waiting if not self._has(part)]
+                else:
+                    self._compute(unheard[0], evaluate, pool, whole_s)
             return [result for part in range(count) for result in self._results(part, evaluate)]
         finally:
             pool.shutdown(wait=False)  # The others may still need an upload.
@@ -91,13 +89,14 @@ class Parts:
     def _publish(self, part: int, results: list[Any], ttl_s: float) -> None:
         try:
             data = self._cipher.encrypt(name := self._name("part", part), results)
-            fits = len(data) < FACT_LIMIT - 16
-            self._facts.propose(name, data if fits else self._facts.attachments.upload(data, ttl_s), transient=True)
+            value = data if len(data) < FACT_LIMIT - 16 else self._facts.attachments.upload(data, ttl_s, ttl_s)
+            self._facts.propose(name, value, transient=True)
         except Exception as error:  # The results are the script's own objects.
             log.warning("the other workers repeat a part of the evaluation, which could not be sent: %r", error)
 
     def _receive(self, parts: list[int], pool: ThreadPoolExecutor) -> list[int]:
-        """Begin to read the parts that were published, and return the others."""
+        """Begin to read the parts that were published, and return those that this worker still lacks."""
+        parts = [part for part in parts if not self._has(part)]
         for part in parts:
             if part not in self._received and (value := self._facts.known(self._name("part", part))) is not None:
                 self._received[part] = pool.submit(self._read, part, value)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -29,12 +29,11 @@ def weights_of(model: torch.nn.Module) -> str:
 
 
 class ScriptState:
-    """What the script holds, apart from the weights and the objects `without`."""
+    """What can be reached from the objects that a script `holds`, apart from the weights and `without`."""
 
-    def __init__(self, owner: Any, model: torch.nn.Module, without: Iterable[object]) -> None:
-        """`owner` has the method that evaluates a batch."""
-        self._roots, self._without = {"the trainer": owner}, [*without, *model.parameters()]
-        kinds = {type(one) for one in (owner, *model.modules())}
+    def __init__(self, holds: Sequence[Any], model: torch.nn.Module, without: Iterable[object]) -> None:
+        self._roots, self._without = {"the trainer": holds}, [*without, *model.parameters()]
+        kinds = {type(one) for one in (*holds, *model.modules())}
         self._ignored = {f"a setting of {one.__name__}" for one in kinds if one.__module__.startswith(_STATELESS)}
         self._before = self._read()
 

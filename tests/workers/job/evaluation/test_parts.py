@@ -22,7 +22,7 @@ class Facts:
 
     def __init__(self):
         self.values = {}
-        self.attachments = SimpleNamespace(upload=lambda data, _: {"id": "gone"}, download=self.download)
+        self.attachments = SimpleNamespace(upload=lambda *_: {"id": "gone"}, download=self.download)
 
     def download(self, _):
         raise BlobMissing("it has expired")
@@ -66,6 +66,17 @@ def test_a_part_that_never_comes_or_cannot_be_read_is_computed(published):
     gather(facts, 1)
     facts.values[f"{KEY}, part {Cipher('data').name} 1"] = published
     assert gather(facts, 2) == (list(range(BATCHES)), [2, 3, 4])
+
+
+def test_a_slow_worker_gives_up_its_part_once_another_has_done_it():
+    facts, quick = Facts(), []
+
+    def overtaken(number):
+        quick.extend([] if quick else gather(facts, 2)[1])
+        return number
+
+    assert gather(facts, 1, result=overtaken) == (list(range(BATCHES)), [5])
+    assert quick[-2:] == [5, 6]
 
 
 def test_a_worker_with_other_weights_or_data_uses_nothing_of_the_others():
