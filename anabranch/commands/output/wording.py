@@ -66,9 +66,9 @@ def progress_line(shown: dict[str, Any]) -> str:
     spares = job.get("spares", ())
     training = [one for one in shown["members"] if not one["gone"] and one["name"] not in spares]
     losses = [one["loss"] for one in training if one["loss"] is not None]
-    reached = (
-        f"step {job['step']:,} of {job['steps']:,}" if job.get("steps") else f"{quantity(shown['tokens'])} tokens"
-    )
+    reached = f"{quantity(shown['tokens'])} tokens"
+    if job.get("steps"):  # The share follows the whole steps that are shown.
+        reached, done = f"step {job['step']:,} of {job['steps']:,}", job["step"] / job["steps"]
     parts = [
         reached if done is None else f"{reached} ({done:.0%})",
         f"loss {sum(losses) / len(losses):.4g}" if losses else "",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from contextlib import nullcontext
 
 import torch
 
@@ -28,4 +29,7 @@ def show(message: str) -> None:
     if log.isEnabledFor(logging.INFO) or logging.getLogger("anabranch").level or log.level:
         log.info("%s", message)
     elif sys.stderr is not None:
-        sys.stderr.write(f"anabranch: {message}\n")
+        # A progress bar leaves its line open, so it must be cleared first and drawn again afterwards.
+        bars = getattr(sys.modules.get("tqdm.std"), "tqdm", None)
+        with nullcontext() if bars is None else bars.external_write_mode(file=sys.stderr):
+            sys.stderr.write(f"anabranch: {message}\n")

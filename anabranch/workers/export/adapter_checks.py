@@ -34,7 +34,8 @@ def check_exportable(model: Any, *, new_run: bool) -> None:
         trained = [name for name, parameter in model.named_parameters() if parameter.requires_grad]
         if not is_plain_lora(trained):
             log.warning(
-                "these adapters are not plain LoRA, so this run can be exported only with --format safetensors"
+                "this model trains more than LoRA's matrices and is no transformers model, so `anabranch export` "
+                "works only with --format safetensors. What the script saves itself is not affected"
             )
     elif (reason := unexportable(model)) is None:
         _warn_of_frozen_rows(model)

@@ -90,7 +90,7 @@ class Membership:
         else:
             session = self.session = join_job(self.url, model, optimizer, script, **options, step=script.start)
         self._heeding.enter_context(session.notice.heeded())
-        _announce(session)
+        _announce(session, counts_tokens=not self.share_job)
         if not self.share_job and not self._warned and is_rank_0():
             self._warned = True
             log.warning(
@@ -170,6 +170,8 @@ class Membership:
         return session
 
 
-def _announce(session: Participation) -> None:
-    joined = f"joined the run as {session.name}, after {session.tokens:,} merged tokens"
+def _announce(session: Participation, *, counts_tokens: bool) -> None:
+    joined = f"joined the run as {session.name}"
+    if counts_tokens:  # A job counts steps, and its examples may be images.
+        joined += f", after {session.tokens:,} merged tokens"
     show(f"not training: {session.stopped}" if session.stopped else joined)

@@ -1,11 +1,14 @@
 """How a trainer's callback leaves the run: once, and with a last contribution only where training ended in order."""
 
 import logging
+import sys
 from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace
 
 import pytest
+from tqdm import tqdm
 
+from anabranch.workers.common.notes import show
 from anabranch.workers.integrations import membership as membership_module
 from anabranch.workers.integrations.membership import Membership
 
@@ -89,3 +92,11 @@ def test_joining_is_reported_once_unless_silenced(membership, monkeypatch, caplo
     membership._join("model", "optimizer")
     line = "joined the run as w, after 1,200 merged tokens"
     assert (capsys.readouterr().err.count(line), caplog.text.count(line)) == (printed, logged)
+
+
+def test_a_message_does_not_continue_the_line_of_a_progress_bar(caplog, capsys):
+    caplog.set_level(logging.WARNING)
+    caplog.set_level(logging.NOTSET, "anabranch")
+    with tqdm(total=10, file=sys.stderr):
+        show("a message")
+    assert "\ranabranch: a message\n" in capsys.readouterr().err

@@ -127,9 +127,9 @@ def _measured(fleet: dict[int, Capacity]) -> dict[int, Capacity]:
 
 def _explain(oversize: float, discount: float) -> str:
     if discount == 1:
-        return "the workers' batches add up to the recipe's batch again, and every example counts in full"
+        return "the workers' batches add up to the script's batch again, and every example counts in full"
     return (
-        f"the workers' batches add up to {oversize:.1f} times the recipe's batch and cannot be smaller, so an "
+        f"the workers' batches add up to {oversize:.1f} times the script's batch and cannot be smaller, so an "
         f"example counts as {discount:.2f}. It now takes four times as many machines to halve the time "
         "(job.exact_epochs turns this off)"
     )
