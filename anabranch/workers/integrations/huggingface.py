@@ -145,21 +145,25 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         if self.tokens is None and all(map(is_countable_on_host, batches)):
             self._counter.count_ahead(batches)
 
-    def count_step(self, optimizer: Any, examples: int = 1, factor: float = 1.0, *, generates: bool = False) -> None:
-        """The `examples` count if the batches show no tokens. The `factor` makes up for missing micro-batches.
-
-        A trainer that `generates` has weighed its completions already, and its loss does not show its progress.
-        """
-        assert self.session is not None
+    def count_step(self, optimizer: Any, examples: int = 1, factor: float = 1.0) -> None:
+        """The `examples` count if the batches show no tokens. The `factor` makes up for missing micro-batches."""
         assert self._counter is not None
         tokens, loss = self._counter.take(factor)
+        self._report_step(optimizer, tokens or examples, self._logged_loss if loss is None else loss)
+
+    def _count_completions(self, optimizer: Any, completions: int) -> None:
+        """A loss of generated text has weighed its tokens already, and its value does not show the progress."""
+        assert self._counter is not None
+        tokens, _ = self._counter.take()
+        self._report_step(optimizer, tokens if self.tokens and tokens else completions, None)
+
+    def _report_step(self, optimizer: Any, tokens: int, loss: torch.Tensor | float | None) -> None:
+        assert self.session is not None
         if getattr(optimizer, "step_was_skipped", False):
             # Gradients overflowed under fp16, so no rank stepped. This may persist until new weights are adopted.
             self.session.skip()
-        elif generates:
-            self.session.step(tokens if self.tokens and tokens else examples)
         else:
-            self.session.step(tokens or examples, self._logged_loss if loss is None else loss)
+            self.session.step(tokens, loss)
 
     def on_log(
         self,

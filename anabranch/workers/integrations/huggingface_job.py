@@ -316,10 +316,11 @@ class _SharedLoop:
         self._has_loss = self._evaluations.has_trained = self._checkpoints.has_trained = True
 
     def _count_step(self) -> None:
-        examples, generations = self._worker.rank_items, self._generations
-        if generations is not None:
-            examples, generations.completions = generations.completions, 0
-        self._callback.count_step(self._trainer.optimizer, examples, self._factor, generates=generations is not None)
+        if self._generations is None:
+            self._callback.count_step(self._trainer.optimizer, self._worker.rank_items, self._factor)
+        else:
+            self._callback._count_completions(self._trainer.optimizer, self._generations.completions)
+            self._generations.completions = 0
 
     def _train_until(self, step: int) -> None:
         """Make optimizer steps without the Trainer's loop, until the job has done `step` steps."""

@@ -5,6 +5,7 @@
 
 import asyncio
 import logging
+import os
 from types import SimpleNamespace
 from unittest import mock
 
@@ -27,6 +28,13 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # of other projects
 NEW_TRL = pytest.mark.skipif(trl.__version__.startswith("0."), reason="this TRL lacks the feature")
 DIVIDE = "anabranch.orchestrator.core.job.division.divide"
 GROUP, PROMPTS = 4, 4  # completions of a prompt, and prompts of a generation
+
+
+@pytest.fixture(autouse=True)
+def _own_environment():
+    """Older releases of transformers pass their precision to Accelerate in it."""
+    with mock.patch.dict(os.environ):
+        yield
 
 
 def llama():
@@ -206,7 +214,9 @@ async def test_qlora_learns_as_alone_and_gets_no_warning(in_job, tmp_path, caplo
 
     def loss_after(url):
         four_bits = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
-        base = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "base", quantization_config=four_bits)
+        base = transformers.AutoModelForCausalLM.from_pretrained(
+            tmp_path / "base", quantization_config=four_bits, dtype=torch.bfloat16
+        )
         arguments = trl.SFTConfig(
             str(tmp_path), per_device_train_batch_size=8, learning_rate=1e-2, num_train_epochs=2, use_cpu=True,
             bf16=True, gradient_checkpointing=False, save_strategy="no", report_to="none", disable_tqdm=True,

@@ -35,7 +35,7 @@ class Threshold(NamedTuple):
 
 BEGIN = Threshold(workers=3.5, inner_steps=4, drift=25, waste=0.2)
 KEEP = Threshold(workers=3.1, inner_steps=2, drift=11, waste=0.12)  # Larger parts lower H, and speeds are noisy.
-TOO_FAR = BEGIN._replace(workers=1.5)  # on slow links
+TOO_FAR = BEGIN._replace(workers=1.5, drift=16)  # by the H that slow links need, which the run then rounds up
 SHORT = 4.0  # The parts then grow until H is at most this.
 ROOM = 1.5  # They shrink only if the links could be slower by this factor.
 
