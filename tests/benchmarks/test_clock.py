@@ -5,7 +5,7 @@ import json
 import pytest
 
 from benchmarks.clock import __main__ as clock
-from benchmarks.clock import advice, paced, runs, tables
+from benchmarks.clock import advice, other_jobs, paced, runs, tables
 from benchmarks.common.hosts import bits_per_s
 
 WHERE = {"job": "lora", "fleet": "two equal", "link": "20mbit"}
@@ -54,3 +54,9 @@ def test_missing_data_and_a_wrong_rate_are_named(tmp_path, capsys):
     assert "banking77_train.csv is missing" in capsys.readouterr().err
     with pytest.raises(ValueError, match="'fast': expected a rate such as 100mbit"):
         bits_per_s("fast")
+
+
+def test_the_manual_shows_the_recorded_times_of_grpo_and_evaluation():
+    rows = json.loads(other_jobs.RESULTS.read_text())
+    assert other_jobs.table(rows) in (other_jobs.DOCS / "speed.md").read_text()
+    assert [rows["evaluation"][run]["largest_difference"] for run in ("launched", "killed")] == [0, 0]
