@@ -111,7 +111,7 @@ def test_an_existing_run_keeps_all_its_workers():
     assert not parse_stored(RunSpec().to_wire(7)).job.spares
 
 
-@pytest.mark.parametrize(("revision", "kept"), [(9, 0), (10, 4)])
+@pytest.mark.parametrize(("revision", "kept"), [(9, 0), (10, 5)])
 def test_fewer_workers_train_where_even_whole_batches_would_end_worse(revision, kept):
     fleet = Fleet(600, 8)
     fleet.world.state.revision, fleet.recipe = revision, fleet.recipe.model_copy(update={"averaged": True})
