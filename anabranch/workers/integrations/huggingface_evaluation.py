@@ -124,15 +124,15 @@ class Evaluations:
         """Give the callbacks the results that other workers have computed meanwhile, under their own steps."""
         while self._delegated:
             key, evaluator, step, epoch = self._delegated[0]
-            is_present = self._worker.is_present(evaluator)
+            may_come = self._worker.may_deliver(evaluator, waits=waits)
             if (results := self._worker.known(key)) is not None:
                 with ExitStack() as stack:
                     replace(stack, self._trainer.state, "global_step", step)
                     replace(stack, self._trainer.state, "epoch", epoch)
                     replace(stack, self._trainer, "control", copy.copy(self._trainer.control))
                     self._announce(results, None)
-            elif not is_present:
-                log.warning("the log lacks the evaluation at step %d, because the worker that made it has left", step)
+            elif not may_come:
+                log.warning("the log lacks the evaluation at step %d, because its worker has left or hangs", step)
             elif waits:
                 time.sleep(POLL_S)
                 continue

@@ -398,8 +398,8 @@ class JobWorker:
         """Return the other worker that makes this evaluation, while this one trains on."""
         return None if self._over else self._with_division(lambda division: division.delegate(key))
 
-    def is_present(self, worker: int) -> bool:
-        return bool(self._with_division(lambda division: division.is_present(worker)))
+    def may_deliver(self, evaluator: int, *, waits: bool) -> bool:
+        return bool(self._with_division(lambda division: division.may_deliver(evaluator, waits=waits)))
 
     def _with_division(self, work: Callable[[Division], T]) -> T | None:
         return self.on_rank_0(lambda: None if self.division is None else work(self.division))

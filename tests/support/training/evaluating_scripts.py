@@ -52,7 +52,13 @@ def note(path, options, model, step, batch):
     weights = {name: one.tolist() for name, one in model.state_dict().items()}
     with path.open("a") as file:
         file.write(json.dumps({"step": step, "examples": batch["number"].tolist(), "weights": weights}) + "\n")
-    if path.stem == options["dies"] and path.read_text().count(f'"step": {2 * EPOCH_STEPS},') == 3:
+    died = path.with_name("died")  # Only the first of the named workers that gets here does.
+    if (
+        path.stem in options["dies"]
+        and path.read_text().count(f'"step": {2 * EPOCH_STEPS},') == 3
+        and not died.exists()
+    ):
+        died.write_text(path.stem)
         os.kill(os.getpid(), signal.SIGKILL)
     time.sleep(options["batch_s"])
 

@@ -29,6 +29,7 @@ SCHEMA = 9  # the first message schema with transient facts
 LEAST_S = 2.0  # A shorter evaluation is not worth a meeting.
 FIRST_PATIENCE_S, LONGEST_STEP_S = 2.0, 10.0  # Until its length is known, workers wait this long, and for a step.
 PARTS_PER_WORKER = 8
+SLOWEST = 5.0  # times this worker's own evaluation, for which it waits for another's at the end of the job
 MOST_BYTES = 2**26  # of all results, which is a member's least quota
 TELLING_BYTES, USUAL_BYTES_PER_S = 2**18, 1.25e6  # A smaller fragment's time shows the latency, not the bandwidth.
 
@@ -62,6 +63,7 @@ class Division:
         self._controls, self._facts, self._model, self._can_divide = controls, facts, model, can_divide
         self._costs: list[_Cost] | None = None  # for each dataset; None before the first evaluation with company
         self._whole_s = 0.0  # that the last evaluation took, if it was not divided
+        self._overdue_at = 0.0  # for the last evaluation that was left to another worker
         self._key = self._weights = ""  # of the current evaluation; no key if this worker has it to itself
         self._datasets = 0  # of the current evaluation so far
         self._is_final = self._was_divided = self._is_evaluating = False
@@ -102,11 +104,13 @@ class Division:
             return None
         own = self._controls.client.incarnation
         evaluator: int = self._facts.agree(f"{key}, evaluator", own, transient=True)
-        return None if evaluator == own or not self.is_present(evaluator) else evaluator
+        self._overdue_at = time.monotonic() + SLOWEST * self._whole_s
+        return evaluator if evaluator != own and self.may_deliver(evaluator, waits=False) else None
 
-    def is_present(self, worker: int) -> bool:
-        job = self._controls.client.job
-        return job is not None and worker in job.incarnations and not self._controls.stopped()
+    def may_deliver(self, evaluator: int, *, waits: bool) -> bool:
+        """Whether a delegated result may still come. Nobody `waits` for long, since the evaluator may hang."""
+        job, is_overdue = self._controls.client.job, waits and time.monotonic() > self._overdue_at
+        return job is not None and evaluator in job.incarnations and not (is_overdue or self._controls.stopped())
 
     def prepare(self, key: str, *, is_merged: bool, is_final: bool) -> None:
         """Meet the others, if this worker's work `is_merged`. A model that `is_final` is the same everywhere."""

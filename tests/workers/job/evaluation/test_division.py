@@ -11,6 +11,7 @@ from tests.support.training import evaluating_scripts
 from tests.support.training.evaluating_scripts import EPOCH_STEPS, EPOCHS, HELD_OUT, Net, held_out, metrics_of
 from tests.support.training.launched_workers import LIMIT_S, Workers
 from tests.support.up import up
+from tests.support.wait import wait_until_sync
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 STEPS = [EPOCH_STEPS * (epoch + 1) for epoch in range(EPOCHS)]
@@ -94,6 +95,14 @@ def test_one_worker_evaluates_predictions_that_are_too_large_and_the_other_train
     assert [one[:2] for one in first] == [(step, step / EPOCH_STEPS) for step in STEPS]
     assert sorted(counts(workers, STEPS[1])) == [0, HELD_OUT]
     assert "because its predictions have 73.4 MB" in workers.log("a")
+
+
+def test_the_job_ends_although_its_only_evaluator_has_died(job, tmp_path):
+    workers = job("trainer", width=70 * 1024, dies="ab")
+    wait_until_sync(lambda: any(one.poll() == -9 for one in workers.processes.values()), "one has died", LIMIT_S)
+    survivor = "ab".replace((tmp_path / "died").read_text(), "")
+    assert [entry["step"] for entry in workers.result(survivor)] == [STEPS[0], STEPS[2]]
+    assert f"the log lacks the evaluation at step {STEPS[1]}" in workers.log(survivor)
 
 
 def test_the_setting_keeps_every_evaluation_whole(job):
