@@ -1,4 +1,4 @@
-"""Calculate H and the speed-up at equal loss of published GPU jobs, and rewrite the README's table of them.
+"""Calculate H and the speed-up at equal loss of published GPU jobs, and rewrite the table of them.
 
     python -m benchmarks.clock.advice
 
@@ -23,7 +23,7 @@ from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.spec import RoundsSpec
 from benchmarks.common.tables import markdown, rewrite
 
-README = Path(__file__).parents[2] / "README.md"
+PAGE = Path(__file__).parents[2] / "docs" / "speed.md"
 LINKS = (20, 100, 1000)  # Mbit/s
 JOINING_S = 5.0  # what the start and the end cost the headline's LoRA job on its fastest link
 
@@ -91,5 +91,5 @@ def table() -> str:
 
 
 if __name__ == "__main__":
-    rewrite(README, table(), "advice")
+    rewrite(PAGE, table(), "advice")
     sys.stdout.write(table() + "\n")

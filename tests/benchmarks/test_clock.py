@@ -33,7 +33,7 @@ def test_a_lower_loss_than_alone_earns_nothing():
 
 
 def test_the_manual_shows_the_present_advice_and_the_recorded_paced_jobs():
-    assert advice.table() in advice.README.read_text()
+    assert advice.table() in advice.PAGE.read_text()
     assert paced.table(json.loads(paced.RESULTS.read_text())) in (clock.ROOT / "docs/speed.md").read_text()
 
 
