@@ -30,7 +30,7 @@ def group_beside(numbers: list[int]) -> dist.ProcessGroup:
     except RuntimeError as error:
         raise IslandBroken(
             f"the ranks of this island could not connect ({error}). On several nodes, set GLOO_SOCKET_IFNAME to the "
-            "network interface between them, because Anabranch uses gloo beside NCCL. Start it again, with "
+            "network interface between them, because Anabranch uses gloo beside NCCL. Then start it again, with "
             "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 if torchrun restarts ranks"
         ) from error
     dist.distributed_c10d._set_pg_timeout(PATIENCE, made)  # torch has no public way to change it after the rendezvous

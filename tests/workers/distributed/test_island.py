@@ -519,6 +519,7 @@ async def test_ranks_that_do_not_find_each_other_say_so(nobody: str, tmp_path: P
     assert zero["error"] == "IslandBroken"
     assert zero["text"].startswith("the ranks of this island could not connect")
     assert "start it again" in zero["text"]
+    assert "GLOO_SOCKET_IFNAME" in zero["text"]
 
 
 async def test_a_rank_that_dies_takes_the_island_with_it(run_url: str, run_name: str, tmp_path: Path) -> None:
