@@ -17,7 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from anabranch.merge.kernels import COMPILED_FROM, kernels_for
+from benchmarks.clock.paced import prepare
 from benchmarks.clock.runs import BATCH, PATIENCE_S, Row, Scripts, Setup, scripts
 from benchmarks.common import live, machine
 from benchmarks.common.hosts import linked_hosts
@@ -102,17 +102,10 @@ def table(rows: dict[str, Row]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("cases", nargs="*", default=list(CASES), help=", ".join(CASES))
     parser.add_argument("--data", type=Path, required=True, help="folder with BANKING77 and GSM8K")
-    parser.add_argument("--keep", type=Path, help="folder in which to keep the logs")
-    options = parser.parse_args()
-    if unknown := set(options.cases) - CASES.keys():
-        parser.error(f"unknown case {min(unknown)}: choose from {', '.join(CASES)}")
-    if os.geteuid() != 0 or not shutil.which("tc"):
-        parser.error("rate-limited links need root and iproute2")
-    kernels_for(COMPILED_FROM)  # An installation compiles them once.
+    options = prepare(parser, CASES)
     download()
-    os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")  # The workers' links lead only to the host.
+    os.environ.update(HF_HUB_OFFLINE="1")  # The workers' links lead only to the host.
     rows = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
     for name in options.cases:
         setup = replace(CASES[name].setup, data=options.data.resolve(), keep=options.keep)

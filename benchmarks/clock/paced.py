@@ -13,6 +13,7 @@ import os
 import shutil
 import sys
 import time
+from collections.abc import Collection
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
@@ -97,17 +98,23 @@ def table(rows: dict[str, Row]) -> str:
     return f"{markdown(lines)}\n\nMeasured at {', '.join(where)}."
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("cases", nargs="*", default=list(CASES), help=", ".join(CASES))
+def prepare(parser: argparse.ArgumentParser, cases: Collection[str]) -> argparse.Namespace:
+    """Read the options of a benchmark with named cases on rate-limited links, and get ready to time it."""
+    parser.add_argument("cases", nargs="*", default=list(cases), help=", ".join(cases))
     parser.add_argument("--keep", type=Path, help="folder in which to keep the logs")
     options = parser.parse_args()
-    if unknown := set(options.cases) - CASES.keys():
-        parser.error(f"unknown case {min(unknown)}: choose from {', '.join(CASES)}")
+    if unknown := set(options.cases).difference(cases):
+        parser.error(f"unknown case {min(unknown)}: choose from {', '.join(cases)}")
     if os.geteuid() != 0 or not shutil.which("tc"):
         parser.error("rate-limited links need root and iproute2")
     kernels_for(COMPILED_FROM)  # An installation compiles them once.
     os.environ.update(OMP_NUM_THREADS="1")
+    return options
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options = prepare(parser, CASES)
     rows = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
     for name in options.cases:
         rows[name] = measure(CASES[name], options.keep)
