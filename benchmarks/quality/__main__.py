@@ -59,7 +59,7 @@ def main() -> None:
     results.complete(trials, RESULTS, folders, options.processes)
     records = results.read(RESULTS)
     for name in options.only:
-        table = f"{STUDIES[name].table(records)}\n\n{results.caption(STUDIES[name].trials(), records)}"
+        table = STUDIES[name].table(records)
         if name in PUBLISHED:
             rewrite(PAGE, table, name)
         sys.stdout.write(f"\n{name}\n{table}\n")

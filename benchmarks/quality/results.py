@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
@@ -12,8 +12,6 @@ from pathlib import Path
 from benchmarks.common.provenance import code_digest
 from benchmarks.quality.trials import Record, Trial, measure, workload_of
 from benchmarks.quality.workloads import Folders
-
-UNRECORDED = "072ac82 or earlier"  # The records up to that commit name none.
 
 
 def read(path: Path) -> dict[str, Record]:
@@ -44,12 +42,6 @@ def complete(trials: Iterable[Trial], path: Path, folders: Folders, processes: i
             _append(pool.imap_unordered(work, missing), path, len(missing))
     if missing:
         _drop_superseded(path)
-
-
-def caption(trials: Iterable[Trial], records: Mapping[str, Record]) -> str:
-    """Name the commits that these trials were measured at."""
-    commits = {records[trial.key].get("commit") or UNRECORDED for trial in trials if trial.key in records}
-    return f"Measured at {', '.join(sorted(commits))}."
 
 
 def _drop_superseded(path: Path) -> None:

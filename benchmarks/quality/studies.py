@@ -9,6 +9,7 @@ from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.spec import RunSpec
+from benchmarks.quality.drift import Drift
 from benchmarks.quality.recipes import RECIPES
 from benchmarks.quality.tables import Comparison, Jobs, Rates, Row, Staleness
 from benchmarks.quality.trials import Trial
@@ -48,6 +49,17 @@ def slow_links() -> Jobs:
         for count, mbit in ((8, 10), (3, 2.5), (8, 2.5))
     }
     return Jobs({"classifier, 400 steps": "job-short-classifier"} | UNTUNED_JOBS, fleets, JOB_SEEDS)
+
+
+def drift() -> Drift:
+    fitted = {
+        "GPT from scratch": "job-gpt",
+        "BatchNorm CNN": "job-batchnorm",
+        "short fine-tuning": "job-short",
+        "classifier, 400 steps": "job-short-classifier",
+    }
+    tested = {"LoRA": "job-lora", "CNN": "job-cnn", "diffusion": "job-diffusion"}
+    return Drift(fitted, tested, ((2, 32), (4, 8), (4, 32), (8, 8)), *TUNING)
 
 
 def rates() -> Rates:
@@ -189,11 +201,11 @@ def networks() -> Comparison:
     return Comparison(rows)
 
 
-STUDIES: dict[str, Comparison | Jobs | Rates | Staleness] = {
+STUDIES: dict[str, Comparison | Drift | Jobs | Rates | Staleness] = {
     study.__name__: study()
     for study in (
-        jobs, hard_fleets, slow_links, rates, skew, poisoning, rules, truncation, momentum, settings, fleets,
-        networks, staleness,
+        jobs, hard_fleets, slow_links, drift, rates, skew, poisoning, rules, truncation, momentum, settings,
+        fleets, networks, staleness,
     )
 }  # fmt: skip
 #: The others are only printed.
