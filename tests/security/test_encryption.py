@@ -21,6 +21,7 @@ from anabranch.errors import ServerError, UrlError, WrongCertificate
 from anabranch.orchestrator.web.answers import health
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.url import RunUrl
+from anabranch.queue.payloads.blobs import RedisBlobs
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.server import tls_front
 from tests.support.network.relay import Relay
@@ -65,6 +66,17 @@ async def test_members_join_by_an_encrypted_line_and_by_no_other(tmp_path):
             with pytest.raises(OUTAGE):
                 await redis.ping()
         assert running.server.options.host == LOOPBACK
+
+
+@pytest.mark.processes
+async def test_a_pinned_certificate_needs_none_of_the_systems_authorities(tmp_path, monkeypatch):
+    async with open_run(tmp_path / "run", tls=True) as running:
+        guest, loads = await invited(running.url, "guest"), []
+        monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda *arguments: loads.append(arguments))
+        async with connected(replace(guest, max_upload="1Gbit")) as redis:
+            blobs = RedisBlobs(redis, Keys("run"))
+            claim = await blobs.put("guest", memoryview(b"payload"), "fp32", 10)
+            assert (bytes(await blobs.get(claim, 100)), loads) == (b"payload", [])
 
 
 class Eavesdropper:

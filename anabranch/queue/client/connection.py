@@ -23,6 +23,8 @@ from anabranch.errors import CommandRefused, InvitationOver, ServerChanged, Serv
 from anabranch.queue.client.cluster import Slot, following, following_plainly, slot_of
 from anabranch.queue.client.internals import (
     limited_parser,
+    pinned,
+    pinned_blocking,
     socket_of,
     tls_of,
     tunneled,
@@ -338,6 +340,9 @@ def connect(
     wires = Wires(url, name, greet_plainly, CONNECT_S, guard.tls)
     slot = slot_of(url, payload_slot) if node is None and url.hosts and not url.gateway else None
     pool.connection_class = with_checked_writes(pool.connection_class)
+    if url.cert:
+        pool.connection_class = pinned(pool.connection_class)
+        wires.derive(pinned_blocking)
     if url.gateway:
         from anabranch.queue.tunnel.client import open_tunnel  # aiohttp is slow to import
 

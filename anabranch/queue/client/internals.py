@@ -1,8 +1,9 @@
-"""All uses of redis-py's private attributes: socket access, tunnels, and a size limit for untrusted replies."""
+"""All uses of redis-py's private attributes: socket access, TLS, tunnels, and a size limit for untrusted replies."""
 
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -38,6 +39,39 @@ def with_checked_writes(kind: type[Any]) -> type[Any]:
                 raise RedisConnectionError("Connection closed by server.") from error
 
     return Checked
+
+
+def _for_a_pinned_certificate() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
+
+
+def pinned(kind: type[Any]) -> type[Any]:
+    """Derive an asyncio connection class whose owner checks the certificate's digest.
+
+    redis-py would load the system's authorities for each connection, which takes tens of milliseconds.
+    """
+
+    class Pinned(kind):  # type: ignore[misc]
+        def __init__(self, **options: Any) -> None:
+            super().__init__(**options)
+            if not self.certfile:
+                self.ssl_context.context = _for_a_pinned_certificate()
+
+    return Pinned
+
+
+def pinned_blocking(kind: type[Any]) -> type[Any]:
+    """Like `pinned`, for blocking connections."""
+
+    class Pinned(kind):  # type: ignore[misc]
+        def _wrap_socket_with_ssl(self, sock: Any) -> Any:
+            if self.certfile:
+                return super()._wrap_socket_with_ssl(sock)
+            return _for_a_pinned_certificate().wrap_socket(sock, server_hostname=self.host)
+
+    return Pinned
 
 
 def tunneled(kind: type[Any], open_tunnel: Callable[[], Future[Address]]) -> type[Any]:
