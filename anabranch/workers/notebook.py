@@ -10,6 +10,7 @@ from pathlib import Path
 
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
+from anabranch.workers.integrations import ATTACH
 from anabranch.workers.integrations.attach import attach
 from anabranch.workers.job.choice import forget_jobs
 from anabranch.workers.launch.options import VARIABLE, LaunchOptions, connected
@@ -60,4 +61,4 @@ def connect(
     for module in filter(None, map(sys.modules.get, TRAINERS)):
         attach(module)
     if not any(isinstance(finder, Finder) for finder in sys.meta_path):
-        sys.meta_path.insert(0, Finder())
+        sys.meta_path.insert(0, Finder(ATTACH))

@@ -343,7 +343,7 @@ def _customize() -> None:
         return
     sys.modules["sitecustomize"] = hook = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(hook)
-    loader = hook._Loader(SimpleNamespace(exec_module=lambda _: None))
+    loader = hook._Loader(SimpleNamespace(exec_module=lambda _: None), hook._launch.get("integration", ""))
     for name in (hook.OPTIMIZERS, *hook.TRAINERS):
         if name in sys.modules:
             loader.exec_module(sys.modules[name])

@@ -30,6 +30,7 @@ from anabranch.queue.client.visits import read_notice
 from anabranch.queue.protocol.host import Notice
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import no_such_run, read_run
+from anabranch.workers.integrations import ATTACH
 from anabranch.workers.launch.options import LaunchOptions, has_left_its_job
 
 log = logging.getLogger("anabranch.launch")
@@ -92,7 +93,7 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
     """Return the program's exit status, which is negative if a signal ended it."""
     with tempfile.TemporaryDirectory(prefix="anabranch-launch-") as folder:
         started = Path(folder) / "started"
-        environment = LaunchOptions(str(started), **options).environment(url)
+        environment = LaunchOptions(str(started), integration=ATTACH, **options).environment(url)
 
         def start(**more: Any) -> subprocess.Popen[bytes]:
             try:

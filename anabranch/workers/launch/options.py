@@ -40,6 +40,7 @@ class LaunchOptions:
     dry_run: bool = False
     own_folder: str = ""  # under `launch --on`, which may take the results from any one worker
     are_alike: bool = False  # One launcher has given all workers of the run the same files and packages.
+    integration: str = ""  # the module that gives trainers their callback
 
     def environment(self, url: str) -> dict[str, str]:
         paths = [str(STARTUP), *filter(None, [os.environ.get("PYTHONPATH")])]

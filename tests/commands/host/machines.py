@@ -15,6 +15,7 @@ from anabranch.cli import app
 from anabranch.commands.launcher.launch import await_run
 from anabranch.commands.launcher.presence import present
 from anabranch.queue.client.url import RunUrl
+from anabranch.workers.integrations import ATTACH
 from anabranch.workers.launch.options import LaunchOptions
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import ForkedTrainer
@@ -30,7 +31,9 @@ class Machine:
         notice = run_async(await_run(where, LIMIT_S))
         launch = {"id": secrets.token_hex(8), "first_job": notice and notice.first_job, "wait_s": LIMIT_S}
         launch["ignore"] = ["2", "STAGES"]  # They have each machine's cues.
-        environment = LaunchOptions(str(folder / f"{name}.started"), member, **launch, **options).environment(url)
+        environment = LaunchOptions(
+            str(folder / f"{name}.started"), member, integration=ATTACH, **launch, **options
+        ).environment(url)
         words = ["tests.workers.comparison.launched", f"{__package__}.stages", str(folder), name]
         with (folder / f"{name}.log").open("w") as log:
             self.process = ForkedTrainer(

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from collections import Counter
 
+from anabranch.workers.integrations import ATTACH
 from anabranch.workers.launch.options import LaunchOptions
 from tests.support.training import job_scripts
 from tests.support.wait import wait_until_sync
@@ -26,7 +27,9 @@ class Workers:
         log = self._stack.enter_context((self.folder / f"{name}.log").open("w"))
         command = [*LAUNCH, url, "--name", name, "--ignore", "4", "--", *script] if url else script
         if self.forks:
-            launch = LaunchOptions(str(self.folder / f"{name}.started"), name, id=name, ignore=["4"])
+            launch = LaunchOptions(
+                str(self.folder / f"{name}.started"), name, id=name, ignore=["4"], integration=ATTACH
+            )
             command = [sys.executable, "-m", "tests.workers.comparison.launched", self.script.__name__, *script[2:]]
             process = ForkedTrainer(command, env=launch.environment(url), stdout=log, stderr=log)
         else:

@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from anabranch.workers.integrations import ATTACH
 from anabranch.workers.launch.options import LaunchOptions
 from tests.support.up import up
 from tests.support.wait import wait_until_sync
@@ -123,9 +124,9 @@ class Stage:
         words, environment = [f"{__package__}.scripts.with_{options.trainer}", *arguments], dict(os.environ)
         if self._url:
             words.insert(0, f"{__package__}.launched")
-            environment = LaunchOptions(str(self._folder / f"{name}.started"), name=name, ignore=["2"]).environment(
-                self._url
-            )
+            environment = LaunchOptions(
+                str(self._folder / f"{name}.started"), integration=ATTACH, name=name, ignore=["2"]
+            ).environment(self._url)
         with (self._folder / f"{name}.log").open("w") as log:
             self._processes[name] = process = ForkedTrainer(
                 [sys.executable, "-m", *words], env=environment, packages=self._packages, cwd=home,

@@ -19,6 +19,7 @@ import torch
 from anabranch.commands.host.assignment import Situation, decide
 from anabranch.commands.host.records import JobRecord
 from anabranch.queue.protocol.host import Outline, Request
+from anabranch.workers.integrations import ATTACH
 from anabranch.workers.launch.options import LaunchOptions
 from tests.support.zygote import ForkedTrainer
 
@@ -92,7 +93,7 @@ def tried(front_end, change, folder):
         (folder / change.move[0]).rename(folder / change.move[1])
     words = [str(folder / "train.py"), front_end, "--batch", "8", "--accumulation", "1"]
     words = words[: 2 if "--batch" in change.arguments else None] + change.arguments.split()
-    launch = LaunchOptions(str(folder / "started")).environment("redis://127.0.0.1/0?run=unused")
+    launch = LaunchOptions(str(folder / "started"), integration=ATTACH).environment("redis://127.0.0.1/0?run=unused")
     for before, environment in (([], os.environ), (["-m", f"{__package__}.asking"], launch)):
         with (folder / "log").open("w") as log:
             process = ForkedTrainer(

@@ -84,10 +84,9 @@ class _Open:
         return "open"
 
 
-def _claim_seed() -> str:
+def _claim_seed(launch: dict[str, Any]) -> str:
     """Return what seeds this process, or "". Processes that are independent alone must stay so: other programs, other
     ranks, and further starts of the same program within this launch."""
-    launch = json.loads(os.environ.get(VARIABLE) or "{}")
     words = getattr(sys, "orig_argv", [])
     program = words[words.index("-m") + 1] if sys.argv[0] == "-m" and "-m" in words else os.path.basename(sys.argv[0])
     rank = os.environ.get("RANK", os.environ["LOCAL_RANK"]) if "LOCAL_RANK" in os.environ else "0"
@@ -118,18 +117,22 @@ _seeds: list[str] = []
 class Finder:
     """Finds a module as the other finders do, and seeds it or attaches the callback once it has been executed."""
 
+    def __init__(self, integration: str) -> None:
+        """`integration` names the module whose `attach` gets each trainer's module."""
+        self._integration = integration
+
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
         if name not in (*TRAINERS, OPTIMIZERS, *GENERATORS):
             return None
         specs = (one.find_spec(name, path, target) for one in sys.meta_path if one is not self)
         if (spec := next((spec for spec in specs if spec is not None), None)) is not None:
-            spec.loader = _Loader(spec.loader)  # type: ignore[assignment]
+            spec.loader = _Loader(spec.loader, self._integration)  # type: ignore[assignment]
         return spec
 
 
 class _Loader:
-    def __init__(self, loader: Any) -> None:
-        self._loader = loader
+    def __init__(self, loader: Any, integration: str) -> None:
+        self._loader, self._integration = loader, integration
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
@@ -147,7 +150,8 @@ class _Loader:
             return
         if not is_installed:
             raise SystemExit(f"anabranch launch: {sys.executable} cannot import anabranch: install it there")
-        importlib.import_module("anabranch.workers.integrations.attach").attach(module)
+        if self._integration:
+            importlib.import_module(self._integration).attach(module)
 
 
 def _run_the_hidden_sitecustomize() -> None:
@@ -167,9 +171,10 @@ def _keep_torchrun_standalone() -> None:
 
 if __name__ == "sitecustomize":
     _keep_torchrun_standalone()
-    _seeds += filter(None, [_claim_seed()])
+    _launch = json.loads(os.environ.get(VARIABLE) or "{}")
+    _seeds += filter(None, [_claim_seed(_launch)])
     for loaded in filter(None, map(sys.modules.get, ("random", *GENERATORS))):
         _seed(loaded)
-    sys.meta_path.insert(0, Finder())
+    sys.meta_path.insert(0, Finder(_launch.get("integration", "")))
     _run_the_hidden_sitecustomize()
     FilesSeen().watch()
