@@ -40,7 +40,8 @@ def speak_plainly() -> None:
 
     def is_news(record: logging.LogRecord) -> bool:
         plain, event = getattr(record, "plain", None), getattr(record, "event", "")
-        is_repeated, last[event] = event == "checkpoint" and last.get(event) == plain, plain
+        is_repeated = event in ("checkpoint", "job") and last.get(event) == plain
+        last[event] = plain or last.get(event)
         return plain != "" and not is_repeated
 
     for handler in logging.getLogger().handlers:

@@ -25,10 +25,11 @@ SAVE_S = 600.0  # for a host that was asked to end, which first writes its check
 
 _LOOK_S = 0.02
 _ADDRESSES = re.compile(r"(run directory|status page|join with):")
-# The launcher's own progress bar and closing lines replace these.
+# The launcher's own progress bar and closing lines replace these, or they concern options that it does not offer.
 _ROUTINE = re.compile(
     r"step [\d,]+ of|exiting in|waiting (up to|for)|the job has ended|saved a checkpoint|\S+ left: done"
     r"|held-out loss|best checkpoint|.*: +anabranch (launch|export) run"
+    r"|\S+ declared the job|from now on only checkpoints"
 )
 
 

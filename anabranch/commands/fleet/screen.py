@@ -13,7 +13,7 @@ from rich.progress import BarColumn, Progress, TextColumn
 from rich.text import Text
 
 from anabranch.commands.output.terminal import plain_console
-from anabranch.commands.output.wording import SUMMARY_EVERY_S, progress_line
+from anabranch.commands.output.wording import SUMMARY_EVERY_S, RecentLoss, progress_line
 from anabranch.queue.client.url import without_passwords
 
 _MOVES = re.compile(r"\x1b\[\d*[A-K]|\x1b\[\?25[hl]")
@@ -49,6 +49,7 @@ class Screen:
             *columns, console=self._console, transient=True, redirect_stdout=False, refresh_per_second=2
         )
         self._task = self._bar.add_task("", total=1.0)
+        self._loss = RecentLoss()
         self._shown_at = -math.inf
 
     def say(self, text: str) -> None:
@@ -64,12 +65,13 @@ class Screen:
                 sys.stdout.flush()
 
     def progress(self, status: dict[str, Any]) -> None:
+        line = progress_line(status, self._loss.take(status, time.monotonic()))
         if self._console.is_terminal:
-            self._bar.update(self._task, completed=status.get("progress") or 0.0, description=progress_line(status))
+            self._bar.update(self._task, completed=status.get("progress") or 0.0, description=line)
             self._bar.start()
         elif time.monotonic() - self._shown_at >= SUMMARY_EVERY_S:
             self._shown_at = time.monotonic()
-            self.say(progress_line(status))
+            self.say(line)
 
     def end_progress(self) -> None:
         if self._console.is_terminal:

@@ -8,6 +8,7 @@ import math
 import re
 import time
 from collections.abc import Callable
+from statistics import fmean
 from typing import Any
 
 from anabranch._util.values import brief, duration_text
@@ -60,18 +61,31 @@ def summary_line(shown: dict[str, Any]) -> str:
     return f"{shown['phase']}: " + ", ".join(part for part in parts if part)
 
 
-def progress_line(shown: dict[str, Any]) -> str:
+class RecentLoss:
+    """The mean of the training workers' latest reports, since the loss of a single step is noisy."""
+
+    def __init__(self) -> None:
+        self._reports: dict[tuple[str, int], tuple[float, float]] = {}  # by worker and step: the time and the loss
+
+    def take(self, shown: dict[str, Any], now: float) -> float | None:
+        spares = (shown.get("job") or {}).get("spares", ())
+        training = [one for one in shown.get("members", ()) if not one["gone"] and one["name"] not in spares]
+        latest = {(one["name"], one["steps"]): one["loss"] for one in training if one["loss"] is not None}
+        kept = {key: one for key, one in self._reports.items() if key in latest or now - one[0] < SUMMARY_EVERY_S}
+        self._reports = ({key: (now, loss) for key, loss in latest.items()} | kept) if latest else {}
+        return fmean(loss for _, loss in self._reports.values()) if latest else None
+
+
+def progress_line(shown: dict[str, Any], loss: float | None) -> str:
     """Say how far training is, in the job's own terms."""
     job, done, left_s = shown.get("job") or {}, shown.get("progress"), shown.get("pace", {}).get("left_s")
     spares = job.get("spares", ())
-    training = [one for one in shown["members"] if not one["gone"] and one["name"] not in spares]
-    losses = [one["loss"] for one in training if one["loss"] is not None]
     reached = f"{quantity(shown['tokens'])} tokens"
     if job.get("steps"):  # The share follows the whole steps that are shown.
         reached, done = f"step {job['step']:,} of {job['steps']:,}", job["step"] / job["steps"]
     parts = [
         reached if done is None else f"{reached} ({done:.0%})",
-        f"loss {sum(losses) / len(losses):.4g}" if losses else "",
+        f"loss {loss:.4g}" if loss is not None else "",
         f"held-out loss {shown['heldout'][-1][1]:.4g}" if shown["heldout"] else "",
         f"{shown['live']} worker{'s' * (shown['live'] != 1)}" + (f" ({len(spares)} spare)" if spares else ""),
         f"sync interval {shown['settings']['inner_steps']:,}",
@@ -86,7 +100,7 @@ class _Narrator:
     def __init__(self) -> None:
         self._progress_at, self._obstacle = -math.inf, ""
 
-    def line(self, shown: dict[str, Any], now: float) -> str:
+    def line(self, shown: dict[str, Any], now: float, loss: float | None) -> str:
         finding = next((one for one in shown.get("findings", ()) if one["says"] == shown["phase"]), None)
         if finding is not None and finding["kind"] not in _PASSING:
             before, self._obstacle = self._obstacle, _without_numbers(finding["says"])
@@ -96,7 +110,7 @@ class _Narrator:
         if not (shown.get("tokens") or shown.get("progress")) or now - self._progress_at < SUMMARY_EVERY_S:
             return ""
         self._progress_at = now
-        return progress_line(shown)
+        return progress_line(shown, loss)
 
 
 def _without_numbers(text: str) -> str:
@@ -105,15 +119,15 @@ def _without_numbers(text: str) -> str:
 
 async def report(current_status: Callable[[], dict[str, Any]]) -> None:
     """Log phase changes, periodic summaries and new findings."""
-    phase, logged_at, logged, narrator = "", 0.0, "", _Narrator()
+    phase, logged_at, logged, narrator, recent = "", 0.0, "", _Narrator(), RecentLoss()
     seen: dict[str, float] = {}  # when each finding was last seen, keyed by its text without numbers
     while True:
         shown, now = current_status(), time.monotonic()
-        line = summary_line(shown)
+        line, loss = summary_line(shown), recent.take(shown, now)
         news = f"{line} {shown.get('progress')}"
         if shown["phase"] != phase or (news != logged and now - logged_at >= SUMMARY_EVERY_S):
             phase, logged_at, logged = shown["phase"], now, news
-            log.info("· %s", line, extra={"plain": narrator.line(shown, now)})
+            log.info("· %s", line, extra={"plain": narrator.line(shown, now, loss)})
         for finding in shown.get("findings", ()):
             about = _without_numbers(finding["says"])
             if now - seen.get(about, -math.inf) > NEWS_AFTER_S:

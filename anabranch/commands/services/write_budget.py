@@ -36,7 +36,9 @@ async def supervise(server: EmbeddedServer, synchronizer: Synchronizer, budget: 
                 if await _exceeds(server, synchronizer, term, budget) and not await _suspend(server, term, budget):
                     budget = 0.0
             if not server.appending and _needs_appending(synchronizer):
-                log.warning("resuming the append-only file despite the write budget: other processes hold the model")
+                log.warning(
+                    "every merge is written to disk again, despite the write budget: other processes hold the model"
+                )
                 await asyncio.to_thread(server.resume_appending)
         if not server.running and not (server.was_suspended and await _restart(server, synchronizer)):
             return
@@ -70,11 +72,12 @@ async def _suspend(server: EmbeddedServer, term: Term, budget: float) -> bool:
     try:
         await asyncio.to_thread(server.suspend_appending)
     except OSError as error:
-        log.warning("the write budget cannot be kept, and the append-only file stays on: %s", error)
+        log.warning("the write budget cannot be kept, and every merge is still written to disk: %s", error)
         return False
     log.warning(
-        "the append-only file is suspended, because the run would write more than %s per day. A power failure now "
-        "costs the work since the last checkpoint (one every %s); --write-budget-gb 0 writes every merge to disk",
+        "from now on only checkpoints are written to disk, because every merge would add up to more than %s per "
+        "day. A power failure costs the work since the last checkpoint (one every %s); --write-budget-gb 0 writes "
+        "every merge",
         size_text(budget),
         duration_text(term.checkpoint_every_s() or 0.0),
     )

@@ -14,6 +14,10 @@ _GLYPHS = {"merged": "✓", "abandoned": "!", "rejected": "✕", "refused": "✕
 _LOUD = frozenset({"timeline", "server full", "orphaned"})
 _INTERNAL = frozenset({"init asked", "born", "closed", "declined", "abandoned", "resend", "state asked"})
 _TOLD_ELSEWHERE = ("H = ", "the finished job's model is served", "finished: the job's")
+_LARGER_BATCH = (
+    "the workers' batches add up to more than the script's, so the job trains more examples than the script alone, "
+    "and each further machine helps less (job.exact_epochs turns this off)"
+)
 
 
 def log_event(event: Event, epoch: int) -> None:
@@ -42,6 +46,14 @@ def _plain(event: Event) -> str:
         return f"lost {reason}. The run goes on without it; start it again to rejoin"
     if kind == "rejected":
         return f"an update of {event.get('name', 'a worker')} was rejected: {reason}"
+    if kind == "distant":
+        return f"the link of {event['name']} is slow: nobody waits for its updates, which count less as they age"
+    if kind == "near":
+        return f"the link of {event['name']} is fast enough again"
+    if kind == "job" and "batch" in event:  # The host cannot tell examples from a sampler's own micro-batches.
+        return re.sub(r" with a batch of [\d,]*\d", "", reason)
+    if kind == "job" and "discount" in event:  # It comes and goes as workers join, evaluate and try other sizes.
+        return _LARGER_BATCH if event["discount"] < 1 else ""
     if kind == "checkpoint":
         return f"saved a checkpoint in {reason}"
     return re.sub(r" at [\d,]+ tokens", "", reason) if kind == "evaluated" else reason

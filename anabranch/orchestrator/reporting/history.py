@@ -211,7 +211,7 @@ class History:
             rounds["abandoned"],
             round(self.counted["bytes"]),
             round(self.counted["worker_s"], 1),
-            data["done"] / planned if planned else None,
+            data["done"] / planned if planned else shown.get("progress"),
             shown["live"],
             shown["participating"],
             round(sum(losses) / len(losses), 4) if losses else None,

@@ -156,13 +156,14 @@ def one_member(synchronizer: Synchronizer, shown: dict[str, Any], name: str) -> 
 
 
 def curves(synchronizer: Synchronizer) -> dict[str, Any]:
-    """Return the run's history by column, and its held-out losses by tokens merged."""
+    """Return the run's history by column, and its held-out losses by tokens merged. A script has `steps`."""
     term = synchronizer.term
     if term is None:
         return {"run": None, "heldout": []}
     return {
         "run": term.history.run.columns(history.RUN),
         "heldout": [list(point) for point in term.core.state.heldout],
+        "steps": (job := term.core.state.job) and (job.recipe.steps or None),
     }
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import torch
 
@@ -28,8 +28,25 @@ def show(message: str) -> None:
         return
     if log.isEnabledFor(logging.INFO) or logging.getLogger("anabranch").level or log.level:
         log.info("%s", message)
-    elif sys.stderr is not None:
+    else:
+        _write(message)
+
+
+def keep_warnings_apart() -> None:
+    """Write warnings as `show` writes, unless the script has configured logging. Calling this twice is harmless."""
+    log.addFilter(_is_for_handlers)
+
+
+def _is_for_handlers(record: logging.LogRecord) -> bool:
+    if log.hasHandlers() or record.exc_info or record.levelno < logging.WARNING:
+        return True
+    _write(record.getMessage().removeprefix("anabranch: "))
+    return False
+
+
+def _write(message: str) -> None:
+    if sys.stderr is not None:
         # A progress bar leaves its line open, so it must be cleared first and drawn again afterwards.
         bars = getattr(sys.modules.get("tqdm.std"), "tqdm", None)
-        with nullcontext() if bars is None else bars.external_write_mode(file=sys.stderr):
+        with suppress(OSError, ValueError), nullcontext() if bars is None else bars.external_write_mode(sys.stderr):
             sys.stderr.write(f"anabranch: {message}\n")

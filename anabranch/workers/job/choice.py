@@ -26,7 +26,7 @@ from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.queue.client.visits import Visitor, read_notice
 from anabranch.queue.protocol.host import REPEAT_S, Answer, Outline, Request, Visit
 from anabranch.queue.protocol.keys import Keys
-from anabranch.workers.common.notes import is_rank_0, rank_and_size, show
+from anabranch.workers.common.notes import is_rank_0, keep_warnings_apart, rank_and_size, show
 from anabranch.workers.disclosure.keys import users_key
 from anabranch.workers.disclosure.outlines import Sealer
 from anabranch.workers.disclosure.report import report
@@ -74,6 +74,7 @@ def join_job(
     url: str | RunUrl | None, model: torch.nn.Module, optimizer: Optimizers, script: Script, **options: Any
 ) -> Participation:
     """Like `join`, for the job that the host assigns to this script. Waits while another job is running."""
+    keep_warnings_apart()
     choice = Choice(allowed(options.get("allow_differences", False)))
     # The default group may be NCCL's, which times out and uses a GPU that the script may not have chosen.
     ranks = Ranks(None) if rank_and_size()[1] > 1 else None

@@ -34,13 +34,13 @@ class Splitting:
         """Return the start-up message: the job, and how much further machines would help."""
         count = f"one {unit}" if recipe.batch == 1 else f"{recipe.batch:,} {unit}{'es' * unit.endswith('h') or 's'}"
         batch = f"with a batch of {recipe.batch:,}" if unit == "example" else f"of {count}"
-        company = f"together with {others} other worker{'s' * (others != 1)}" if others else "alone so far"
+        company = f", together with {others} other worker{'s' * (others != 1)}" if others else ""
         useful, why = recipe.batch // self.least, f" ({self.why})" if self.why else ""
         if useful > 1:
             gain = f"Up to {useful:,} workers can split each batch{why}; further ones help less"
         else:
             gain = f"Workers cannot split a batch{why}, so it takes about four of them to halve the time"
-        return f"training a job of {recipe.steps:,} steps {batch}, {company}. {gain}"
+        return f"training a job of {recipe.steps:,} steps {batch}{company}. {gain}"
 
 
 def by_groups(groups: Groups, setting: str) -> Splitting:
@@ -76,6 +76,7 @@ def choose(
     if least == micro:
         return Splitting(micro, batch, micro, micro, why)
     if not (divisible() if callable(divisible) else divisible):
-        why = 'if your loss is a plain mean over examples, job.micro_batch = "divide" allows a finer split'
+        remedy = 'job.micro_batch = "divide"' if callable(divisible) else "divisible=True"
+        why = f"if your loss is a plain mean over examples, {remedy} allows a finer split"
         return Splitting(micro, batch, micro, micro, why)
     return Splitting(least, batch, ranks, micro, why)

@@ -213,11 +213,16 @@ class Client:
             if (current := self.current) is not None and self.joined.is_set():
                 line = self._member_log.line(current.ledger, self._sizes, run_tokens=self.tokens, paused=self.paused)
                 if line is not None:
-                    log.info("%s", line)
+                    log.log(self._totals_level, "%s", line)
+
+    @property
+    def _totals_level(self) -> int:
+        """A script's job counts steps, and its trainer shows them."""
+        return logging.DEBUG if self.job is not None and self.job.recipe.steps else logging.INFO
 
     def _sum_up(self, why: str) -> None:
         ledger = self.current.ledger if self.current is not None and self.joined.is_set() else None
-        self._member_log.summary(ledger, self._sizes, self.bytes_sent, why)
+        self._member_log.summary(ledger, self._sizes, self.bytes_sent, why, self._totals_level)
 
     async def _live(self, record: RunRecord, store: ParameterStore, layout: Layout) -> bool:
         """Run one incarnation from registration to its end. Returns False once the run has stopped."""

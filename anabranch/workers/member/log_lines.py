@@ -109,7 +109,9 @@ class MemberLog:
             parts.append("no rounds open: the run is paused")
         return ", ".join(parts) + run
 
-    def summary(self, ledger: Ledger | None, sizes: Sequence[int], bytes_sent: int, why: str) -> None:
+    def summary(
+        self, ledger: Ledger | None, sizes: Sequence[int], bytes_sent: int, why: str, level: int = logging.INFO
+    ) -> None:
         """Log the final summary, at most once."""
         if self._summed:
             return
@@ -121,4 +123,4 @@ class MemberLog:
         elif tokens:
             did = f"{steps:,} steps, {tokens:,} tokens trained ({merged / tokens:.0%} merged)"
             did += f", {bytes_sent / 1e6:.1f} MB sent"
-        log.info("%s, after %.0f s: %s", why, time.monotonic() - self._began, did)
+        log.log(level, "%s, after %.0f s: %s", why, time.monotonic() - self._began, did)

@@ -22,7 +22,7 @@ TRAINING = {
     "phase": "training", "fragments": [1], "tokens": 1530, "heldout": [], "live": 2, "progress": 0.25,
     "rounds": {"all arrived": 50, "grace expired": 0, "abandoned": 0}, "settings": {"inner_steps": 8},
     "job": {"step": 50, "steps": 200}, "pace": {"left_s": 300.0},
-    "members": [{"name": name, "loss": loss, "gone": name == "c"} for loss, name in enumerate("abc", 1)],
+    "members": [{"name": name, "steps": 1, "loss": loss, "gone": name == "c"} for loss, name in enumerate("abc", 1)],
 }  # fmt: skip
 
 
@@ -63,6 +63,21 @@ def test_each_event_that_matters_has_one_plain_line(terminal):
     ]
 
 
+def test_a_job_is_described_without_internal_terms_and_a_larger_batch_is_told_once(terminal):
+    lines = terminal()
+    events = [
+        {"kind": "job", "reason": "a declared the job: 9 steps with a batch of 3, resumed at step 2", "batch": 3},
+        *({"kind": "job", "reason": f"an example counts as {one}", "discount": one} for one in (0.7, 1.0, 0.74)),
+        {"kind": "distant", "reason": "a switches to push mode", "name": "a"},
+    ]
+    for event in events:
+        log_event(event, 1)
+    declared, larger, slow = lines()
+    assert declared == "a declared the job: 9 steps, resumed at step 2"
+    assert larger.startswith("the workers' batches add up to more than the script's")
+    assert slow.startswith("the link of a is slow")
+
+
 @pytest.mark.parametrize("options", [{"form": "json"}, {"debug": True}], ids=str)
 def test_json_and_debugging_keep_every_event(terminal, options):
     lines = terminal(**options)
@@ -71,7 +86,17 @@ def test_json_and_debugging_keep_every_event(terminal, options):
 
 
 def test_a_spare_is_counted_but_its_old_loss_is_not():
-    assert "loss 1, 2 workers (1 spare)," in wording.progress_line(TRAINING | {"job": {"spares": ["b"]}})
+    shown = TRAINING | {"job": {"spares": ["b"]}}
+    assert "loss 1, 2 workers (1 spare)," in wording.progress_line(shown, wording.RecentLoss().take(shown, 0.0))
+
+
+def test_the_loss_is_the_mean_of_the_recent_steps_and_counts_each_once():
+    def take(now, steps, loss):
+        return recent.take({"members": [{"name": "a", "gone": False, "steps": steps, "loss": loss}]}, now)
+
+    recent = wording.RecentLoss()
+    assert [take(*one) for one in ((0, 1, 4.0), (1, 1, 4.0), (2, 2, 1.0), (3, 3, 1.0))] == [4, 4, 2.5, 2]
+    assert take(100, 3, 1.0) == 1, "a long step keeps its loss"
 
 
 async def test_the_progress_and_each_obstacle_are_told_once(terminal, monkeypatch):

@@ -137,6 +137,23 @@ async def test_rounds_members_and_heldout_loss_move(browser: Browser, run_url: s
         assert shown.complaints == []
 
 
+async def test_a_scripts_curves_are_drawn_over_its_steps(browser: Browser, run_url: str, run_name: str) -> None:
+    run = {name: [0, 1, 2] for name in ("tokens", "trained", "participating", "live", "goodput")}
+    run |= {"time": [1e9, 1e9 + 60, 1e9 + 120], "done": [None, 0.1, 0.2], "loss": [None, 3, 2]}
+    async with (
+        bench(run_url, small(run_name)) as bare,
+        serve_page(bare.synchronizer, PageOptions()) as address,
+        opened(browser, address) as shown,
+    ):
+        told = {"run": run, "heldout": [[1, 3.5]], "steps": 200}
+        await shown.page.route("**/api/history", lambda route: route.fulfill(json=told))
+        await shown.page.reload()
+        await shown.until("#losses .values", "step 40")
+        assert (await shown.rows("#speed .values li"))[1] == "steps 20"
+        await (plot := shown.page.get_by_role("slider", name="Loss over steps")).press("ArrowLeft")
+        assert await plot.get_attribute("aria-valuetext") == "step 20: held out 3.500, workers' own 3.000"
+
+
 async def test_curves_are_read_by_pointer_and_by_keys(browser: Browser, run_url: str, run_name: str) -> None:
     """Together, where they have the same axis. With figures that stand still."""
     run = {

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 from tqdm import tqdm
 
+from anabranch.workers.common import notes
 from anabranch.workers.common.notes import show
 from anabranch.workers.integrations import membership as membership_module
 from anabranch.workers.integrations.membership import Membership
@@ -100,3 +101,12 @@ def test_a_message_does_not_continue_the_line_of_a_progress_bar(caplog, capsys):
     with tqdm(total=10, file=sys.stderr):
         show("a message")
     assert "\ranabranch: a message\n" in capsys.readouterr().err
+
+
+def test_nor_does_a_warning_of_a_script_without_logging(capsys, monkeypatch):
+    monkeypatch.setattr(notes, "log", log := logging.Logger("alone"))
+    notes.keep_warnings_apart()
+    with tqdm(total=10, file=sys.stderr):
+        log.warning("a %s", "warning")
+    written = capsys.readouterr().err
+    assert ("\ranabranch: a warning\n" in written, written.count("a warning")) == (True, 1)

@@ -97,7 +97,7 @@ def test_the_start_up_message_says_how_many_workers_can_split_a_batch_and_what_l
     source, recipe = DatasetSource(loader, BatchOrder(loader, 1), 0, 1, None), Recipe(steps=1200, batch=32)
     limited = choose(source, 32, torch.nn.BatchNorm1d(1), "auto", True, whole_steps=False)
     assert limited.describe(recipe, "example", others=0) == (
-        "training a job of 1,200 steps with a batch of 32, alone so far. Up to 2 workers can split each batch "
+        "training a job of 1,200 steps with a batch of 32. Up to 2 workers can split each batch "
         "(BatchNorm needs 16 examples at a time); further ones help less"
     )
     whole = choose(source, 32, torch.nn.Linear(1, 1), "keep", True, whole_steps=False)

@@ -61,7 +61,7 @@ def _is_distant(member: Member, limit: float | None) -> bool:
 def explain(member: Member) -> str | None:
     if not member.distant:
         return None
-    return f"in push mode: its link takes {brief(member.transfer_s)} s per fragment"
+    return f"has a slow link, so nobody waits for it: a part of the model takes {brief(member.transfer_s)} s"
 
 
 def _change(state: State, member: Member, *, distant: bool) -> Note:

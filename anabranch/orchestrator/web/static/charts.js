@@ -28,16 +28,24 @@ export class Lines {
     const name = node.parentNode.querySelector("figcaption").textContent;
     this.plot = make("div", { class: "plot", role: "slider", tabindex: 0, "aria-label": name },
       svg("svg", { height: HEIGHT, "aria-hidden": true }, this.grid, this.inside));
-    this.place = make("b");
+    [this.axis, this.place] = [make("span", {}, label), make("b")];
     this.whole = make("button", { type: "button" }, "show all");
     this.whole.addEventListener("click", () => view.show(null));
-    node.append(this.plot, make("ul", { class: "values" }, make("li", {}, `${label} `, this.place), make("li", {}, this.whole)));
+    node.append(this.plot, make("ul", { class: "values" }, make("li", {}, this.axis, " ", this.place), make("li", {}, this.whole)));
     this.setSeries(series);
     view.add(this);
     new ResizeObserver(([{ contentRect }]) => {
       this.width = contentRect.width;
       this.paint();
     }).observe(this.plot);
+  }
+
+  /** Rename the chart and its horizontal axis, before `draw`. */
+  setNames(name, label) {
+    this.label = label;
+    text(this.axis, label);
+    text(this.node.parentNode.querySelector("figcaption"), name);
+    attr(this.plot, "aria-label", name);
   }
 
   /** Replace the series, before `draw`. Those that stay keep their nodes, and stay hidden if the reader has hidden them. */

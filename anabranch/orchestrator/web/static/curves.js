@@ -8,10 +8,10 @@ import { View } from "./views.js";
 
 const EVERY_MS = 5000;
 
-const tokens = { label: "tokens merged" };
-const losses = new Lines($("losses"), [["held out", "accent"], ["workers' own", "muted", "thin"]], loss, count, tokens);
+const SPEEDS = [["merged", "accent"], ["trained", "muted", "thin"]];
+const losses = new Lines($("losses"), [["held out", "accent"], ["workers' own", "muted", "thin"]], loss, count);
 const view = new View();
-const speed = new Lines($("speed"), [["merged", "accent"], ["trained", "muted", "thin"]], count, duration, { view, range: fromZero });
+const speed = new Lines($("speed"), SPEEDS, count, duration, { view, range: fromZero });
 const workers = new Lines($("workers"), [["participating", "accent"], ["live", "muted", "thin"]], count, duration, { view, range: fromZero });
 const useful = new Lines($("useful"), [["goodput", "good"]], percent, duration, { view, range: share });
 
@@ -37,12 +37,25 @@ export function restartHistory() {
   followHistory();
 }
 
-function draw({ run, heldout }) {
+/** A held-out loss is stored with the tokens that were merged by then. */
+function stepAt(merged, tokens, steps) {
+  const row = tokens.findIndex((reached) => reached >= merged);
+  return steps.at(row);
+}
+
+function draw({ run, heldout, steps: length }) {
   if (!run?.time?.length) return;
   const after = run.time.map((time) => time - run.time[0]);
-  losses.draw([heldout.map(([at]) => at), heldout.map(([, value]) => value)], [run.tokens, run.loss]);
+  const bySteps = length && run.loss.every((value, at) => value === null || run.done[at] !== null); // Older releases stored none.
+  const steps = bySteps && run.done.map((share) => Math.round((share ?? 0) * length));
+  const places = heldout.map(([at]) => (bySteps ? stepAt(at, run.tokens, steps) : at));
+  losses.setNames(...(bySteps ? ["Loss over steps", "step"] : ["Loss over tokens merged", "tokens merged"]));
+  losses.draw([places, heldout.map(([, value]) => value)], [bySteps ? steps : run.tokens, run.loss]);
   $("losses-empty").hidden = !$("losses").hidden;
-  speed.draw(...[run.tokens, run.trained].map((counter) => [after, rates(after, counter)]));
+  speed.setNames(bySteps ? "Steps per minute" : "Tokens per second", "after");
+  speed.setSeries(bySteps ? [["steps", "accent"]] : SPEEDS);
+  const counters = bySteps ? [run.done.map((share) => 60 * share * length)] : [run.tokens, run.trained];
+  speed.draw(...counters.map((counter) => [after, rates(after, counter)]));
   workers.draw([after, run.participating], [after, run.live]);
   useful.draw([after, run.goodput]);
 }

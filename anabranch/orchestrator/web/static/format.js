@@ -31,7 +31,7 @@ export const clock = (seconds) => new Date(seconds * 1000).toLocaleTimeString("e
 export const plural = (n, one, more = `${one}s`) => `${whole(n)} ${n === 1 ? one : more}`;
 
 const TERMS = new Map(Object.entries({
-  "set aside": "quarantined", "let in": "released", born: "initialized", distant: "push mode", near: "called again",
+  "set aside": "quarantined", "let in": "released", born: "initialized", distant: "slow link", near: "fast link",
   "turned away": "join refused", "told closed": "close notice", "claim cut": "tokens capped", "claims cut": "token counts capped",
   trouble: "problem", troubles: "problems", "server has room": "memory freed",
 }));

@@ -38,9 +38,13 @@ function drawFigures(s) {
   text($("loss"), loss(heldout.at(-1)?.[1] ?? s.loss));
   text($("loss-name"), heldout.length || s.loss === null ? "Held-out loss" : "Workers' loss");
   text($("loss-note"), heldout.length ? `${s.script ? "" : "nats/token, "}from ${loss(heldout[0][1])}` : s.loss === null ? "not measured yet" : "no held-out loss yet");
-  text($("speed-now"), known(pace.merged_per_s, (rate) => count(Math.round(rate))) || "–");
-  text($("speed-note"), known(pace.trained_per_s, (rate) => `${count(Math.round(rate))} trained`));
+  const steps = s.job?.steps; // A script's examples may be images, so its job is shown in steps.
+  const perMinute = pace.left_s ? (60 * (1 - s.progress) * steps) / pace.left_s : null;
+  text($("speed-name"), steps ? "Steps per minute" : "Tokens merged per second");
+  text($("speed-now"), known(steps ? perMinute : pace.merged_per_s, (rate) => count(Math.round(rate))) || "–");
+  text($("speed-note"), steps ? "" : known(pace.trained_per_s, (rate) => `${count(Math.round(rate))} trained`));
   text($("tokens"), count(s.tokens));
+  $("tokens").parentNode.hidden = Boolean(steps);
   text($("merged"), whole(s.rounds["all arrived"] + s.rounds["grace expired"]));
   text($("merged-note"), [known(pace.rounds_per_min, (rate) => `${count(Math.round(rate))} per minute`),
     s.rounds.abandoned ? `${whole(s.rounds.abandoned)} abandoned` : ""].filter(Boolean).join(", "));

@@ -59,7 +59,7 @@ def test_status_and_page_say_why_it_is_not_called():
     bench = fleet()
     settled(bench)
     shown = view(bench.state, bench.now)["members"]
-    assert network_lines(shown) == ["far0 in push mode: its link takes 2 s per fragment"]
+    assert network_lines(shown) == ["far0 has a slow link, so nobody waits for it: a part of the model takes 2 s"]
 
 
 def test_its_steps_make_no_round_due():
