@@ -38,6 +38,7 @@ def test_members_follow_bit_for_bit(size, exact):
 def test_zeros_have_the_same_sign_for_workers_as_for_the_synchronizer(compiled_from, monkeypatch):
     """Weights that were stored in float16 are often −0, and the digest tells that from 0."""
     monkeypatch.setattr(kernels, "COMPILED_FROM", compiled_from)
+    monkeypatch.setattr(kernels, "_is_loaded", False)
     edges = np.float32([0, 1e-45, 1e-40, 2.0**-126, 6e-8, 1e-4, 1 + 2.0**-8])
     old, theta = (grid.ravel() for grid in np.meshgrid(*[np.concatenate([edges, -edges])] * 2))
     before = split(old)[0]

@@ -31,6 +31,8 @@ def noise(seed, scale=1.0):
 
 @pytest.fixture
 def use_compiled(monkeypatch):
+    monkeypatch.setattr(kernels, "_is_loaded", False)
+
     def switch():
         monkeypatch.setattr(kernels, "COMPILED_FROM", 0)
         assert kernels.kernels_for(1).__name__.endswith(".compiled")
@@ -110,6 +112,11 @@ def test_memory_does_not_grow_with_the_number_of_workers():
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
     assert peaks[1] < peaks[0] + SIZE
+
+
+def test_small_vectors_get_the_compiled_kernels_once_a_large_one_has_loaded_them(use_compiled):
+    names = [kernels.kernels_for(size).__name__.rpartition(".")[2] for size in (1, kernels.COMPILED_FROM, 1)]
+    assert names == ["plain", "compiled", "compiled"]
 
 
 def test_without_numba_the_plain_kernels_are_used_with_a_warning(monkeypatch, caplog):

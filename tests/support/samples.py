@@ -65,6 +65,7 @@ capacity = st.builds(
     messages.Capacity, least=items, most=items, grain=items, items_per_s=seconds, alone_per_s=seconds
 )
 JOB_STATUS = {
+    "initial": st.none() | digest,
     "recipe": recipe, "done": finite, "stage": st.sampled_from(["training", "stopping", "closing", "trained"]),
     "incarnations": numbers, "batches": numbers, "gains": st.lists(finite, max_size=4), "best": st.none() | claim,
     "no_best": text,
@@ -84,7 +85,8 @@ FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
                  "leases": st.lists(held, max_size=3)},
     "range_request": {"incarnation": count, "items": st.integers(1, 2**53), "wanted": st.integers(1, 64),
                       "fingerprint": st.from_regex(r"[0-9a-f]{16,64}", fullmatch=True), "after": count,
-                      "recipe": st.none() | recipe, "capacity": st.none() | capacity, "own_data": st.booleans()},
+                      "recipe": st.none() | recipe, "capacity": st.none() | capacity, "own_data": st.booleans(),
+                      "initial": st.none() | digest},
     "job_report": {"incarnation": count, "what": st.sampled_from(["evaluating", "evaluated", "stop", "best"]),
                    "step": count, "loss": loss, "score": loss, "reason": text},
     "job_status": JOB_STATUS,

@@ -9,10 +9,14 @@ from types import ModuleType
 
 COMPILED_FROM = 1 << 21  # elements; below this, numba's start-up time and memory outweigh its speed
 
+_is_loaded = False  # Once a large vector has paid for that, the model's small fragments gain too.
+
 
 def kernels_for(size: int) -> ModuleType:
     """Return the faster of `compiled` and `plain` for a vector of this size."""
-    return _load("compiled" if size >= COMPILED_FROM else "plain")
+    global _is_loaded
+    _is_loaded = _is_loaded or size >= COMPILED_FROM
+    return _load("compiled" if _is_loaded else "plain")
 
 
 @cache

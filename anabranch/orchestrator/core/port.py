@@ -240,6 +240,7 @@ class Core:
             if head_start.is_abandoned(state):
                 yield head_start.forget(state)
                 yield from leaving.ask_for_init(state)
+            yield from head_start.review(state)
             yield from lifecycle.review(state, now)
             yield from short_interval.adapt(state, now)
             yield from ranges.serve_waiting(state)

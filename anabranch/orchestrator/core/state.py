@@ -40,8 +40,8 @@ DROPPED_KEPT = 1000
 
 #: Revision of the decision rules. A leader always uses the newest; a journal is replayed under the revision that
 #: recorded it. Revision 1 is every release before 0.3.0, 2 is 0.3.0, 3 is 0.4.0, 4 is 0.5.0, 5 is 0.5.1, 6 is
-#: 0.6.0, 7 is 0.7.0, 8 is 0.8.0 and 9 is 0.8.1 to 0.10.0.
-REVISION = 10
+#: 0.6.0, 7 is 0.7.0, 8 is 0.8.0, 9 is 0.8.1 to 0.10.0 and 10 is 0.11.0.
+REVISION = 11
 
 Closed = Literal["all arrived", "grace expired"]
 Huge = Annotated[int, PlainSerializer(str)]  # may pass msgpack's 64 bits
@@ -102,7 +102,7 @@ class JobState:
     settled: float = 0.0  # work of the leases that have ended
     done: float = 0.0  # the work that was last announced
     discount: float = 1.0  # the work that one trained item counts as
-    head_start: float = 0.0  # the work that one worker did before the run had a model
+    head_start: float = 0.0  # the work that was done before the run had a model
     head_start_s: float = 0.0  # and the time that it took
     batches: dict[int, int] = field(default_factory=dict)  # items per step, by incarnation
     stage: JobStage = "training"
@@ -505,6 +505,7 @@ class State:
     next_fragment: int = 0  # where the cycle over fragments stands
     asked_init: int = 0  # incarnation asked for version 0
     init_requests: dict[int, float] = field(default_factory=dict)  # when each incarnation was asked for it
+    initial: bytes | None = None  # identifies the model of a head start (`job/head_start.py`)
     init_given: bool = False  # The initial model comes from a file.
     init_reading: bool = False  # one offer of version 0 is being verified
     orphaned: bool = False  # The server lost the run: there is no model, yet a member holds a version.

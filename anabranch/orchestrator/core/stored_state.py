@@ -31,6 +31,7 @@ STATE_NOT_STORED = {
     "members": "stored as separate records",
     "init_given": "set by `Started`",
     "init_requests": "workers repeat their offers, and are asked again",
+    "initial": "further workers wait for the model",
     "init_reading": "it reads the offer again",
     "orphaned": "detected again from any heartbeat",
     "joiners": "they ask again every heartbeat",

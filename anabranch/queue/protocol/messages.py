@@ -24,7 +24,7 @@ from anabranch.errors import MalformedMessage, OversizedMessage, SchemaMismatch
 from anabranch.queue.protocol.actions import Action
 from anabranch.spec import ID_PATTERN, PROMPT_LIMIT
 
-SCHEMA = 9
+SCHEMA = 10
 OLDEST_SCHEMA = 1
 ENVELOPE_LIMIT = 64 * 1024  # bytes per message from a member
 STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
@@ -241,7 +241,7 @@ ANY_DATASET = "0" * 16  # the fingerprint of a script's dataset, whose content t
 class RangeRequest(Message):
     """Requests `wanted` more ranges of the shared dataset. The first `recipe` that arrives becomes the run's job."""
 
-    since: ClassVar[dict[str, int]] = {"recipe": 5, "capacity": 5, "own_data": 5}
+    since: ClassVar[dict[str, int]] = {"recipe": 5, "capacity": 5, "own_data": 5, "initial": 10}
 
     incarnation: Count
     items: Annotated[int, Field(ge=1, le=2**53)]
@@ -251,6 +251,7 @@ class RangeRequest(Message):
     recipe: Recipe | None = None
     capacity: Capacity | None = None
     own_data: bool = False  # It trains on as many items of its own dataset as the ranges have.
+    initial: Digest | None = None  # identifies the model with which it trains before the run has one
 
 
 class JobReport(Message):
@@ -546,6 +547,7 @@ class Leases(Message):
     refused: Text = ""  # the dataset is not the run's
 
 
+BEGUN_STEPS = 5  # Workers that start together join within these steps, and need no warm-up of their own.
 JOB_RESOLUTION = 4096  # announcements per job that only report progress, at most
 JobStage = Literal["training", "stopping", "closing", "trained"]  # see `orchestrator/core/job/lifecycle.py`
 
@@ -563,6 +565,7 @@ class JobStatus(Message):
     gains: list[float] = []  # by how much `done` grows while the worker trains one item; 0 for a spare
     best: Claim | None = None  # after a request: a msgpack list with the best model's claim for each fragment
     no_best: Text = ""  # or why there is none
+    initial: Later[Digest | None] = None  # from schema 10: a worker with this model may join the head start
 
 
 class Facts(Message):

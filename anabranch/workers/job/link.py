@@ -90,7 +90,8 @@ class JobLink:
             self._clock.discard()
         self._end_step()
         while not self._controls.stopped():
-            self._spares.update(planner.status, self._controls.client.incarnation)
+            if (latest := self._controls.client.current) and latest.has_model:  # A head start has its own spares.
+                self._spares.update(planner.status, latest.number)
             if not planner.is_training:
                 self._reserved.clear()
             while len(self._reserved) <= ahead and (items := planner.reserve(0 if self._reserved else POLL_S)):

@@ -70,7 +70,7 @@ class Process:
     description: Mapping[str, Any] = field(default_factory=dict)  # sent with the initial model, if this supplies it
     on_initialized: Callable[[RunRecord], None] = lambda _: None  # called when a run without a model gets its first
     has_own_weights: bool = False  # whether the store still holds the script's weights, which may be version 0
-    may_start_ahead: bool = False  # whether it may train while it uploads the initial model
+    may_start_ahead: bool = False  # whether it may train while the initial model is uploaded
     weights: OwnWeights = field(default_factory=OwnWeights)
 
     def stop(self, reason: str) -> None:
@@ -143,7 +143,9 @@ class Incarnation:
         process.has_own_weights = False  # A later incarnation would read them during a training step.
         self._timeline = ""  # of the versions we follow
         self._upload = InitialUpload(connection, self.record, layout, store, process.weights)
-        self._offering: list[asyncio.Task[None]] = []  # for version 0
+        self._offering: asyncio.Task[None] | None = None  # version 0
+        self._starting_ahead: asyncio.Task[None] | None = None
+        self._is_in_job = False  # Until then, a head start's job may still be forgotten.
         self.has_model = False  # whether the run has one
         self._leaving = False
         self._sending = tasks.create_task(self.outbox.run(), name="client: send")
@@ -184,7 +186,7 @@ class Incarnation:
     def _start_background(self) -> None:
         process, warm = self._process, self.warm_start
         process.range_requests.wake()
-        asking = process.range_requests.ask(self.number, self.post, self.record.spec.workers.heartbeat_s)
+        asking = process.range_requests.ask(self.number, self._request_ranges, self.record.spec.workers.heartbeat_s)
         self._spawn("ask for data", asking)
         warm.over = warm.over or not process.tokens
         if not warm.over:
@@ -227,11 +229,9 @@ class Incarnation:
             case messages.Evaluate() if message.incarnation == self.number:
                 self.evaluation = message
                 process.on_change()
-            case messages.JobStatus() | messages.Facts() if not (self.has_model or self._upload.ahead):
-                self._upload.is_contested = True  # Another worker's head start may still be forgotten.
-            case messages.JobStatus():
+            case messages.JobStatus() if self.has_model or self._shares_head_start(message):
                 process.job = message
-            case messages.Facts():
+            case messages.Facts() if self.has_model or self._is_in_job:
                 process.facts |= message.facts
                 if message.page is not None:
                     process.fact_pages[message.page] = message.pages
@@ -242,7 +242,7 @@ class Incarnation:
             case messages.SendInit() if message.incarnation == self.number:
                 self._answer_init()
             case messages.SendInit():
-                self._upload.is_contested = True
+                self._note_other_upload()
             case messages.Born():
                 await self._catch_up()
             case messages.Refused() if message.nonce == self.nonce:
@@ -310,9 +310,10 @@ class Incarnation:
         restored = self._timeline not in ("", head.timeline)
         # Await nothing until the outcomes are settled: a heartbeat would report the new timeline with old counts.
         self._on_head(head)
-        if not (snapshot.fragments or self._upload.ahead):
+        if not (snapshot.fragments or (head.job is not None and self._shares_head_start(head.job))):
             self._process.job = None
-            self._upload.is_contested |= head.job is not None or head.asked_init not in (0, self.number)
+            if head.job is None and head.asked_init not in (0, self.number):
+                self._note_other_upload()
         same, self._timeline = self._timeline == head.timeline, head.timeline
         self.learner.switch_timeline(head.timeline)
         self._settle(own.outcomes if own is not None else [])
@@ -353,8 +354,8 @@ class Incarnation:
         self.learner.upload_s = self.transfers.upload_s
         if distant != self.learner.distant:
             self.learner.distant = distant
-            takes = f"a fragment takes {brief(self.transfers.transfer_s)} s on this network"
-            log.info("%s: %s", takes, "switching to push mode" if distant else "leaving push mode")
+            takes = f"a part of the model takes {brief(self.transfers.transfer_s)} s on this network"
+            log.info("%s: the others %s for this worker", takes, "no longer wait" if distant else "wait again")
 
     def _network_free(self) -> None:
         self.learner.network_free(self._fetcher.coming)
@@ -372,10 +373,30 @@ class Incarnation:
         if self._offering or self.has_model:
             return
         offer = self._upload.offer(self.number, self._process.description, self.post)
-        self._offering.append(self._tasks.create_task(offer, name="client: send version 0"))
-        if self._process.may_start_ahead:
-            ahead = self._upload.start_ahead(self._adopt_own)
-            self._offering.append(self._tasks.create_task(ahead, name="client: start ahead"))
+        self._offering = self._tasks.create_task(offer, name="client: send version 0")
+        self._start_ahead(self._upload.start_ahead)
+
+    def _shares_head_start(self, job: messages.JobStatus) -> bool:
+        """Whether this worker trains the job of a run without a model. If not, it tries to join that job."""
+        self._is_in_job |= bool(self._upload.ahead) and self.number in job.incarnations
+        if not self._is_in_job:
+            self._upload.is_contested = True
+            if job.initial is not None:
+                self._note_other_upload()
+                self._upload.announced.put_nowait(job.initial)
+        return self._is_in_job
+
+    def _note_other_upload(self) -> None:
+        self._upload.is_contested = True
+        self._start_ahead(self._upload.follow_ahead)
+
+    def _start_ahead(self, start: Callable[..., Coroutine[Any, Any, None]]) -> None:
+        if self._process.may_start_ahead and self._starting_ahead is None and not self.has_model:
+            work = start(self._adopt_own, self._process.description)
+            self._starting_ahead = self._tasks.create_task(work, name="client: start ahead")
+
+    async def _request_ranges(self, request: messages.Message) -> None:
+        await self.post(request if self.has_model else request.model_copy(update={"initial": self._upload.identity}))
 
     async def _adopt_own(self, fragment: int, data: memoryview, digest: bytes) -> None:
         theta = await self._fetcher.opened(fragment, self.record.spec.workers.whole, PackedVersion(data, digest))
@@ -391,13 +412,15 @@ class Incarnation:
         if self.record.layout is None:
             self._tasks.create_task(self._report_initialized(), name="client: look at the model's description")
         self.has_model = True
-        for task in self._offering:  # Another worker's upload may have finished first.
+        for task in filter(
+            None, (self._offering, self._starting_ahead)
+        ):  # Another worker's upload may have finished first.
             task.cancel()
         for fragment, (data, digest) in self._upload.ahead.items():
             if self.learner.holds(fragment, 0, digest):
                 self._fetcher.has(fragment, snapshot.fragments[fragment], data)
         self._upload.ahead.clear()
-        self._process.weights.release()
+        self._process.weights = self._upload.weights = OwnWeights()  # A thread may still be filling the old copy.
 
     # --- leaving ------------------------------------------------------------------------------------------
 

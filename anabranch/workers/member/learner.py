@@ -408,11 +408,16 @@ class Learner:
         self.note("copied", fragment, copy.base_digest, copy.snapshot.tokens)
         return copy
 
+    def _is_current(self, fragment: int, copy: _Copy) -> bool:
+        return (copy.snapshot, copy.base_digest) == (self.ledger.snapshot(fragment), self._digests[fragment])
+
     def _copy_due(self, step_s: float, *, missed: bool) -> None:
         with self._lock:
-            self._copies.clear()  # those of the boundary before are stale
             self._forecast.boundary(missed=missed)
             due = self._forecast.due(step_s, len(self.ledger)) if not self.distant else []
+            # An idle worker passes many boundaries without a step, and its copies stay valid.
+            self._copies = {f: copy for f, copy in self._copies.items() if f in due and self._is_current(f, copy)}
+            due = [fragment for fragment in due if fragment not in self._copies]
         for fragment in due:
             if self.ledger.version(fragment) >= 0 and self.ledger.holds(fragment) > 0 and self.ledger.idle(fragment):
                 copy = self._copy(fragment)

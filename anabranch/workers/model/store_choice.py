@@ -24,9 +24,13 @@ _CHECKED = 20_001  # elements, with an incomplete last group
 
 
 def store_class(model: torch.nn.Module, layout: Layout, settings: WorkersSpec) -> type[TorchStore]:
-    kernels_for(_largest(layout))  # Load them before training: a slow first round would raise H.
     is_default = (settings.adoption, settings.codec, settings.broadcast) == ("rebase", "int4", "int4")
     return PackedStore if is_default and can_pack(model, layout) else TorchStore
+
+
+def load_kernels(layout: Layout) -> None:
+    """Call this before the first round, which would otherwise be slow and raise H."""
+    kernels_for(_largest(layout))
 
 
 def can_pack(model: torch.nn.Module, layout: Layout) -> bool:

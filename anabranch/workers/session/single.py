@@ -22,7 +22,7 @@ from anabranch.errors import AnabranchError, LayoutMismatch, MemberRefused, Usag
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
-from anabranch.queue.protocol.messages import LABEL_LIMIT, MOST_LOGGED, MOST_TOKENS, Claim, JobStatus
+from anabranch.queue.protocol.messages import BEGUN_STEPS, LABEL_LIMIT, MOST_LOGGED, MOST_TOKENS, Claim, JobStatus
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.serving.readings import Source
 from anabranch.spec import RunSpec
@@ -47,6 +47,7 @@ from anabranch.workers.model.comparison import allowed
 from anabranch.workers.model.loaded_weights import LoadedWeights
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers, adopter_for, as_one, optimizers_of
 from anabranch.workers.model.selection import AlsoSync, report, select
+from anabranch.workers.model.store_choice import load_kernels
 from anabranch.workers.model.tensors import trainable
 from anabranch.workers.model.unsynchronized import Watch
 from anabranch.workers.session.background import EXTRA_S, Background
@@ -63,7 +64,6 @@ log = logging.getLogger("anabranch.worker")
 LOSS_EVERY_S = 0.5  # reading a loss from a GPU waits for it
 CHECK_EVERY_S = 0.5  # So does checking that its weights are finite. The run refuses an update that is not.
 JOIN_POLL_S = 0.05
-BEGUN_STEPS = 5  # Workers that start together join within these steps, and need no warm-up of their own.
 SILENT_S = 5.0  # for which a launched script without a logging setup waits without a message
 DESCRIPTION_S = 30.0  # time limit for reading the description of a run that has just received its model
 
@@ -83,7 +83,7 @@ class Session(Participation):
         companion: Internal hooks for other ranks, called in the training thread.
         diary: Records a training trace for `anabranch replay train`.
         measures: Internal functions with which this member evaluates the run's checkpoints.
-        head_start: Internal. The session may begin while it uploads the initial model, because a job follows.
+        head_start: Internal. The session may begin while the initial model is uploaded, because a job follows.
 
     Raises:
         UsageError: An argument is invalid.
@@ -201,6 +201,7 @@ class Session(Participation):
         self._is_uncompared = self._client.current is not None and not self._client.current.has_model
         if not self._is_uncompared:
             self._compare_with_first(self.poll)
+            self._load_kernels()
         report(local.selection)
         self._client.waiting.over()
         if self._client.current is None and self._client.job is not None:  # The run has stopped after its job.
@@ -378,6 +379,8 @@ class Session(Participation):
     def step(self, tokens: SupportsInt, loss: torch.Tensor | float | None = None) -> None:
         count, loss = whole("tokens", tokens, most=STEP_TOKENS), one_value("loss", loss)
         self._background.check()
+        if not self._steps:  # After a head start, an accelerator works on its first step meanwhile.
+            self._load_kernels()
         loss = self._await_device(loss)
         now = time.monotonic()
         trained_s = now - self._last
@@ -560,6 +563,10 @@ class Session(Participation):
     def _prepare(self, record: RunRecord) -> tuple[ParameterStore, Layout]:
         store, self.layout = self._local.prepare(record)
         return store, self.layout
+
+    def _load_kernels(self) -> None:
+        if self.layout is not None:
+            load_kernels(self.layout)
 
     def _incarnation(self) -> Incarnation:
         if (incarnation := self._client.current) is None:

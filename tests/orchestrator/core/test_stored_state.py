@@ -339,6 +339,7 @@ def a_state() -> State:
         usual_step_s=0.125,
         init_reading=True,
         init_requests={1: 2.0},
+        initial=b"i" * 32,
         orphaned=True,
         paused=True,
         paused_for="a measurement",
@@ -475,7 +476,7 @@ def test_of_a_member_exactly_what_is_named_does_not_survive() -> None:
         (
             stored_state.STATE_NOT_STORED,
             "spec nonce revision members init_given init_reading orphaned due_at memory full unsaved draining "
-            "init_requests "
+            "init_requests initial "
             "evaluating "
             "changed removed unmarked committing unmerged_since spares_fit_at failure joiners",
         ),

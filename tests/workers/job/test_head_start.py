@@ -1,4 +1,4 @@
-"""A job's first worker trains while it uploads the initial model, against a real synchronizer."""
+"""A job's workers train while the initial model is uploaded, against a real synchronizer."""
 
 import asyncio
 from collections import defaultdict
@@ -105,6 +105,58 @@ async def test_an_evaluation_waits_for_the_model(run_url, run_name, uploads):
         uploads["w"].set()
         await training
     assert (had_model, len(seen)) == ([True], STEPS)
+
+
+async def beside_the_first(run, model, seen, each=lambda job, session: None):
+    """Start two workers. The first makes no step before the second has joined the job or given up."""
+
+    def meet(job, session):
+        while not may_go.is_set():
+            session.skip()
+        each(job, session)
+
+    may_go = Event()
+    first = asyncio.create_task(asyncio.to_thread(train, run.url, "first", tiny(0), seen["first"], meet))
+    await wait_until(lambda: run.state.job, "the first worker has declared the job")
+    second = asyncio.create_task(asyncio.to_thread(train, run.url, "second", model, seen["second"]))
+    return may_go, first, second
+
+
+@pytest.mark.parametrize("leaves", [False, True], ids=["together", "the first leaves"])
+async def test_a_worker_with_the_same_weights_trains_before_the_upload_ends(run_url, run_name, uploads, leaves):
+    def each(job, session):
+        if leaves:
+            session.notice.give("preempted")
+
+    model, seen = tiny(0), defaultdict(list)
+    async with bench(run_url, spec_of(run_name, **EXACT, job={"exact_epochs": True})) as run:
+        may_go, first, second = await beside_the_first(run, model, seen, each)
+        await wait_until(lambda: seen["second"], "the second worker has made a step")
+        assert not run.state.initialized
+        may_go.set()
+        if leaves:
+            await first
+        uploads["second" if leaves else "first"].set()
+        await asyncio.gather(first, second)
+        assert sorted(seen["second"] + seen["first"] * (not leaves)) == list(range(STEPS))
+        assert equal(parameters(model), run_model(run))
+
+
+async def test_a_worker_with_other_weights_waits_for_the_upload(run_url, run_name, uploads, monkeypatch):
+    async def follow_ahead(upload, *arguments):
+        await usual(upload, *arguments)
+        adopted.append(len(upload.ahead))
+
+    usual, adopted, seen = initial_model.InitialUpload.follow_ahead, [], defaultdict(list)
+    monkeypatch.setattr(initial_model.InitialUpload, "follow_ahead", follow_ahead)
+    async with bench(run_url, spec_of(run_name, **EXACT, job={"exact_epochs": True})) as run:
+        may_go, *workers = await beside_the_first(run, tiny(1), seen)
+        await wait_until(lambda: adopted, "the second worker has compared its weights")
+        assert (adopted, seen["second"]) == ([0], [])
+        uploads["first"].set()
+        await wait_until(lambda: seen["second"], "it trains the run's model")
+        may_go.set()
+        await asyncio.gather(*workers)
 
 
 async def overtaken(run, uploads, first, second):

@@ -243,8 +243,8 @@ async def test_whether_to_wait_for_calls_is_heard_with_each_and_told_once(
         await bench.life._take(call)
         assert bench.life.learner.distant == (US in distant)
     assert bench.life.learner.upload_s == 1.5
-    takes = "a fragment takes 2.5 s on this network"
-    assert caplog.messages == [f"{takes}: switching to push mode", f"{takes}: leaving push mode"]
+    takes = "a part of the model takes 2.5 s on this network"
+    assert caplog.messages == [f"{takes}: the others {do} for this worker" for do in ("no longer wait", "wait again")]
 
 
 async def test_a_state_that_stays_damaged_ends_an_incarnation(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -283,8 +283,8 @@ async def test_the_upload_of_version_0_ends_when_another_worker_was_faster(bench
     monkeypatch.setattr(bench.life._upload, "offer", lambda *_: asyncio.Event().wait())
     await bench.catch_up(asked_init=US)
     await bench.catch_up(0, 0)
-    assert bench.life._offering[0].cancelling()
-    await asyncio.wait(bench.life._offering)
+    assert bench.life._offering.cancelling()
+    await asyncio.wait([bench.life._offering])
 
 
 @pytest.mark.parametrize(("asked", "contested"), [(0, False), (US, False), (OTHER, True)])

@@ -318,6 +318,17 @@ def test_copies_do_not_outlive_the_next_boundary(bench: Bench) -> None:
     assert bench.receive(1.0, call()) is None
 
 
+def test_an_idle_worker_copies_again_only_after_a_step(bench: Bench) -> None:
+    slow(bench)
+    notes: list[str] = []
+    bench.learner.note = lambda what, *_: notes.append(what)
+    bench.boundary(step_s=3.0)
+    assert not notes
+    bench.train(by=0.25)
+    bench.boundary(step_s=3.0)
+    assert notes == ["copied"] * 2
+
+
 def test_after_a_pause_no_more_is_copied_than_is_called_for_within_a_step() -> None:
     bench = Bench(layout=plan_layout([TensorSpec(name, (3,)) for name in "abcd"], 4))
     for fragment in range(4):

@@ -1,4 +1,4 @@
-"""A small model of a job's speed-up at equal loss (docs/speed.md). The choice of spares uses it.
+"""A small model of a job's speed-up at equal loss (docs/speed.md). Spares, parts and a small H rest on it.
 
 Workers that merge rarely end at a loss that one machine reaches with a share of the job's steps. That share is about
 1 / (1 + drift · √((workers − 1) / merges)), where `merges` counts the synchronizations of the whole model.
@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-FROM_SCRATCH, FINE_TUNING = 1.4, 0.35  # values of `drift`, fitted to a small GPT and to LoRA
+#: Values of `drift`: the best fit, and one under which hardly any trial did worse. Decisions use the second.
+TYPICAL, CAUTIOUS = 0.2, 1.4
 END_CYCLES = 2  # After the last step, the updates in transit and then the remaining ones cross the link.
 
 
@@ -20,6 +21,11 @@ def equal_workers(speeds: Sequence[float]) -> float:
 
 def useful_share(workers: float, merges: float, drift: float) -> float:
     return 1 / (1 + drift * math.sqrt(max(0.0, workers - 1) / merges))
+
+
+def best_interval(workers: float, steps: int, cost: float, drift: float) -> float:
+    """Return the H with the least sum of drift and cost, if a synchronization costs so many steps."""
+    return math.pow(2 * cost / (drift * math.sqrt((workers - 1) / steps)), 2 / 3)
 
 
 def speedup(alone_s: float, speeds: Sequence[float], period_s: float, link_s: float, drift: float) -> float:

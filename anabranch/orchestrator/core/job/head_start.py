@@ -1,14 +1,20 @@
-"""Lets the worker that uploads the initial model train its job meanwhile (`member/versions/initial_model.py`).
+"""Lets workers train their job while one of them uploads the initial model (`member/versions/initial_model.py`).
 
-Until the model has arrived, this worker is the job's only one, and nothing is merged or settled. If it leaves before
-that, the job is forgotten, since the next worker's model may belong to another step.
+The uploading worker declares the job. Others that start with it, and have the same model, may join at once. Nothing
+is merged or settled until the model has arrived, so they train together only for a limited number of steps. If all of
+them leave before that, the job is forgotten, since the next worker's model may belong to another step.
 """
 
 from __future__ import annotations
 
-from anabranch.orchestrator.core.instructions import Note
-from anabranch.orchestrator.core.state import Member, State
+from collections.abc import Iterator
+
+from anabranch.orchestrator.core.instructions import Instruction, Note
+from anabranch.orchestrator.core.job import progress
+from anabranch.orchestrator.core.state import JobState, Member, State
 from anabranch.queue.protocol.messages import Progress, RangeRequest
+
+MOST_DRIFT = 32  # steps without a merge, times the number of other workers (docs/defaults.md)
 
 
 def is_allowed(state: State, member: Member, request: RangeRequest) -> bool:
@@ -16,7 +22,8 @@ def is_allowed(state: State, member: Member, request: RangeRequest) -> bool:
     if state.revision < 7 or (recipe := request.recipe) is None or not recipe.steps or state.orphaned:
         return False
     if state.job is not None:
-        return member.capacity is not None
+        has_same_model = request.initial is not None and request.initial == state.initial
+        return member.capacity is not None or (has_same_model and member.register.step == state.job.recipe.start)
     asked = [m for m in state.members.values() if m.incarnation in (state.asked_init, *state.init_requests)]
     return member in asked and all(one.register.step == recipe.start for one in asked)
 
@@ -34,12 +41,38 @@ def reported(member: Member, message: Progress) -> None:
             lease.delivered = max(lease.delivered, min(held.delivered, lease.stop))
 
 
-def end(state: State) -> None:
-    """Note what was trained before the model arrived, for the estimate of the job's speed-up."""
-    speed = sum(member.capacity.items_per_s for member in state.members.values() if member.capacity is not None)
-    if (job := state.job) is not None and speed > 0:
-        job.head_start = max(0.0, job.done - job.recipe.start * job.recipe.batch)
+def review(state: State) -> Iterator[Instruction]:
+    """Leave the job to one worker once several would have drifted too far apart."""
+    if state.initialized or (job := state.job) is None:
+        return
+    workers = progress.workers(state)
+    others, before = sorted(workers)[1:], job.spares
+    is_far = _done(job) * len(others) >= MOST_DRIFT * job.recipe.batch
+    job.spares = {n: before.get(n) or job.batches.get(n, workers[n].most) for n in others if is_far or n in before}
+    if job.spares and not before:
+        yield Note(
+            "only one worker trains until the initial model has arrived, because the others' steps cannot be merged "
+            "before that",
+            "job",
+        )
+
+
+def end(state: State) -> Iterator[Instruction]:
+    """Note what was trained before the model arrived, for the estimate of the job's speed-up, and recall workers."""
+    state.initial = None
+    if (job := state.job) is None:
+        return
+    training = (m.capacity for n, m in state.members.items() if m.capacity is not None and n not in job.spares)
+    if (speed := sum(one.items_per_s for one in training)) > 0:
+        job.head_start = _done(job)
         job.head_start_s = job.head_start / speed
+    if job.spares:
+        job.spares = {}
+        yield from progress.announce(state, job, always=True)
+
+
+def _done(job: JobState) -> float:
+    return max(0.0, job.done - job.recipe.start * job.recipe.batch)
 
 
 def is_abandoned(state: State) -> bool:
@@ -47,5 +80,5 @@ def is_abandoned(state: State) -> bool:
 
 
 def forget(state: State) -> Note:
-    state.job = state.data = None
+    state.job = state.data = state.initial = None
     return Note("the job begins again, because its first worker left before it had sent the initial model", "job")

@@ -28,7 +28,7 @@ class Threshold(NamedTuple):
     waste: float  # the share of the steps that drift may cost. A long job has enough merges to recover.
 
     def is_reached(self, workers: float, inner_steps: float, steps: int) -> bool:
-        waste = 1 - equal_loss.useful_share(workers, steps / inner_steps, equal_loss.FROM_SCRATCH)
+        waste = 1 - equal_loss.useful_share(workers, steps / inner_steps, equal_loss.CAUTIOUS)
         measured = workers, inner_steps, inner_steps * (workers - 1), waste
         return all(value >= least for value, least in zip(measured, self, strict=True))
 

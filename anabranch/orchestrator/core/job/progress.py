@@ -14,7 +14,7 @@ from anabranch.orchestrator.core.instructions import Instruction, Note, Send
 from anabranch.orchestrator.core.job import division, larger_parts, links
 from anabranch.orchestrator.core.job.equal_loss import END_CYCLES
 from anabranch.orchestrator.core.state import DataQueue, JobState, Member, State
-from anabranch.queue.protocol.messages import JOB_RESOLUTION, Capacity, JobStatus, RangeRequest, Recipe
+from anabranch.queue.protocol.messages import BEGUN_STEPS, JOB_RESOLUTION, Capacity, JobStatus, RangeRequest, Recipe
 
 RANGES = 1024  # per job, up to twice as many; a range has a whole number of the recipe's steps
 AHEAD_SHARE = 1 / 16  # of a worker's remaining work that it may hold, so that all workers end together
@@ -33,6 +33,7 @@ def declare_script(state: State, member: Member, request: RangeRequest, recipe: 
     data.epoch, data.next = divmod(recipe.start // range_steps, data.ranges)
     before = float(data.epoch * data.items + data.next * data.range_items)
     state.data, state.job = data, JobState(recipe, request.items, before, before)
+    state.initial = None if state.initialized else request.initial
     if state.revision >= 9 and recipe.averaged:
         state.job.larger_parts = False
     reason = f"{member.name} declared the job: {recipe.steps:,} steps with a batch of {recipe.batch:,}"
@@ -161,6 +162,7 @@ def status(state: State, job: JobState) -> JobStatus:
         gains=[job.discount / shares[number] if number in fleet else 0.0 for number in parts],
         best=end.best_claim,
         no_best=end.no_best,
+        initial=state.initial if job.done <= (job.recipe.start + BEGUN_STEPS) * job.recipe.batch else None,
     )
 
 

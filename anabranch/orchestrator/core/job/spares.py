@@ -1,8 +1,8 @@
 """Keeps workers as spares where slow links would make a job end worse than on one machine, or later at equal loss.
 
 A spare finishes the examples that it holds, and gets no more. It keeps applying the versions, so it can take over at
-once, and it ends with the final model. The host cannot tell how far a recipe's workers drift apart, and assumes the
-worst that was measured.
+once, and it ends with the final model. The host cannot tell how far a recipe's workers drift apart, and assumes
+nearly the worst that was measured.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Fleet = dict[int, Capacity]
 
 
 def review(state: State, job: JobState, hangs: Callable[[Member], bool], now: float) -> Iterator[Instruction]:
-    if state.revision < 8 or not job.recipe.steps or job.stage != "training":
+    if state.revision < 8 or not job.recipe.steps or job.stage != "training" or not state.initialized:
         return
     present = progress.workers(state)
     before = job.spares = {number: part for number, part in job.spares.items() if number in present}
@@ -113,7 +113,7 @@ def _speedup(state: State, job: JobState, alone_s: float, fleet: Fleet) -> float
     speeds = [discount * one.items_per_s if len(fleet) > 1 else one.alone_per_s for one in fleet.values()]
     period_s = max(links.period_s(state, fleet), batch / sum(speeds))
     relative = [speed * alone_s / _items(job) for speed in speeds]
-    return equal_loss.speedup(alone_s, relative, period_s, link_s, equal_loss.FROM_SCRATCH)
+    return equal_loss.speedup(alone_s, relative, period_s, link_s, equal_loss.CAUTIOUS)
 
 
 def _items(job: JobState) -> int:

@@ -65,7 +65,7 @@ def ready(state: State, event: InitReady) -> Iterator[Instruction]:
     if state.initialized or state.orphaned:
         return
     state.init_requests.clear()
-    head_start.end(state)
+    yield from head_start.end(state)
     state.layout_hash, state.timeline = event.layout_hash, f"0-{state.nonce}"
     state.fragments = [
         FragmentState(index, size, digest)

@@ -70,7 +70,8 @@ def init_candidates(state: State) -> list[Member]:
     able = [m for m in state.members.values() if m.live and m.register.can_init and m.is_worker]
     # After a head start, the model must belong to the step at which the job began.
     fitting = [m for m in able if state.job is None or m.register.step == state.job.recipe.start]
-    return sorted(fitting, key=lambda member: not member.register.beside)
+    is_shared = state.initial is not None  # Several workers may have trained this model already.
+    return sorted(fitting, key=lambda member: (not member.register.beside, is_shared and member.capacity is None))
 
 
 def request_init(state: State, member: Member) -> Send:

@@ -40,6 +40,8 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
     # A new run reconsiders after 2, 4, 8, … merges, and takes back an early choice at once.
     starting = state.revision > 1 and state.merges < settled
     wait = min(settled, max(2, state.adapted_at)) if state.revision > 1 else settled
+    if state.revision >= 11 and _has_a_large_fragment(state):  # Its round says little about a whole cycle.
+        wait = max(wait, len(state.fragments))
     if not rounds.adaptive or state.merges < state.adapted_at + wait:
         return
     workers = [member for member in state.members.values() if eligibility.advances(member, state, now)]
@@ -63,6 +65,11 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
     reason = f"H = {best} instead of {rounds.inner_steps}: {_reason(best, state)}"
     state.spec = state.spec.paced(best)
     yield Send(reason, Setting(key="rounds.inner_steps", value=best), "set")
+
+
+def _has_a_large_fragment(state: State) -> bool:
+    sizes = [fragment.size for fragment in state.fragments]
+    return max(sizes, default=0) * len(sizes) > CLEAR * sum(sizes)
 
 
 def _useful_share(rounds: RoundsSpec, workers: list[Member], state: State, now: float) -> float:

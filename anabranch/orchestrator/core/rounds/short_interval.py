@@ -13,6 +13,7 @@ from statistics import fmean
 
 from anabranch._util.values import brief
 from anabranch.orchestrator.core.instructions import Instruction, Note
+from anabranch.orchestrator.core.job import equal_loss
 from anabranch.orchestrator.core.rounds import eligibility
 from anabranch.orchestrator.core.rounds.grace import SPARE
 from anabranch.orchestrator.core.state import FragmentState, JobState, Member, State
@@ -21,7 +22,7 @@ from anabranch.spec import RoundsSpec
 CHOICES = (1, 2, 3, 4)
 USUAL = 8  # Above this H, `inner_steps.py` has found the rounds too slow.
 LEAST_PERIOD_S = 0.8  # A worker's I/O thread also takes time from training, which no heartbeat shows.
-BUDGET = 0.04  # share of the workers' time for snapshots and adoption
+FREE, BUDGET = 0.01, 0.04  # bounds of the workers' share of time for snapshots and adoption
 TOLERANCE = 1.2  # H rises once it is too small by this factor, and returns only with as much headroom.
 CALM_CYCLES = 5, 64  # bounds of the sync periods before such a return, which grow with the job's age
 LONG_STEP = 1.5  # multiple of its usual step time for which a worker's answer is awaited
@@ -30,6 +31,8 @@ LONG_STEP = 1.5  # multiple of its usual step time for which a worker's answer i
 def adapt(state: State, now: float) -> Iterator[Instruction]:
     """Choose the smallest H that the links, the host and the workers allow."""
     if state.revision < 8 or (job := state.job) is None or not job.recipe.steps or job.stage != "training":
+        return
+    if not state.initialized:  # Nothing is known about the links yet.
         return
     workers = [m for m in state.members.values() if m.step_s and eligibility.advances(m, state, now)]
     before = state.inner_steps
@@ -64,12 +67,13 @@ def _choose(state: State, job: JobState, workers: list[Member]) -> tuple[int, st
     slowest_s = max(_step_s([member], job) for member in workers)
     link_s, cost_s = max(m.transfer_s for m in workers), fmean(m.sync_cost.cycle_s for m in workers)
     rounds_s = cycle_s(state.pacing, link_s, state.averages.sync_s or 0.0)
+    affordable_s = _affordable_s(state, job, len(workers), cost_s, step_s)
     period_s, why = max(
         (LEAST_PERIOD_S, f"a step takes {brief(step_s)} s"),
         (slowest_s / 2, f"the slowest step takes {brief(slowest_s)} s"),
         (rounds_s, f"the links and the host need {brief(rounds_s)} s to synchronize the model"),
         # The cost depends on H, so it is measured again after each doubling.
-        (min(cost_s / BUDGET, 2 * state.inner_steps * step_s), f"a synchronization costs a worker {brief(cost_s)} s"),
+        (min(affordable_s, 2 * state.inner_steps * step_s), f"a synchronization costs a worker {brief(cost_s)} s"),
     )
     least, most = (cycles * len(state.fragments) for cycles in CALM_CYCLES)
     is_calm = state.merges - job.raised_at >= min(max(job.raised_at, least), most)
@@ -80,6 +84,14 @@ def _choose(state: State, job: JobState, workers: list[Member]) -> tuple[int, st
         if fits and steps >= state.spec.job.min_inner_steps:
             return steps, why
     return 0, why
+
+
+def _affordable_s(state: State, job: JobState, workers: int, cost_s: float, step_s: float) -> float:
+    """Return the sync period below which merging more often costs more time than the smaller drift wins back."""
+    if state.revision < 11:
+        return cost_s / BUDGET
+    best_s = step_s * equal_loss.best_interval(workers, job.recipe.steps, cost_s / step_s, equal_loss.CAUTIOUS)
+    return min(max(best_s, cost_s / BUDGET), cost_s / FREE)
 
 
 def cycle_s(rounds: RoundsSpec, link_s: float, merge_s: float) -> float:

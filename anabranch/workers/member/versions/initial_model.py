@@ -1,24 +1,26 @@
 """Uploads a worker's weights as the run's version 0, and lets its script train meanwhile. Runs in the I/O thread.
 
 For a *head start*, the worker adopts its own weights as the run will publish them. If the run's model then has the
-same digests, the worker's steps count like any others. Otherwise it joins again, and its examples are redone.
+same digests, the worker's steps count like any others. Otherwise it joins again, and its examples are redone. Workers
+that do not upload may do the same, if the job announces that it has begun with their model.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from threading import Lock
 from typing import Any
 
 import numpy as np
+from blake3 import blake3
 
 from anabranch._util.loops import in_daemon_thread
 from anabranch.merge.codecs import Codec, decode, encode
 from anabranch.merge.fragments import Fragment, Layout
-from anabranch.merge.version_parts import split
+from anabranch.merge.version_parts import join, split
 from anabranch.queue.protocol import messages
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.workers.member.connection import RunConnection
@@ -27,29 +29,32 @@ from anabranch.workers.member.versions.warm_start import Post
 
 SCHEMA = 7  # the first message schema with head starts and with uploads in half precision
 HEAD_START_S = 2.0  # of uploading, after which the script begins to train
+LARGE = 1 << 19  # parameters from which it begins at once, since even a fast link takes a noticeable time
 OFFER_AGAIN_S = 60.0
 SAMPLE = 4096  # elements that rule out half precision quickly
+
+Adopt = Callable[[int, memoryview, bytes], Awaitable[None]]  # takes a fragment's index, version and digest
 
 
 @dataclass(eq=False, repr=False)
 class OwnWeights:
     """The weights with which a process joined. They outlive its incarnations, and are read from several threads."""
 
-    _kept: list[Float32] | None = field(default=None, init=False)
+    _kept: dict[int, tuple[memoryview, memoryview]] = field(default_factory=dict, init=False)  # as `split` returns
     _lock: Lock = field(default_factory=Lock, init=False)
 
-    def read(self, store: ParameterStore, fragment: int) -> Float32:
+    def read(self, store: ParameterStore, fragment: Fragment) -> Float32:
         with self._lock:
-            return kept[fragment] if (kept := self._kept) is not None else store.initial(fragment)
+            if (halves := self._kept.get(fragment.index)) is None:
+                return store.initial(fragment.index)
+        return join(*halves, fragment.size, fragment.exact)
 
-    def keep(self, store: ParameterStore, fragments: int) -> list[Float32]:
-        """Copy the weights, because training is about to change them."""
+    def keep(self, store: ParameterStore, fragment: Fragment, codec: Codec) -> memoryview:
+        """Copy the weights, because training is about to change them, and encode them as the run's version 0."""
         with self._lock:
-            kept = self._kept = self._kept or [store.initial(fragment) for fragment in range(fragments)]
-        return kept
-
-    def release(self) -> None:
-        self._kept = None
+            if (halves := self._kept.get(fragment.index)) is None:
+                halves = self._kept[fragment.index] = split(store.initial(fragment.index), fragment.exact)
+        return halves[0] if codec == "bf16" else as_version(self.read(store, fragment), codec, fragment.exact)
 
 
 def as_version(weights: Float32, codec: Codec, exact: int) -> memoryview:
@@ -84,6 +89,8 @@ class InitialUpload:
     weights: OwnWeights
     is_contested: bool = False  # Another worker was asked too, and its model may arrive first.
     ahead: dict[int, tuple[memoryview, bytes]] = field(default_factory=dict)  # a head start's versions and digests
+    identity: bytes | None = None  # of a head start's model, with its frozen weights
+    announced: asyncio.Queue[bytes] = field(default_factory=asyncio.Queue)  # the identity in another's head start
 
     async def offer(self, incarnation: int, description: Mapping[str, Any], post: Post) -> None:
         """Upload the model and offer it until cancelled. Its layout and references may be large too."""
@@ -108,24 +115,38 @@ class InitialUpload:
                 await asyncio.sleep(OFFER_AGAIN_S)
 
     def _encoded(self, fragment: Fragment) -> tuple[memoryview, Codec]:
-        weights = self.weights.read(self.store, fragment.index)
+        weights = self.weights.read(self.store, fragment)
         return (
             smallest(weights, fragment.exact) if self.record.schema >= SCHEMA else (encode("fp32", weights), "fp32")
         )
 
-    async def start_ahead(self, adopt: Callable[[int, memoryview, bytes], Any]) -> None:
+    async def start_ahead(self, adopt: Adopt, description: Mapping[str, Any]) -> None:
         """If the upload is slow, await `adopt` for each fragment of the version that the run is going to publish."""
-        await asyncio.sleep(HEAD_START_S)
-        if self.record.schema < SCHEMA or self.is_contested:
-            return
-        fragments: Sequence[Fragment] = self.layout.fragments
-        kept = await in_daemon_thread(partial(self.weights.keep, self.store, len(fragments)))
-        for fragment, weights in zip(fragments, kept, strict=True):
-            data = await in_daemon_thread(
-                partial(as_version, weights, self.record.spec.workers.whole, fragment.exact)
-            )
-            digest = await self.connection.persist(
-                partial(self.connection.blobs.digest, data), "read the server's limit"
-            )
-            self.ahead[fragment.index] = data, digest
-            await adopt(fragment.index, data, digest)
+        if sum(fragment.size for fragment in self.layout.fragments) < LARGE:
+            await asyncio.sleep(HEAD_START_S)
+        if self.record.schema >= SCHEMA and not self.is_contested:
+            await self._adopt(adopt, *await self._own_model(description))
+
+    async def follow_ahead(self, adopt: Adopt, description: Mapping[str, Any]) -> None:
+        """Do the same if another worker's head start is `announced` with this worker's model."""
+        identity, versions = await self._own_model(description)
+        if await self.announced.get() == identity:
+            await self._adopt(adopt, identity, versions)
+
+    async def _own_model(self, description: Mapping[str, Any]) -> tuple[bytes, list[tuple[memoryview, bytes]]]:
+        versions = [await self._version(fragment) for fragment in self.layout.fragments]
+        described = [self.layout.hash, [digest for _, digest in versions], description.get("frozen")]
+        return blake3(messages.pack(described)).digest(), versions
+
+    async def _adopt(self, adopt: Adopt, identity: bytes, versions: Sequence[tuple[memoryview, bytes]]) -> None:
+        self.identity = identity
+        for fragment, version in enumerate(versions):
+            self.ahead[fragment] = version
+            await adopt(fragment, *version)
+
+    async def _version(self, fragment: Fragment) -> tuple[memoryview, bytes]:
+        data = await in_daemon_thread(
+            partial(self.weights.keep, self.store, fragment, self.record.spec.workers.whole)
+        )
+        digest = partial(self.connection.blobs.digest, data)
+        return data, await self.connection.persist(digest, "read the server's limit")

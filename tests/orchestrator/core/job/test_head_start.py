@@ -1,15 +1,16 @@
-"""The worker that uploads the initial model trains meanwhile, and nothing counts before that model has arrived."""
+"""Workers train while the initial model is uploaded, and nothing counts before that model has arrived."""
 
 import pytest
 
 from anabranch.orchestrator.core.events import InitReady
-from anabranch.orchestrator.core.job import progress
+from anabranch.orchestrator.core.job import head_start, progress
 from anabranch.orchestrator.core.members.initial_model import ASK_ANOTHER_S
 from anabranch.orchestrator.core.status.view import view
-from anabranch.queue.protocol.messages import Capacity, Held, Leases, RangeRequest, Recipe, SendInit
+from anabranch.queue.protocol.messages import Capacity, Held, JobStatus, Leases, RangeRequest, Recipe, SendInit
 from tests.support.core.bench import Bench, digest, notes, told
 
 BATCH = 8
+SAME, OTHER = b"s" * 32, b"o" * 32
 CAPACITY = Capacity(least=1, most=BATCH, grain=1, items_per_s=8.0, alone_per_s=8.0)
 
 
@@ -20,11 +21,11 @@ def waiting(**steps):
     return bench
 
 
-def ask(bench, name, start=0):
+def ask(bench, name, start=0, initial=None):
     """Return the leases that a request gets."""
     request = RangeRequest(
         incarnation=bench.puppets[name].incarnation, items=800, fingerprint="0" * 16, wanted=64, after=0,
-        recipe=Recipe(steps=100, batch=BATCH, start=start), capacity=CAPACITY,
+        recipe=Recipe(steps=100, batch=BATCH, start=start), capacity=CAPACITY, initial=initial,
     )  # fmt: skip
     return [lease for message in told(Leases, bench.say(name, request)) for lease in message.leases]
 
@@ -51,6 +52,46 @@ def test_only_the_uploading_worker_gets_ranges_and_none_is_settled():
     assert (asked(bench), ask(bench, "b")) == ([1, 2], [])
     assert view(bench.state, bench.now)["job"]["step"] == len(leases)
     assert bench.reload().job == job
+
+
+def test_only_a_worker_with_the_same_model_and_step_shares_the_head_start():
+    bench = waiting(a=0, same=0, other=0, later=30)
+    assert not ask(bench, "same", initial=SAME), "the uploading worker declares the job"
+    ask(bench, "a", initial=SAME)
+    assert told(JobStatus, bench.log)[-1].initial == SAME
+    asking = {"other": OTHER, "later": SAME, "same": SAME}
+    assert [name for name, initial in asking.items() if ask(bench, name, initial=initial)] == ["same"]
+    assert bench.state.job.batches == {1: BATCH / 2, 2: BATCH / 2}
+
+
+def test_a_head_start_that_is_under_way_invites_nobody():
+    bench = waiting()
+    train(bench, "a", ask(bench, "a", initial=SAME))
+    assert told(JobStatus, bench.log)[-1].initial is None
+
+
+def test_only_one_worker_trains_on_once_they_would_drift_too_far(monkeypatch):
+    bench = waiting()
+    leases = {name: ask(bench, name, initial=SAME) for name in "ab"}
+    train(bench, "b", leases["b"])
+    train(bench, "a", leases["a"])
+    job = bench.state.job
+    assert not job.spares
+    monkeypatch.setattr(head_start, "MOST_DRIFT", job.done / BATCH)
+    assert "only one worker trains" in notes("job", bench.elapse(1))[0].reason
+    assert (job.batches, list(job.spares)) == ({1: BATCH}, [2])
+    bench.send(InitReady(0, "layout", (10, 10), (digest(0, 0), digest(1, 0))))
+    assert (job.batches, job.spares) == ({1: BATCH / 2, 2: BATCH / 2}, {})
+
+
+def test_a_worker_of_the_head_start_uploads_the_model_if_the_first_leaves():
+    bench = waiting(a=0, other=0, same=0)
+    ask(bench, "a", initial=SAME)
+    train(bench, "same", ask(bench, "same", initial=SAME))
+    bench.leave("a")
+    bench.elapse(1)
+    assert asked(bench) == [1, 3]
+    assert bench.state.job.done > 0
 
 
 def test_an_older_journal_has_no_head_start():

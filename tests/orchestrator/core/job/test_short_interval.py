@@ -12,9 +12,9 @@ from tests.support.core.job_fleet import Fleet
 FRAGMENTS, WORKERS = 8, 3
 
 
-def started(step_s=2.0, link_s=0.05, merge_s=0.05, revision=REVISION, **settings):
+def started(step_s=2.0, link_s=0.05, merge_s=0.05, revision=REVISION, steps=1000, **settings):
     """Three workers whose steps vary, and end at different times."""
-    fleet = Fleet(1000, 2 * WORKERS, layers=FRAGMENTS, **settings)
+    fleet = Fleet(steps, 2 * WORKERS, layers=FRAGMENTS, **settings)
     fleet.world.merge_s, fleet.world.state.revision = [merge_s] * FRAGMENTS, revision
     for index in range(WORKERS):
         worker = fleet.join(f"w{index}", 1 / step_s / WORKERS, least=2, grain=2, noise=0.1)
@@ -72,8 +72,9 @@ def test_waiting_for_the_end_of_a_long_step_is_not_a_missing_quorum():
 
 
 @pytest.mark.slow
-def test_h_rises_while_synchronizing_costs_the_workers_too_much(monkeypatch):
-    fleet = started()
+@pytest.mark.parametrize(("length", "change"), [(1000, "3 instead of 2"), (100_000, "8 instead of 4")])
+def test_h_rises_while_synchronizing_costs_more_than_it_buys(monkeypatch, length, change):
+    fleet = started(steps=length)
     honest = fleet.world._vitals
 
     def slowed(worker):
@@ -81,10 +82,10 @@ def test_h_rises_while_synchronizing_costs_the_workers_too_much(monkeypatch):
         return replace(vitals, life_s=vitals.life_s + 0.22 * cycles)
 
     monkeypatch.setattr(fleet.world, "_vitals", slowed)
-    fleet.world.engine.elapse(40)
-    assert fleet.events("set")[-1] == "H = 3 instead of 2: a synchronization costs a worker 0.22 s"
+    fleet.world.engine.elapse(80)
+    assert fleet.events("set")[-1] == f"H = {change}: a synchronization costs a worker 0.22 s"
     monkeypatch.undo()
-    fleet.world.engine.elapse(100)
+    fleet.world.engine.elapse(400)
     assert fleet.world.state.inner_steps == 1
 
 

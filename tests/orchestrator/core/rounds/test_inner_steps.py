@@ -69,6 +69,19 @@ def test_fewer_steps_have_to_look_better_for_a_while_each_time(monkeypatch):
     assert (changes[12], changes[8]) == (versions, 2 * versions)
 
 
+@pytest.mark.parametrize(("first", "rises"), [(10, True), (70, False)])
+def test_the_first_rounds_do_not_raise_h_if_one_fragment_is_far_larger(first, rises):
+    bench = Bench(make_spec(inner_steps="auto", fragments=8), sizes=[first, *[10] * 7])
+    bench.worker("w")
+    bench.elapse(0.5)
+    bench.steps(w=4)
+    state = bench.state
+    state.counts["all arrived"] = 2
+    state.averages.step_s, state.averages.quorum_s, state.averages.sync_s = 0.125, 4.0, 0.0
+    list(inner_steps.adapt(state, bench.now))
+    assert (state.spec.rounds.inner_steps > 8) is rises
+
+
 def test_one_slow_machine_among_many_changes_nothing():
     assert chosen(fleet(*[0.01] * 9, 1.5), 2) == 8
 
