@@ -15,7 +15,7 @@ from typing import NamedTuple
 from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.orchestrator.core.job import division, larger_parts, links
-from anabranch.orchestrator.core.job.equal_loss import FINE_TUNING, FROM_SCRATCH, speedup
+from anabranch.orchestrator.core.job.equal_loss import CAUTIOUS, TYPICAL, speedup
 from anabranch.orchestrator.core.job.progress import RANGES
 from anabranch.orchestrator.core.rounds import inner_steps, short_interval
 from anabranch.orchestrator.core.rounds.eligibility import MOST_HELD
@@ -33,26 +33,25 @@ class Job(NamedTuple):
     millions: float  # of trained parameters
     steps: int
     step_s: float  # on one GPU
-    drift: float
     rank: int | None = None  # of adapters
     weight_bytes: int = 4
 
 
 JOBS = (
-    Job("Llama 3.1 8B, QLoRA", 21, 500, 14, FINE_TUNING, 8),
-    Job("FLUX, QLoRA", 4.7, 700, 3.5, FINE_TUNING, 4),
-    Job("Whisper small, fine-tuning", 244, 5000, 5.8, FINE_TUNING),
-    Job("GPT-2, pretraining", 124, 18865, 2.4, FROM_SCRATCH),
-    Job("ResNet-50, ImageNet", 26, 56300, 0.83, FROM_SCRATCH),
-    Job("BERT-base, MNLI", 110, 36800, 0.13, FINE_TUNING),
-    Job("character GPT", 11, 5000, 0.036, FROM_SCRATCH),
-    Job("Llama 3 8B, short QLoRA", 42, 60, 1.19, FINE_TUNING, 16),
-    Job("TinyLlama, short full fine-tuning", 1100, 60, 2.6, FINE_TUNING, weight_bytes=2),
-    Job("CIFAR-10 speedrun", 2, 476, 0.008, FROM_SCRATCH),
+    Job("Llama 3.1 8B, QLoRA", 21, 500, 14, 8),
+    Job("FLUX, QLoRA", 4.7, 700, 3.5, 4),
+    Job("Whisper small, fine-tuning", 244, 5000, 5.8),
+    Job("GPT-2, pretraining", 124, 18865, 2.4),
+    Job("ResNet-50, ImageNet", 26, 56300, 0.83),
+    Job("BERT-base, MNLI", 110, 36800, 0.13),
+    Job("character GPT", 11, 5000, 0.036),
+    Job("Llama 3 8B, short QLoRA", 42, 60, 1.19, 16),
+    Job("TinyLlama, short full fine-tuning", 1100, 60, 2.6, weight_bytes=2),
+    Job("CIFAR-10 speedrun", 2, 476, 0.008),
 )
 
 
-def estimate(job: Job, mbit: float, workers: int = 4) -> tuple[int, float]:
+def estimate(job: Job, mbit: float, drift: float, workers: int = 4) -> tuple[int, float]:
     """Return H and the speed-up at equal loss. Workers that would make the model worse are spares."""
     rounds, size, bytes_per_s = RoundsSpec(), round(job.millions * 1e6), mbit * 1e6 / 8
     link_s, step_s = encoded_bytes("int4", size) / bytes_per_s, job.step_s / workers
@@ -63,7 +62,7 @@ def estimate(job: Job, mbit: float, workers: int = 4) -> tuple[int, float]:
     if link_s >= links.SLOW_S and workers > 1:
         fleet = larger_parts.Fleet(workers, max(1.0, needed_s / step_s), job.steps)
         if fleet.drifts(factor := max(factor, fleet.factor())):
-            return estimate(job, mbit, workers // 2)
+            return estimate(job, mbit, drift, workers // 2)
     # Four workers with half of the batch each drift as two do.
     step_s, speeds = factor * step_s, [factor * division.discount(factor)] * (workers // factor)
     steps = _h(step_s, needed_s)
@@ -72,7 +71,7 @@ def estimate(job: Job, mbit: float, workers: int = 4) -> tuple[int, float]:
     ahead_s = MOST_HELD * max(1, job.steps // RANGES) * job.step_s
     if (rest_s := alone_s - min(start_s, ahead_s)) <= 0:
         return steps, alone_s / start_s
-    together_s = rest_s / speedup(rest_s, speeds, steps * step_s, link_s, job.drift)
+    together_s = rest_s / speedup(rest_s, speeds, steps * step_s, link_s, drift)
     return steps, alone_s / (JOINING_S + start_s + together_s)
 
 
@@ -81,11 +80,16 @@ def _h(step_s: float, needed_s: float) -> int:
     return next(steps for steps in (*short, *inner_steps.CHOICES) if steps * step_s >= needed_s)
 
 
+def _cell(job: Job, mbit: float) -> str:
+    (steps, low), (_, high) = (estimate(job, mbit, drift) for drift in (CAUTIOUS, TYPICAL))
+    gains = " to ".join(dict.fromkeys(f"{gain:.1f}" for gain in (low, high)))
+    return f"H = {steps:,}: " + (f"{gains}×" if high >= 1.05 else "**no gain**")
+
+
 def table() -> str:
     lines = [["job", "trained", "steps on one GPU", *(f"{mbit:,} Mbit/s" for mbit in LINKS)]]
     for job in JOBS:
-        found = (estimate(job, mbit) for mbit in LINKS)
-        cells = [f"H = {steps:,}: " + (f"{gain:.1f}×" if gain >= 1.05 else "**no gain**") for steps, gain in found]
+        cells = [_cell(job, mbit) for mbit in LINKS]
         lines.append([job.name, f"{job.millions:,g}M", f"{job.steps:,} × {job.step_s:g} s", *cells])
     return markdown(lines)
 

@@ -94,8 +94,7 @@ def table(rows: dict[str, Row]) -> str:
         given = [f"{row['steps']:,} × {row['step_s']:g} s", str(row["workers"]), str(row["mbit"])]
         found = [f"{row['interval']:.1f}", f"{row['per_merge']:.2f}", f"{row['speed']:.3f}"]
         lines.append([row["label"], *given, *found, f"{row['steps'] * row['step_s'] / row['seconds']:.2f}×"])
-    where = sorted({f"{row['commit']} ({row['processor']})" for row in rows.values()})
-    return f"{markdown(lines)}\n\nMeasured at {', '.join(where)}."
+    return markdown(lines)
 
 
 def prepare(parser: argparse.ArgumentParser, cases: Collection[str]) -> argparse.Namespace:

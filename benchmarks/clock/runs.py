@@ -1,4 +1,4 @@
-"""Runs `script.py` alone, under DDP and under `anabranch launch`. Each function returns rows of results.
+"""Runs `script.py` alone, under DDP and under `anabranch launch`. Each function returns a row of results.
 
 A job's time is that of its slowest `Trainer.train()`, which all processes begin together after loading the model.
 """
@@ -13,21 +13,21 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from anabranch.spec import RoundsSpec
 from benchmarks.common import live
-from benchmarks.common.hosts import Host, bits_per_s, limit, linked_hosts, traffic
+from benchmarks.common.hosts import Host, linked_hosts, traffic
 
 Row = dict[str, Any]
 
 BATCH = 32
-FLEETS = {"two equal": (1.0, 1.0), "three unequal": (1.0, 0.6, 0.4)}  # Both add up to 2, so they have one limit.
-SAME_MACHINE = "two equal, one beside the host"
-UNLIMITED = "40gbit"
+WORKERS = 2
 FIRST_STEPS = 2  # DDP builds its buckets in them, and PowerSGD may not compress them.
-TIMED_S = 4.0  # DDP's steps are timed for at least this long on each link.
+TIMED_STEPS = 2  # that tell how long DDP would take
+LONGEST_S = 900.0  # A longer job under DDP is extrapolated.
 PATIENCE_S = 1800.0
 SHORTER = (0.7, 0.85)  # shares of the job's steps
 
@@ -86,12 +86,10 @@ class Scripts:
                 raise RuntimeError(f"process {number} ended with status {status}")
             own, ends = json.loads((self.folder / f"{number}.json").read_text()), self.step_ends(number)
             began, ended = own.pop("began"), own.pop("ended")
-            times = {
-                "seconds": ended - began,
-                "until_first_step_s": ends[0] - began,
-                "step_s": (ends[-1] - ends[0]) / (len(ends) - 1),
-                "after_last_step_s": ended - ends[-1],
-            }
+            times = {"seconds": ended - began, "after_s": ended - ends[-1]}
+            if (file := self.folder / f"{number}.first").exists():
+                first = float(file.read_text())
+                times |= {"before_s": first - began, "within_s": ends[-1] - first}
             found.append({key: round(value, 2) for key, value in times.items()} | {"steps": len(ends)} | own)
         return found
 
@@ -108,7 +106,7 @@ def scripts(setup: Setup, name: str) -> Iterator[Scripts]:
         finally:
             live.end(started.processes)
             if setup.keep is not None:
-                shutil.copytree(folder, setup.keep / name, dirs_exist_ok=True)
+                shutil.copytree(folder, setup.keep / f"{name} {Path(folder).name}")
 
 
 def _summary(workers: Sequence[Row]) -> Row:
@@ -118,89 +116,59 @@ def _summary(workers: Sequence[Row]) -> Row:
     return {"seconds": max(worker["seconds"] for worker in workers), **scores, "workers": list(workers)}
 
 
-def alone(setup: Setup, jobs: Sequence[str], method: str) -> Iterator[Row]:
-    """Train on one machine. The `limit` trains half of the batch, as each of two workers with free communication.
-    The jobs run side by side, since each leaves most of a core idle."""
-    with scripts(setup, method) as run:
-        for job in jobs:
-            run.start(job, BATCH // 2 if method == "limit" else BATCH, 1.0, "--score")
+def alone(setup: Setup, job: str) -> Row:
+    with scripts(setup, f"alone {job}") as run:
+        run.start(job, BATCH, 1.0, "--score")
         run.go()
-        for job, result in zip(jobs, run.results(), strict=True):
-            yield {"job": job, "method": method, **_summary([result])}
+        return _summary(run.results())
 
 
-def shorter(setup: Setup, jobs: Sequence[str]) -> Iterator[Row]:
-    """Find the loss of one machine with fewer steps and a schedule to match. These runs are not padded or timed."""
-    for share in SHORTER:
-        for row in alone(replace(setup, steps=round(share * setup.steps), example_s=0.0), jobs, "shorter"):
-            yield {"job": row["job"], "method": "shorter", "share": share, "loss": row["loss"]}
+def limit(setup: Setup, job: str) -> Row:
+    """Train each worker's part of the batch without any communication."""
+    with scripts(setup, f"limit {job}") as run:
+        for _ in range(WORKERS):
+            run.start(job, BATCH // WORKERS)
+        run.go()
+        workers = [{key: value for key, value in one.items() if key != "weights"} for one in run.results()]
+    return {"seconds": max(worker["seconds"] for worker in workers), "workers": workers}
 
 
-def launch(setup: Setup, job: str, fleet: str, link: str) -> Iterator[Row]:
-    speeds, beside = FLEETS.get(fleet, (1.0, 1.0)), fleet == SAME_MACHINE
+def launch(setup: Setup, job: str, link: str, package: Path) -> Row:
+    """`package` is the folder with the release that runs."""
+    within = "env", "-C", str(package)
     with (
-        linked_hosts(link, len(speeds) - beside) as hosts,
-        live.run_with({}, "--host", hosts[0].address, "--stay", prefix=hosts[0].prefix) as host,
-        scripts(setup, f"launch {job} {fleet} {link}") as run,
+        linked_hosts(link, WORKERS) as hosts,
+        live.run_with({}, "--host", hosts[0].address, "--stay", prefix=(*hosts[0].prefix, *within)) as host,
+        scripts(setup, f"launch {job} {link}") as run,
     ):
-        for number, (speed, machine) in enumerate(zip(speeds, hosts[not beside :], strict=True)):
-            run.start(job, BATCH, speed, *["--score"] * (number == 0), prefix=machine.prefix, url=host.url)
+        for number, machine in enumerate(hosts[1:]):
+            run.start(job, BATCH, 1.0, *["--score"] * (number == 0), prefix=(*machine.prefix, *within), url=host.url)
         run.go()
         try:
-            run.await_steps(setup.steps // 3, len(speeds))  # By then, every worker has measured its link.
-            status = _status(host, hosts[0])
-            estimate = status["job"]["speedup"]
-            row = _summary(run.results()) | {"estimated_speedup": estimate and round(estimate, 2)}
-            row["inner_steps"] = status["settings"]["inner_steps"]
+            row = _summary(run.results())
         finally:
             shutil.copy(host.directory / "log", run.folder / "host.log")
             shutil.copy(host.directory / "run" / "tape.jsonl", run.folder)
+        chosen = [event["value"] for event in host.tape("set") if event["key"] == "rounds.inner_steps"]
+        row["inner_steps"] = chosen[-1] if chosen else RoundsSpec().inner_steps
         row["sent_mb"], row["received_mb"] = (round(count / 1e6) for count in traffic(hosts[-1]))
-    yield {"job": job, "method": "launch", "fleet": fleet, "link": link, **row}
+    return row
 
 
-def _status(run: live.Live, machine: Host) -> Row:
-    """Return what the page shows."""
-    command = [*machine.prefix, "nice", sys.executable, "-m", "anabranch", "status", run.url, "--json"]
-    return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
-
-
-def ddp(setup: Setup, job: str, fleet: str, hook: str, links: Sequence[str]) -> Iterator[Row]:
-    """A whole job at 20 Mbit/s would take an hour, and DDP's result does not depend on the link. So one run times
-    some steps on each link, and the job's time is extrapolated. With two ranks it then finishes, for the loss."""
-    speeds = FLEETS[fleet]
-    with linked_hosts(UNLIMITED, len(speeds)) as hosts, scripts(setup, f"ddp {job} {fleet} {hook}") as run:
-        for rank, (speed, machine) in enumerate(zip(speeds, hosts[1:], strict=True)):
-            flags, prefix = [f"--hook={hook}", *["--score"] * (rank == 0)], _as_rank(machine, rank, hosts)
-            run.start(job, round(BATCH / len(speeds)), speed, *flags, prefix=prefix)
+def ddp(setup: Setup, job: str, link: str, hook: str) -> Row:
+    with linked_hosts(link, WORKERS) as hosts, scripts(setup, f"ddp {job} {link} {hook}") as run:
+        for rank, machine in enumerate(hosts[1:]):
+            flags = [f"--hook={hook}", *["--score"] * (rank == 0)]
+            run.start(job, BATCH // WORKERS, 1.0, *flags, prefix=_as_rank(machine, rank, hosts))
         began = run.go()
-        first_s = run.await_steps(FIRST_STEPS)[FIRST_STEPS - 1] - began
-        first_bytes = max(count for machine in hosts[1:] for count in traffic(machine))
-        step_s = {link: _time_steps(run, hosts, link) for link in links}
-        scores = {}
-        if len(speeds) == 2:
-            limit(hosts, UNLIMITED)
-            (run.folder / "hurry").touch()
-            scores = {key: value for key, value in _summary(run.results()).items() if key in ("loss", "accuracy")}
-    for link in links:
-        start_s = first_s + 8 * first_bytes / bits_per_s(link)
-        yield {
-            "job": job, "method": f"ddp {hook}".strip(), "fleet": fleet, "link": link,
-            "seconds": round(start_s + (setup.steps - FIRST_STEPS) * step_s[link], 1), **scores,
-            "start_s": round(start_s, 1), "step_s": round(step_s[link], 2),
-        }  # fmt: skip
+        ends = run.await_steps(FIRST_STEPS + TIMED_STEPS)
+        step_s = (ends[-1] - ends[FIRST_STEPS - 1]) / (len(ends) - FIRST_STEPS)
+        if (seconds := ends[-1] - began + (setup.steps - len(ends)) * step_s) > LONGEST_S:
+            return {"seconds": round(seconds), "is_extrapolated": True}
+        return _summary(run.results())
 
 
 def _as_rank(machine: Host, rank: int, hosts: Sequence[Host]) -> list[str]:
     """Return a prefix with the variables that torchrun sets."""
     group = [f"WORLD_SIZE={len(hosts) - 1}", f"MASTER_ADDR={hosts[1].address}", "MASTER_PORT=29500"]
     return [*machine.prefix, f"RANK={rank}", "LOCAL_RANK=0", "LOCAL_WORLD_SIZE=1", *group]
-
-
-def _time_steps(run: Scripts, hosts: Sequence[Host], link: str) -> float:
-    """Call this right after a step. The rate then changes during the forward pass, while the link is idle."""
-    limit(hosts, link)
-    first = len(ends := run.step_ends()) - 1
-    while ends[-1] - ends[first] < TIMED_S * min(1.0, run.setup.steps / Setup.steps):
-        ends = run.await_steps(len(ends) + 1)
-    return (ends[-1] - ends[first]) / (len(ends) - 1 - first)

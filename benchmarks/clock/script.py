@@ -3,8 +3,8 @@
 Gradients are real. Each step then waits until its examples' time is used, as if it ran on a device of its own. The
 wait lies in the backward pass before the first layer, so DDP can overlap the other layers' all-reduce with it.
 
-The script talks to `runs.py` through files: it creates `NAME.ready`, waits for `go`, appends the end of each step to
-`NAME.steps`, and writes `NAME.json`. The file `hurry` ends the waiting in steps.
+The script talks to `runs.py` through files: it creates `NAME.ready`, waits for `go`, writes when its first step
+begins to `NAME.first`, appends the end of each step to `NAME.steps`, and writes `NAME.json`.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ def download(model: str = MODEL) -> None:
     AutoModelForSequenceClassification.from_pretrained(model)
 
 
-def as_device(model: Any, example_s: float, hurry: Path) -> None:
+def as_device(model: Any, example_s: float) -> None:
     began = [0.0]
 
     def pad(_module: object, _inputs: object, output: Any) -> None:
         hidden = output[0] if isinstance(output, tuple) else output
-        if hidden.requires_grad and not hurry.exists():
+        if hidden.requires_grad:
             until = began[0] + example_s * len(hidden)
             hidden.register_hook(lambda _: time.sleep(max(0.0, until - time.monotonic())))
 
@@ -70,7 +70,12 @@ def read(data: Path, part: str) -> list[dict[str, str]]:
 
 class Clock(TrainerCallback):
     def __init__(self, own: Path) -> None:
-        self._own = own
+        self._own, self._has_begun = own, False
+
+    def on_step_begin(self, *_: object, **__: object) -> None:
+        if not self._has_begun:
+            self._own.with_suffix(".first").write_text(str(time.monotonic()))
+        self._has_begun = True
 
     def on_optimizer_step(self, *_: object, **__: object) -> None:
         with self._own.with_suffix(".steps").open("a") as file:
@@ -82,7 +87,7 @@ def build(options: argparse.Namespace, own: Path) -> Trainer:
     rows, tokenizer = read(options.data, "train"), AutoTokenizer.from_pretrained(MODEL)
     labels = sorted({row["category"] for row in rows})
     model = AutoModelForSequenceClassification.from_pretrained(MODEL, num_labels=len(labels))
-    as_device(model, options.example_s, own.with_name("hurry"))
+    as_device(model, options.example_s)
     if options.job == "lora":
         from peft import LoraConfig, get_peft_model
 

@@ -1,25 +1,33 @@
-"""The tables of docs/speed.md and the README, from the rows of `runs.py`."""
+"""The tables of docs/speed.md and the README. A figure is the median of its repetitions."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
+from statistics import fmean, median
 
 from benchmarks.clock.runs import Row
 from benchmarks.common.hosts import bits_per_s
 from benchmarks.common.tables import markdown
 
 JOBS = {"full": "full fine-tuning", "lora": "LoRA"}
-DDP = {"ddp": "DDP", "ddp bf16": "DDP, bf16", "ddp powersgd": "DDP, PowerSGD"}
+METHODS = {"launch": "`launch`", "ddp": "DDP", "ddp bf16": "DDP, bf16", "ddp powersgd": "DDP, PowerSGD"}
+PARTS = ("before_s", "within_s", "after_s")
 
 
-def _find(rows: Sequence[Row], **wanted: str) -> Row:
-    """Return the first such row, or an empty one."""
-    return next((row for row in rows if wanted.items() <= row.items()), {})
+def _select(rows: Sequence[Row], job: str, method: str, link: str = "", release: str = "") -> list[Row]:
+    wanted = {"job": job, "method": method, "link": link, "release": release}
+    return [row for row in rows if wanted.items() <= row.items()]
 
 
-def _cell(row: Row, key: str = "seconds", digits: int = 0) -> str:
-    return f"{row[key]:,.{digits}f}" if row.get(key) is not None else "–"
+def _median(rows: Sequence[Row], key: str) -> float:
+    return median(row[key] for row in rows)
+
+
+def _seconds(rows: Sequence[Row]) -> str:
+    times = sorted(row["seconds"] for row in rows)
+    text = f"{median(times):,.0f}" + (f" ({times[0]:,.0f}–{times[-1]:,.0f})" if len(times) > 1 else "")
+    return text + ", extrapolated" * any(row.get("is_extrapolated") for row in rows)
 
 
 def _link(rate: str) -> str:
@@ -27,54 +35,61 @@ def _link(rate: str) -> str:
     return f"{mbit:g} Mbit/s" if mbit < 1000 else f"{mbit / 1000:g} Gbit/s"
 
 
-def _peers(rows: Sequence[Row], own: Row) -> list[Row]:
-    return [_find(rows, method=method, **{key: own[key] for key in ("job", "fleet", "link")}) for method in DDP]
+def _cases(rows: Sequence[Row]) -> list[tuple[str, str]]:
+    cases = {(row["job"], row["link"]) for row in rows if row["method"] == "launch"}
+    return sorted(cases, key=lambda case: (case[0], -bits_per_s(case[1])))
 
 
-def at_equal_loss(rows: Sequence[Row], own: Row) -> float | None:
-    """Return one machine's time to a run's loss, divided by that run's time. A lower loss than alone earns nothing,
-    and one above the shortest run's is extrapolated."""
-    alone = _find(rows, job=own.get("job", ""), method="alone")
-    curve = [
-        (row["share"], row["loss"]) for row in rows if (row["job"], row["method"]) == (own.get("job"), "shorter")
-    ]
-    if not alone or not curve or "loss" not in own:
-        return None
-    spans = list(pairwise([(1.0, alone["loss"]), *sorted(curve, reverse=True)]))
-    (more, low), (fewer, high) = next((span for span in spans if own["loss"] <= span[1][1]), spans[-1])
-    share = more + (fewer - more) * max(0.0, own["loss"] - low) / (high - low)
-    return share * alone["seconds"] / own["seconds"]
+def _loss(rows: Sequence[Row], own: Sequence[Row]) -> float:
+    """DDP's loss does not depend on the link, so an extrapolated run has that of the finished ones."""
+    same = [row for row in rows if (row["job"], row["method"]) == (own[0]["job"], own[0]["method"]) and "loss" in row]
+    return _median([row for row in own if "loss" in row] or same, "loss")
 
 
-def _gain(rows: Sequence[Row], own: Row) -> str:
-    return "–" if (gain := at_equal_loss(rows, own)) is None else f"{gain:.2f}×"
+def at_equal_loss(rows: Sequence[Row], own: Sequence[Row]) -> float:
+    """Return one machine's time to the loss of these runs, divided by their time. A lower loss than alone earns
+    nothing, and one above the shortest run's is extrapolated."""
+    alone, loss = _select(rows, own[0]["job"], "alone"), _loss(rows, own)
+    curve = sorted(((row["share"], row["loss"]) for row in _select(rows, own[0]["job"], "shorter")), reverse=True)
+    spans = list(pairwise([(1.0, _median(alone, "loss")), *curve]))
+    (more, low), (fewer, high) = next((span for span in spans if loss <= span[1][1]), spans[-1])
+    share = more + (fewer - more) * max(0.0, loss - low) / (high - low)
+    return share * _median(alone, "seconds") / _median(own, "seconds")
 
 
 def complete(rows: Sequence[Row]) -> str:
-    """Return the references, which do not depend on the link, and then every launched job beside DDP."""
-    references = [["", "one machine, s", "limit, s", "loss alone", *(f"loss, {name}" for name in DDP.values())]]
-    for job, label in JOBS.items():
-        alone, limit = (_find(rows, job=job, method=method) for method in ("alone", "limit"))
-        losses = [_cell(_find(rows, job=job, method=method), "loss", 2) for method in ("alone", *DDP)]
-        references.append([label, _cell(alone), _cell(limit), *losses])
-    head = ["`launch`, s", *(f"{name}, s" for name in DDP.values()), "share of the limit", "speed-up", "on the page"]
-    times = [["job, workers, link", *head, "loss", "H", "at equal loss", "commit"]]
-    for own in (row for row in rows if row["method"] == "launch"):
-        alone, limit = (_find(rows, job=own["job"], method=method) for method in ("alone", "limit"))
-        share, sooner = (f"{one['seconds'] / own['seconds']:.2f}" if one else "–" for one in (limit, alone))
-        label = f"{JOBS[own['job']].partition(' ')[0]}, {own['fleet']}, {_link(own['link'])}"
-        seconds = map(_cell, [own, *_peers(rows, own)])
-        quality = [_cell(own, "loss", 2), _cell(own, "inner_steps"), _gain(rows, own), own.get("commit", "–")]
-        times.append([label, *seconds, share, sooner, _cell(own, "estimated_speedup", 2), *quality])
-    return f"{markdown(references)}\n\n{markdown(times)}"
+    lines = [["job, link", "method", "seconds (range)", "loss", "speed-up at equal loss"]]
+    for job in sorted({job for job, _ in _cases(rows)}):
+        alone = _select(rows, job, "alone")
+        lines.append([JOBS[job], "one machine", _seconds(alone), f"{_median(alone, 'loss'):.2f}", "1.00×"])
+        for link in (link for its_job, link in _cases(rows) if its_job == job):
+            for method, label in METHODS.items():
+                if own := _select(rows, job, method, link):
+                    figures = [_seconds(own), f"{_loss(rows, own):.2f}", f"{at_equal_loss(rows, own):.2f}×"]
+                    lines.append([f"{JOBS[job]}, {_link(link)}" if method == "launch" else "", label, *figures])
+    return markdown(lines)
 
 
 def headline(rows: Sequence[Row]) -> str:
-    """Return the speed-up of two equal workers at equal loss, beside plain DDP and DDP's best hook."""
-    lines = [["speed-up of two machines at equal loss", "`anabranch launch`", "DDP", "DDP with its best hook"]]
-    for own in (row for row in rows if (row["method"], row.get("fleet")) == ("launch", "two equal")):
-        plain, *hooks = _peers(rows, own)
-        best = max(hooks, key=lambda row: at_equal_loss(rows, row) or 0.0)
-        cells = (_gain(rows, row) for row in (own, plain, best))
-        lines.append([f"{JOBS[own['job']]}, {_link(own['link'])}", *cells])
+    lines = [["speed-up of two machines at equal loss", "`anabranch launch`", "DDP", "DDP with compression"]]
+    for job, link in _cases(rows):
+        found = filter(None, (_select(rows, job, method, link) for method in METHODS))
+        lines.append([f"{JOBS[job]}, {_link(link)}", *(f"{at_equal_loss(rows, own):.2f}×" for own in found)])
+    return markdown(lines)
+
+
+def account(rows: Sequence[Row]) -> str:
+    """Say where the workers' time goes, for the links on which an earlier release has run too."""
+    limit = _select(rows, "full", "limit")
+    groups = {"the limit": limit}
+    for earlier in (row for row in rows if row["release"]):
+        for label, release in ((earlier["release"], earlier["release"]), ("this release", "")):
+            groups[f"{_link(earlier['link'])}, {label}"] = _select(rows, "full", "launch", earlier["link"], release)
+    head = ["seconds", "before the first step", "within the steps", "after the last step", "in all"]
+    lines = [[*head, "share of the limit", "loss", "H"]]
+    for label, own in groups.items():
+        parts = (median(fmean(worker[part] for worker in row["workers"]) for row in own) for part in PARTS)
+        times = [f"{seconds:.1f}" for seconds in (*parts, _median(own, "seconds"))]
+        result = ["–", "–"] if own is limit else [f"{_median(own, 'loss'):.2f}", f"{_median(own, 'inner_steps'):g}"]
+        lines.append([label, *times, f"{_median(limit, 'seconds') / _median(own, 'seconds'):.3f}", *result])
     return markdown(lines)

@@ -70,8 +70,7 @@ def published(stored: Sequence[Mapping[str, Any]]) -> str:
         _table(["merge", "ns per parameter"], "--:", merges),
         _table(["measurement", "details", "result", "relative to"], "---", others),
     ]
-    commits = ", ".join(sorted({row["commit"] for row in stored}))
-    return "\n\n".join([*filter(None, tables), f"Measured at {commits} ({stored[0]['machine']})."])
+    return "\n\n".join([*filter(None, tables), f"Hardware: {stored[0]['machine']}."])
 
 
 def _table(head: list[str], alignment: str, rows: list[list[str]]) -> str:

@@ -209,4 +209,4 @@ STUDIES: dict[str, Comparison | Drift | Jobs | Rates | Staleness] = {
     )
 }  # fmt: skip
 #: The others are only printed.
-PUBLISHED = ("jobs", "hard_fleets", "slow_links", "rates", "skew", "networks", "staleness")
+PUBLISHED = ("jobs", "hard_fleets", "slow_links", "drift", "rates", "skew", "networks", "staleness")

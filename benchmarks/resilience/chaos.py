@@ -58,9 +58,8 @@ def table(results: Sequence[dict[str, Any]]) -> str:
     first = results[0]
     return "\n".join(
         [
-            f"Measured at {first['commit']} ({first['processor']}, {first['cores']} cores); "
-            f"{first['workers']} workers of speed 1 : ½ : ¼, "
-            f"{first['minutes']:g} minutes each, seed {first['seed']}. "
+            f"{first['workers']} workers of speed 1 : ½ : ¼ shared {first['cores']} cores ({first['processor']}) for "
+            f"{first['minutes']:g} minutes each, with seed {first['seed']}. "
             "Rounds and tokens are relative to a fault-free run.",
             "",
             *lines,

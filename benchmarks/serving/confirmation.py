@@ -115,11 +115,11 @@ def table(blocks: Sequence[Block]) -> str:
         lines.append(
             f"| {policy} | {synchronizations:g} | {late:,.0f} | {100 * late / requests:.1f} | {tokens:,.0f} |"
         )
-    commits, processors = (", ".join(sorted({block[key] for block in blocks})) for key in ("commit", "processor"))
+    processors = ", ".join(sorted({block["processor"] for block in blocks}))
     caption = (
         f"The difference is {found.points:+.1f} points (95 % interval: {found.low:+.1f} to {found.high:+.1f}; "
         f"p = {found.p:.4f}), over {len(blocks)} blocks with {requests:,} requests. A request is late if its first "
-        f"token takes more than {1000 * blocks[0]['objective_s']:.0f} ms. Measured at {commits} on {processors}."
+        f"token takes more than {1000 * blocks[0]['objective_s']:.0f} ms. Hardware: {processors}."
     )
     return "\n".join([*lines, "", caption])
 

@@ -348,8 +348,7 @@ def summary(rows: Sequence[Row]) -> str:
         rates = " / ".join(f"{fmean(by_block(paired, policy, 'syncs_per_min').values()):.2f}" for policy in MAIN[1:])
         lines.append(f"| {KIND[tier]} | `{trace}` | {len(blocks)} | {late} | {rates} | {found.p:.3f} |")
     note = "p is from a paired sign-flip test of the late requests per synchronization under the two policies."
-    commits = ", ".join(sorted({each["commit"] for each in rows}))
-    return "\n".join([*lines, "", f"{note} Measured at {commits}."])
+    return "\n".join([*lines, "", note])
 
 
 def table(rows: Sequence[Row]) -> str:

@@ -1,35 +1,70 @@
 """The manual shows the recorded clock times, and the benchmark refuses what it cannot publish."""
 
 import json
+from threading import Barrier
 
 import pytest
 
 from benchmarks.clock import __main__ as clock
-from benchmarks.clock import advice, other_jobs, paced, runs, tables
+from benchmarks.clock import advice, other_jobs, paced, plan, tables
 from benchmarks.common.hosts import bits_per_s
 
-WHERE = {"job": "lora", "fleet": "two equal", "link": "20mbit"}
+
+def row(method, link="", release="", share=1.0, **figures):
+    return plan.Run("full", method, link, release=release, share=share).names | figures
+
+
+def timed(*parts):
+    workers = [dict(zip(tables.PARTS, parts, strict=True))] * 2
+    return {"seconds": sum(parts), "workers": workers, "loss": 1.1, "inner_steps": 8}
+
+
 ROWS = [
-    {"job": "lora", "method": "alone", "seconds": 200.0, "loss": 1.0},
-    {"job": "lora", "method": "limit", "seconds": 100.0, "loss": 1.5},
-    {"job": "lora", "method": "shorter", "share": 0.6, "loss": 1.6},
-    {"job": "lora", "method": "shorter", "share": 0.8, "loss": 1.2},
-    {**WHERE, "method": "launch", "seconds": 125.0, "loss": 1.1, "estimated_speedup": 1.7},
-    {**WHERE, "method": "ddp", "seconds": 1200.0, "loss": 1.01},
-    {**WHERE, "method": "ddp bf16", "seconds": 600.0},
-    {**WHERE, "method": "ddp powersgd", "seconds": 150.0, "loss": 1.4},
-    {**WHERE, "link": "1gbit", "method": "ddp powersgd", "seconds": 101.0},
+    row("alone", seconds=200.0, loss=1.0),
+    row("limit", **timed(1, 99, 0)),
+    row("shorter", share=0.6, loss=1.6),
+    row("shorter", share=0.8, loss=1.2),
+    *(row("launch", "20mbit", **timed(3, within, 10)) for within in (112, 110, 170)),
+    row("launch", "20mbit", "abc", **timed(40, 150, 10)),
+    row("ddp", "20mbit", seconds=1200.0, is_extrapolated=True),
+    row("ddp", "1gbit", seconds=110.0, loss=1.01),
+    row("ddp powersgd", "20mbit", seconds=150.0, loss=1.4),
 ]
 
 
-def test_a_launched_job_is_compared_with_the_rows_of_its_own_link():
-    expected = "| LoRA, two equal, 20 Mbit/s | 125 | 1,200 | 600 | 150 | 0.80 | 1.60 | 1.70 | 1.10 | – | 1.44× | – |"
-    assert tables.complete(ROWS).splitlines()[-1] == expected
-    assert tables.headline(ROWS).splitlines()[-1] == "| LoRA, 20 Mbit/s | 1.44× | 0.17× | 0.93× |"
+def test_the_median_of_a_launched_job_is_compared_with_the_rows_of_its_own_link():
+    assert tables.complete(ROWS).splitlines()[3:5] == [
+        "| full fine-tuning, 20 Mbit/s | `launch` | 125 (123–183) | 1.10 | 1.44× |",
+        "|  | DDP | 1,200, extrapolated | 1.01 | 0.17× |",
+    ]
+    assert tables.headline(ROWS).splitlines()[-1] == "| full fine-tuning, 20 Mbit/s | 1.44× | 0.17× | 0.93× |"
+
+
+def test_the_account_shows_both_releases_beside_the_limit():
+    assert tables.account(ROWS).splitlines()[2:] == [
+        "| the limit | 1.0 | 99.0 | 0.0 | 100.0 | 1.000 | – | – |",
+        "| 20 Mbit/s, abc | 40.0 | 150.0 | 10.0 | 200.0 | 0.500 | 1.10 | 8 |",
+        "| 20 Mbit/s, this release | 3.0 | 112.0 | 10.0 | 125.0 | 0.800 | 1.10 | 8 |",
+    ]
 
 
 def test_a_lower_loss_than_alone_earns_nothing():
-    assert tables.at_equal_loss(ROWS, {"job": "lora", "seconds": 100.0, "loss": 0.5}) == 2.0
+    assert tables.at_equal_loss(ROWS, [row("launch", seconds=100.0, loss=0.5)]) == 2.0
+
+
+def test_runs_share_the_processor_only_as_far_as_they_fit():
+    def measure(run):
+        running.append(run.cores)
+        loads.append(sum(running))
+        if run.cores < plan.CORES:
+            together.wait(10)
+        running.remove(run.cores)
+        return {}
+
+    running, loads, together = [], [], Barrier(2)
+    planned = [plan.Run("full", "launch"), *[plan.Run("full", "ddp", cores=0.6)] * 4]
+    assert [one["method"] for one in plan.measured(planned, measure)] == ["launch", *["ddp"] * 4]
+    assert max(loads) == plan.CORES
 
 
 def test_the_manual_shows_the_present_advice_and_the_recorded_paced_jobs():
@@ -37,15 +72,14 @@ def test_the_manual_shows_the_present_advice_and_the_recorded_paced_jobs():
     assert paced.table(json.loads(paced.RESULTS.read_text())) in (clock.ROOT / "docs/speed.md").read_text()
 
 
-def test_the_manual_shows_a_whole_recorded_benchmark(monkeypatch):
+def test_the_manual_shows_a_whole_recorded_benchmark():
     rows = json.loads(clock.RESULTS.read_text())["rows"]
     assert tables.complete(rows) in (clock.ROOT / "docs/speed.md").read_text()
     assert tables.headline(rows) in (clock.ROOT / "README.md").read_text()
-    monkeypatch.setattr(runs, "alone", lambda _, jobs, method: jobs)
-    monkeypatch.setattr(runs, "shorter", lambda _, jobs: jobs * len(runs.SHORTER))
-    monkeypatch.setattr(runs, "launch", lambda *run: [run])
-    monkeypatch.setattr(runs, "ddp", lambda *run: run[-1])
-    assert len(rows) == len(list(clock.measure(None, *clock.CHOICES.values())))
+    assert tables.account(rows) in (clock.ROOT / "docs/speed.md").read_text()
+    planned = plan.whole(max(one["release"] for one in rows), clock.REPETITIONS)
+    recorded = [[one[key] for key in planned[0].names] for one in rows]
+    assert sorted(recorded) == sorted([*run.names.values()] for run in planned)
 
 
 def test_missing_data_and_a_wrong_rate_are_named(tmp_path, capsys):

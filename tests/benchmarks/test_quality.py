@@ -159,4 +159,4 @@ def test_a_table_replaces_only_its_own_block(tmp_path):
 def test_the_manual_shows_the_recorded_results(name):
     study, records = STUDIES[name], results.read(RESULTS)
     block = PAGE.read_text().partition(f"<!-- {name}: begin -->\n")[2]
-    assert block.startswith(f"{study.table(records)}\n\n{results.caption(study.trials(), records)}\n")
+    assert block.startswith(f"{study.table(records)}\n")
