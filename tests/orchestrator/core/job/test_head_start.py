@@ -70,14 +70,15 @@ def test_a_head_start_that_is_under_way_invites_nobody():
     assert told(JobStatus, bench.log)[-1].initial is None
 
 
-def test_only_one_worker_trains_on_once_they_would_drift_too_far(monkeypatch):
+@pytest.mark.parametrize(("limit", "steps"), [("MOST_DRIFT", 1), ("MOST_SHARE", 101)])
+def test_only_one_worker_trains_on_once_they_would_drift_too_far(monkeypatch, limit, steps):
     bench = waiting()
     leases = {name: ask(bench, name, initial=SAME) for name in "ab"}
     train(bench, "b", leases["b"])
     train(bench, "a", leases["a"])
     job = bench.state.job
     assert not job.spares
-    monkeypatch.setattr(head_start, "MOST_DRIFT", job.done / BATCH)
+    monkeypatch.setattr(head_start, limit, job.done / BATCH / steps)
     assert "only one worker trains" in notes("job", bench.elapse(1))[0].reason
     assert (job.batches, list(job.spares)) == ({1: BATCH}, [2])
     bench.send(InitReady(0, "layout", (10, 10), (digest(0, 0), digest(1, 0))))
