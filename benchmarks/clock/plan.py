@@ -44,8 +44,8 @@ SHARING = (
 
 def account(against: str, links: Sequence[str] = HEADLINE_LINKS, repetitions: int = 1) -> list[Run]:
     """List the runs that are compared with the limit. They differ by a few percent, so nothing runs beside them."""
-    own = [Run("full", "limit"), *(Run("full", "launch", link) for link in links)]
-    return [*own, *(Run("full", "launch", link, release=against) for link in links), *own * (repetitions - 1)]
+    own, earlier = ([Run("full", "launch", link, release=one) for link in links] for one in ("", against))
+    return [*own, Run("full", "limit"), *earlier, *own * (repetitions - 1)]
 
 
 def whole(against: str, repetitions: int) -> list[Run]:

@@ -90,7 +90,7 @@ def _affordable_s(state: State, job: JobState, workers: int, cost_s: float, step
     """Return the sync period below which merging more often costs more time than the smaller drift wins back."""
     if state.revision < 11:
         return cost_s / BUDGET
-    best_s = step_s * equal_loss.best_interval(workers, job.recipe.steps, cost_s / step_s, equal_loss.CAUTIOUS)
+    best_s = step_s * equal_loss.best_interval(workers, job.recipe.steps, cost_s / step_s, equal_loss.TYPICAL)
     return min(max(best_s, cost_s / BUDGET), cost_s / FREE)
 
 

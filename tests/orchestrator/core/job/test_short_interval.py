@@ -12,9 +12,9 @@ from tests.support.core.job_fleet import Fleet
 FRAGMENTS, WORKERS = 8, 3
 
 
-def started(step_s=2.0, link_s=0.05, merge_s=0.05, revision=REVISION, steps=1000, **settings):
+def started(step_s=2.0, link_s=0.05, merge_s=0.05, revision=REVISION, **settings):
     """Three workers whose steps vary, and end at different times."""
-    fleet = Fleet(steps, 2 * WORKERS, layers=FRAGMENTS, **settings)
+    fleet = Fleet(1000, 2 * WORKERS, layers=FRAGMENTS, **settings)
     fleet.world.merge_s, fleet.world.state.revision = [merge_s] * FRAGMENTS, revision
     for index in range(WORKERS):
         worker = fleet.join(f"w{index}", 1 / step_s / WORKERS, least=2, grain=2, noise=0.1)
@@ -72,9 +72,10 @@ def test_waiting_for_the_end_of_a_long_step_is_not_a_missing_quorum():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("length", "change"), [(1000, "3 instead of 2"), (100_000, "8 instead of 4")])
-def test_h_rises_while_synchronizing_costs_more_than_it_buys(monkeypatch, length, change):
-    fleet = started(steps=length)
+@pytest.mark.parametrize(("drift", "change"), [(1.4, "3 instead of 2"), (0.2, "8 instead of 4")])
+def test_h_rises_while_synchronizing_costs_more_than_it_buys(monkeypatch, drift, change):
+    monkeypatch.setattr("anabranch.orchestrator.core.job.equal_loss.TYPICAL", drift)
+    fleet = started()
     honest = fleet.world._vitals
 
     def slowed(worker):
