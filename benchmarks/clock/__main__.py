@@ -3,7 +3,7 @@
     python -m benchmarks.clock --data FOLDER
     python -m benchmarks.clock --data FOLDER --account
 
-The first command takes an hour. The second takes under five minutes, and only prints where a shorter job's time goes,
+The first command takes three hours. The second takes under five minutes, and only prints where a shorter job's time goes,
 beside the previous release. Both need root for their network namespaces, and BANKING77 in the folder.
 """
 
@@ -15,7 +15,6 @@ import os
 import shutil
 import sys
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from benchmarks.clock import plan, releases, runs, tables
@@ -25,6 +24,7 @@ from benchmarks.common import machine
 from benchmarks.common.tables import rewrite
 
 RESULTS = ROOT / "docs" / "results" / "clock.json"
+ACCOUNT = RESULTS.with_name("account.json")
 REPETITIONS = 3
 ACCOUNT_STEPS = 50
 
@@ -70,18 +70,19 @@ def main(arguments: list[str] | None = None) -> None:
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1", TOKENIZERS_PARALLELISM="false")
     against, setup = options.against or releases.previous(), Setup(options.data.absolute(), keep=options.keep)
     if options.account:
-        setup, planned = replace(setup, steps=ACCOUNT_STEPS), plan.account(against, plan.HEADLINE_LINKS[:1])
+        setup, planned = replace(setup, steps=ACCOUNT_STEPS), plan.account(against)
     else:
         planned = plan.whole(against, REPETITIONS)
     results = {"processor": machine.processor(), "cores": machine.cores(), "commit": machine.commit()}
     rows: list[Row] = []
     with releases.checked_out(against) as earlier:
-        for row in plan.measured(planned, partial(measure, setup, earlier)):
-            rows.append(row)
-            sys.stderr.write(json.dumps(row) + "\n")
+        for run in planned:
+            rows.append(run._asdict() | measure(setup, earlier, run))
+            sys.stderr.write(json.dumps(rows[-1]) + "\n")
     if not options.account:
         results |= {"steps": setup.steps, "example_s": setup.example_s, "rows": rows}
-        RESULTS.write_text(json.dumps(results, indent=1) + "\n")
+        for file in (RESULTS, ACCOUNT):
+            file.write_text(json.dumps(results, indent=1) + "\n")
         publish(rows)
         sys.stdout.write(tables.complete(rows) + "\n\n")
     sys.stdout.write(tables.account(rows) + "\n")

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
-import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
@@ -30,7 +30,7 @@ def linked_hosts(rate: str, remote: int = 1) -> Iterator[list[Host]]:
     hosts = []
     with ExitStack() as stack:
         for number in range(remote + 1):
-            name, address = f"anabranch-{threading.get_native_id()}-{number}", f"192.0.2.{number + 1}"
+            name, address = f"anabranch-{os.getpid()}-{number}", f"192.0.2.{number + 1}"
             _run(f"ip netns add {name}")
             stack.callback(_run, f"ip netns delete {name}")
             hosts.append(Host(address, ("ip", "netns", "exec", name, "env", "GLOO_SOCKET_IFNAME=wire"), name))

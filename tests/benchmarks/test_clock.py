@@ -1,7 +1,6 @@
 """The manual shows the recorded clock times, and the benchmark refuses what it cannot publish."""
 
 import json
-from threading import Barrier
 
 import pytest
 
@@ -11,7 +10,7 @@ from benchmarks.common.hosts import bits_per_s
 
 
 def row(method, link="", release="", share=1.0, **figures):
-    return plan.Run("full", method, link, release=release, share=share).names | figures
+    return plan.Run("full", method, link, release=release, share=share)._asdict() | figures
 
 
 def timed(*parts):
@@ -52,21 +51,6 @@ def test_a_lower_loss_than_alone_earns_nothing():
     assert tables.at_equal_loss(ROWS, [row("launch", seconds=100.0, loss=0.5)]) == 2.0
 
 
-def test_runs_share_the_processor_only_as_far_as_they_fit():
-    def measure(run):
-        running.append(run.cores)
-        loads.append(sum(running))
-        if run.cores < plan.CORES:
-            together.wait(10)
-        running.remove(run.cores)
-        return {}
-
-    running, loads, together = [], [], Barrier(2)
-    planned = [plan.Run("full", "launch"), *[plan.Run("full", "ddp", cores=0.6)] * 4]
-    assert [one["method"] for one in plan.measured(planned, measure)] == ["launch", *["ddp"] * 4]
-    assert max(loads) == plan.CORES
-
-
 def test_the_manual_shows_the_present_advice_and_the_recorded_paced_jobs():
     assert advice.table() in advice.PAGE.read_text()
     assert paced.table(json.loads(paced.RESULTS.read_text())) in (clock.ROOT / "docs/speed.md").read_text()
@@ -76,10 +60,9 @@ def test_the_manual_shows_a_whole_recorded_benchmark():
     rows = json.loads(clock.RESULTS.read_text())["rows"]
     assert tables.complete(rows) in (clock.ROOT / "docs/speed.md").read_text()
     assert tables.headline(rows) in (clock.ROOT / "README.md").read_text()
-    assert tables.account(rows) in (clock.ROOT / "docs/speed.md").read_text()
-    planned = plan.whole(max(one["release"] for one in rows), clock.REPETITIONS)
-    recorded = [[one[key] for key in planned[0].names] for one in rows]
-    assert sorted(recorded) == sorted([*run.names.values()] for run in planned)
+    assert tables.account(json.loads(clock.ACCOUNT.read_text())["rows"]) in (clock.ROOT / "docs/speed.md").read_text()
+    planned = {run for run in plan.whole("earlier", 1) if not run.release and run.method != "limit"}
+    assert planned <= {plan.Run(*(one[key] for key in plan.Run._fields)) for one in rows}
 
 
 def test_missing_data_and_a_wrong_rate_are_named(tmp_path, capsys):

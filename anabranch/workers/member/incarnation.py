@@ -412,10 +412,8 @@ class Incarnation:
         if self.record.layout is None:
             self._tasks.create_task(self._report_initialized(), name="client: look at the model's description")
         self.has_model = True
-        for task in filter(
-            None, (self._offering, self._starting_ahead)
-        ):  # Another worker's upload may have finished first.
-            task.cancel()
+        for task in filter(None, (self._offering, self._starting_ahead)):
+            task.cancel()  # Another worker's upload may have finished first.
         for fragment, (data, digest) in self._upload.ahead.items():
             if self.learner.holds(fragment, 0, digest):
                 self._fetcher.has(fragment, snapshot.fragments[fragment], data)
