@@ -3,8 +3,8 @@
     python -m benchmarks.clock --data FOLDER
     python -m benchmarks.clock --data FOLDER --account
 
-The first command takes three hours. The second takes under five minutes, and only prints where a shorter job's time goes,
-beside the previous release. Both need root for their network namespaces, and BANKING77 in the folder.
+The first command takes three hours. The second takes under five minutes, and only prints where a shorter job's time
+goes, beside the previous release. Both need root for their network namespaces, and BANKING77 in the folder.
 """
 
 from __future__ import annotations
