@@ -72,9 +72,10 @@ def test_fewer_steps_have_to_look_better_for_a_while_each_time(monkeypatch):
 @pytest.mark.parametrize(("first", "rises"), [(10, True), (70, False)])
 def test_the_first_rounds_do_not_raise_h_if_one_fragment_is_far_larger(first, rises):
     bench = Bench(make_spec(inner_steps="auto", fragments=8), sizes=[first, *[10] * 7])
-    bench.worker("w")
+    for name in "ab":
+        bench.worker(name)
     bench.elapse(0.5)
-    bench.steps(w=4)
+    bench.steps(a=4, b=4)
     state = bench.state
     state.counts["all arrived"] = 2
     state.averages.step_s, state.averages.quorum_s, state.averages.sync_s = 0.125, 4.0, 0.0
