@@ -52,7 +52,7 @@ def measure(case: Case, settings: dict[str, str] | None = None) -> dict[str, flo
     with live.run_with(settings or {}) as run, paced_worker.workers(run, *case[:3]) as log:
         time.sleep(case.seconds / 2)
         if case.model != "tiny":  # Measure the steady state, after the write budget has taken effect.
-            live.until(lambda: "is suspended" in (run.directory / "log").read_text(), "the budget applies", 300)
+            live.until(lambda: "only checkpoints" in (run.directory / "log").read_text(), "the budget applies", 300)
         began, before = time.time(), usage(run.pid)
         time.sleep(case.seconds)
         live.until(lambda: any(event["time"] > began for event in run.tape("merged")), "a fragment is merged")

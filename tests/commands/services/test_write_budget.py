@@ -28,6 +28,7 @@ from tests.support.up import up
 from tests.support.wait import wait_until
 
 TINY_GB = 0.001
+SUSPENDED = "only checkpoints are written to disk"
 
 
 def worker(url):
@@ -60,7 +61,7 @@ async def test_killing_one_process_loses_no_merge(tmp_path, victim):
         async with worker(url):
             for times in (1,) if victim == "payload server" else (1, 2):
                 await wait_until(
-                    lambda n=times, log=running.log: log.read_text().count("is suspended") == n, "it is suspended"
+                    lambda n=times, log=running.log: log.read_text().count(SUSPENDED) == n, "it is suspended"
                 )
                 await more_merges(folder)
                 watchdog = int(await asyncio.to_thread(subprocess.getoutput, f"ps -o ppid= -p {pid_of(url)}"))
