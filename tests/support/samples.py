@@ -113,7 +113,7 @@ FIELDS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
     "welcome": {"name": name, "nonce": nonce, "incarnation": count},
     "refused": {"name": name, "nonce": nonce, "reason": text, "retry": st.booleans()},
     "closed": {"incarnations": numbers, "reason": text},
-    "send_init": {"incarnation": count},
+    "send_init": {"incarnation": count, "together": st.lists(name, max_size=2)},
     "state_request": {"incarnation": count, "not_from": st.lists(count, max_size=16)},
     "send_state": {"incarnation": count, "to": count},
     "state_offer": {"incarnation": count, "to": count, "claim": st.none() | claim, "reason": text},

@@ -140,13 +140,21 @@ class RedisBlobs:
         limit = await value_limit(self._redis) if size > LEAST_BULK_BYTES else None
         return limit.bytes if limit is not None else None
 
-    async def digest(self, data: memoryview) -> bytes:
-        """Return the digest that `put` would give these bytes."""
-        chunk_bytes = _chunk_bytes(data.nbytes, await self._most_bytes(data.nbytes))
-        return await off_loop(data.nbytes, digest_of, data, chunk_bytes)
+    async def digests(self, payloads: Sequence[memoryview]) -> list[bytes]:
+        """Return the digests that `put` would give these payloads, in one round trip."""
+        most = await self._most_bytes(max(data.nbytes for data in payloads))
+        return [await off_loop(data.nbytes, digest_of, data, _chunk_bytes(data.nbytes, most)) for data in payloads]
+
+    async def claim_by_content(self, owner: str, data: memoryview, codec: str, number: int) -> Claim:
+        """Return a reference for `put_again`. Its id depends only on the bytes and the `number`."""
+        most = await self._most_bytes(data.nbytes)
+        claim = await off_loop(data.nbytes, make_claim, owner, data, codec, None, most)
+        slots = (0, *extra_slots_of(self._redis))
+        content = _hash(b"%d:%s" % (number, claim.digest))
+        return claim.model_copy(update={"id": payload_id(slots[number % len(slots)], content)})
 
     async def put_again(self, claim: Claim, data: memoryview, ttl_s: float) -> None:
-        """Upload the bytes of an earlier claim once more."""
+        """Upload the bytes of a reference that exists already."""
         there = self._at(blob_slot(claim.id))
         await there._store(chunk_keys(self._keys, claim), _chunks(data.cast("B"), claim.chunk_bytes), ttl_s)
 

@@ -68,8 +68,9 @@ def run_of(key: str) -> str:
 _RANDOM_DIGITS = 24  # the rest of a payload id encodes its slot
 
 
-def payload_id(slot: int) -> str:
-    return secrets.token_hex(_RANDOM_DIGITS // 2) + (f"{slot:x}" if slot else "")
+def payload_id(slot: int, digest: bytes = b"") -> str:
+    """Return an id in this slot, which is random unless it is taken from a `digest`."""
+    return (digest or secrets.token_bytes(_RANDOM_DIGITS)).hex()[:_RANDOM_DIGITS] + (f"{slot:x}" if slot else "")
 
 
 def blob_slot(blob_id: str) -> int:

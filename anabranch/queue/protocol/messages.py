@@ -404,6 +404,7 @@ class SendInit(Message):
     """Asks one worker for version 0."""
 
     incarnation: Count
+    together: Later[list[Name]] = []  # from schema 10: the workers that divide the upload, with this one last
 
 
 class SendState(Message):

@@ -239,10 +239,8 @@ class Incarnation:
                 self.settings = self.settings.changed(message.key, message.value)
             case messages.SendState() | messages.PeerState():
                 self.warm_start.receive(message)
-            case messages.SendInit() if message.incarnation == self.number:
-                self._answer_init()
             case messages.SendInit():
-                self._note_other_upload()
+                self._on_init_request(message)
             case messages.Born():
                 await self._catch_up()
             case messages.Refused() if message.nonce == self.nonce:
@@ -367,6 +365,14 @@ class Incarnation:
         self._process.on_change()
 
     # --- the initial model --------------------------------------------------------------------------------
+
+    def _on_init_request(self, request: messages.SendInit) -> None:
+        if self._connection.name in request.together:
+            self._upload.together = request.together
+        if request.incarnation == self.number:
+            self._answer_init()
+        else:
+            self._note_other_upload()
 
     def _answer_init(self) -> None:
         """Send the initial model once, although the request may arrive both by message and in `state`."""

@@ -3,6 +3,7 @@
 import asyncio
 from collections import defaultdict
 from threading import Event
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
@@ -140,6 +141,35 @@ async def test_a_worker_with_the_same_weights_trains_before_the_upload_ends(run_
         await asyncio.gather(first, second)
         assert sorted(seen["second"] + seen["first"] * (not leaves)) == list(range(STEPS))
         assert equal(parameters(model), run_model(run))
+
+
+@pytest.mark.parametrize("expires", [False, True], ids=["kept", "expired"])
+async def test_two_workers_divide_the_upload(run_url, run_name, uploads, monkeypatch, expires):
+    """The second worker's link stalls after three fragments, and the first's begins to work only then."""
+
+    async def store(upload, index, *arguments):
+        if (name := upload.connection.name) == "second" and len(found[name]) == 3:
+            uploads["first"].set()
+            await asyncio.Event().wait()
+        found[name].append(claim := await usual(upload, index, *arguments))
+        if expires and claim.owner != name and len(found[name]) == len(upload.layout.fragments):
+            await upload.connection.blobs.delete(claim)
+        return claim
+
+    usual, found = initial_model.InitialUpload._store, defaultdict(list)
+    monkeypatch.setattr(initial_model.InitialUpload, "_store", store)
+    monkeypatch.setattr("anabranch.workers.member.client.is_beside", AsyncMock(return_value=False))
+    monkeypatch.setattr(core, "ASK_ANOTHER_S", 1e9)
+    uploads["second"].set()
+    async with bench(run_url, spec_of(run_name, **EXACT, rounds={"fragments": 4})) as run:
+        may_go, *workers = await beside_the_first(run, model := tiny(0), defaultdict(list))
+        await wait_until(lambda: run.state.initialized, "the model has arrived")
+        may_go.set()
+        await asyncio.gather(*workers)
+        assert equal(parameters(model), run_model(run))
+    assert [claim.owner for claim in found["first"]] == ["first", *["second"] * 3, *["first"] * expires]
+    assert found["first"][1:4] == found["second"][::-1]
+    assert found["first"][0].bytes == max(claim.bytes for claim in found["first"])
 
 
 async def test_a_worker_with_other_weights_waits_for_the_upload(run_url, run_name, uploads, monkeypatch):

@@ -16,17 +16,24 @@ MOST_UPLOADS = 2  # Each takes server memory for a float32 model, and they may s
 
 
 def ask_another(state: State, now: float) -> Iterator[Instruction]:
-    """Ask a second worker if the upload is slow, or if it needs no network. The first offer wins."""
+    """Ask a second worker if the upload is slow, if it needs no network, or if it has the same model and can thus
+    upload half of it. The first offer wins."""
     if state.revision < 3 or not state.asked_init or not (candidates := leaving.init_candidates(state)):
         return
     waited_s = now - state.init_requests.setdefault(state.asked_init, now)
     asked = [member for member in candidates if member.incarnation in state.init_requests]
     steps = {member.register.step for member in asked}  # A head start may be about to declare its job at this step.
     others = [m for m in candidates if m.incarnation not in state.init_requests and steps <= {m.register.step}]
-    is_closer = bool(others) and others[0].register.beside and not any(member.register.beside for member in asked)
-    if others and (is_closer or waited_s >= ASK_ANOTHER_S) and len(asked) < MOST_UPLOADS:
-        state.init_requests[others[0].incarnation] = now
-        yield leaving.request_init(state, others[0])
+    if not others:
+        return
+    other, is_remote = others[0], not any(member.register.beside for member in asked)
+    is_closer, is_shared = is_remote and other.register.beside, state.initial is not None
+    helps = is_remote and is_shared and other.capacity is not None
+    # Two workers that divide an upload take the memory of one, so a closer worker may still overtake them.
+    has_room = len(asked) < MOST_UPLOADS or (is_shared and is_closer)
+    if has_room and (is_closer or helps or waited_s >= ASK_ANOTHER_S):
+        state.init_requests[other.incarnation] = now
+        yield leaving.request_init(state, other, asked[0] if asked and helps and not is_closer else None)
 
 
 def offered(state: State, event: Received, message: Init) -> Iterator[Instruction]:

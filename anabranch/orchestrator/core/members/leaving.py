@@ -74,9 +74,10 @@ def init_candidates(state: State) -> list[Member]:
     return sorted(fitting, key=lambda member: (not member.register.beside, is_shared and member.capacity is None))
 
 
-def request_init(state: State, member: Member) -> Send:
+def request_init(state: State, member: Member, helping: Member | None = None) -> Send:
     state.asked_init = member.incarnation
-    message = messages.SendInit(incarnation=member.incarnation)
+    together = [helping.name, member.name] if helping else []
+    message = messages.SendInit(incarnation=member.incarnation, together=together)
     return Send(f"the initial model is requested from {member.name}", message, "init asked")
 
 

@@ -3,6 +3,9 @@
 For a *head start*, the worker adopts its own weights as the run will publish them. If the run's model then has the
 same digests, the worker's steps count like any others. Otherwise it joins again, and its examples are redone. Workers
 that do not upload may do the same, if the job announces that it has begun with their model.
+
+One of those then shares the upload. The first worker sends its largest fragments first, and the second its smallest.
+A fragment's key follows from its bytes, so each finds those that the other has sent, and neither waits for the other.
 """
 
 from __future__ import annotations
@@ -88,6 +91,7 @@ class InitialUpload:
     store: ParameterStore
     weights: OwnWeights
     is_contested: bool = False  # Another worker was asked too, and its model may arrive first.
+    together: Sequence[str] = ()  # the names of this worker and the one with which it divides the upload
     ahead: dict[int, tuple[memoryview, bytes]] = field(default_factory=dict)  # a head start's versions and digests
     identity: bytes | None = None  # of a head start's model, with its frozen weights
     announced: asyncio.Queue[bytes] = field(default_factory=asyncio.Queue)  # the identity in another's head start
@@ -96,16 +100,14 @@ class InitialUpload:
         """Upload the model and offer it until cancelled. Its layout and references may be large too."""
         connection, ttl_s, sent = self.connection, self.record.spec.limits.blob_ttl_s, list[messages.Claim]()
 
-        async def upload(data: bytes | memoryview, codec: str = "msgpack") -> messages.Claim:
-            put = partial(connection.blobs.put, connection.name, memoryview(data), codec, ttl_s)
+        async def upload(data: bytes) -> messages.Claim:
+            put = partial(connection.blobs.put, connection.name, memoryview(data), "msgpack", ttl_s)
             sent.append(await connection.persist(put, "upload version 0", bounded=False))
             return sent[-1]
 
         async with connection.blobs.keeping(sent, ttl_s):  # the transfer may outlast the TTL
             layout = await upload(messages.pack(self.layout.to_wire()))
-            # With a sharded model it waits for the other ranks, and must not hold up the end of the process.
-            parts = [partial(self._encoded, fragment) for fragment in self.layout.fragments]
-            claims = [await upload(*await in_daemon_thread(part)) for part in parts]
+            claims = await self._store_fragments(sent)
             listed = await upload(messages.pack([claim.model_dump() for claim in claims]))
             about = messages.pack(description) if description else b""
             described = await upload(about) if 0 < len(about) <= messages.DESCRIPTION_LIMIT else None
@@ -113,6 +115,37 @@ class InitialUpload:
             while True:  # The run drops an offer that arrives while it verifies another, which may then fail.
                 await post(offer)
                 await asyncio.sleep(OFFER_AGAIN_S)
+
+    async def _store_fragments(self, sent: list[messages.Claim]) -> list[messages.Claim]:
+        """Return a reference to every fragment, and add those that this worker has uploaded to `sent`."""
+        connection, claims = self.connection, dict[int, messages.Claim]()
+        is_second = connection.name in self.together[1:]
+        missing = sorted(self.layout.fragments, key=lambda one: (one.size, one.index), reverse=not is_second)
+        while missing:
+            for fragment in missing:
+                # With a sharded model it waits for the other ranks, and must not hold up the end of the process.
+                encoded = await in_daemon_thread(partial(self._encoded, fragment))
+                store = partial(self._store, fragment.index, *encoded)
+                claims[fragment.index] = claim = await connection.persist(store, "upload version 0", bounded=False)
+                if claim.owner == connection.name:
+                    sent.append(claim)
+                del encoded, store  # Otherwise two fragments would be in memory at a time.
+            missing = [one for one in missing if await self._has_expired(claims[one.index])]
+        return [claims[fragment.index] for fragment in self.layout.fragments]
+
+    async def _store(self, index: int, data: memoryview, codec: Codec) -> messages.Claim:
+        blobs, name = self.connection.blobs, self.connection.name
+        own = await blobs.claim_by_content(name, data, codec, index)
+        for others in (own.model_copy(update={"owner": other}) for other in self.together if other != name):
+            if await blobs.has(others):
+                return others
+        await blobs.put_again(own, data, self.record.spec.limits.blob_ttl_s)
+        return own
+
+    async def _has_expired(self, claim: messages.Claim) -> bool:
+        """Only its owner can keep a fragment alive, and the other worker may have left."""
+        has = partial(self.connection.blobs.has, claim)
+        return claim.owner != self.connection.name and not await self.connection.persist(has, "look for a fragment")
 
     def _encoded(self, fragment: Fragment) -> tuple[memoryview, Codec]:
         weights = self.weights.read(self.store, fragment)
@@ -134,19 +167,15 @@ class InitialUpload:
             await self._adopt(adopt, identity, versions)
 
     async def _own_model(self, description: Mapping[str, Any]) -> tuple[bytes, list[tuple[memoryview, bytes]]]:
-        versions = [await self._version(fragment) for fragment in self.layout.fragments]
-        described = [self.layout.hash, [digest for _, digest in versions], description.get("frozen")]
-        return blake3(messages.pack(described)).digest(), versions
+        keep, codec = partial(self.weights.keep, self.store), self.record.spec.workers.whole
+        versions = [await in_daemon_thread(partial(keep, fragment, codec)) for fragment in self.layout.fragments]
+        hashing = partial(self.connection.blobs.digests, versions)
+        digests = await self.connection.persist(hashing, "read the server's limit", bounded=False)
+        described = [self.layout.hash, digests, description.get("frozen")]
+        return blake3(messages.pack(described)).digest(), list(zip(versions, digests, strict=True))
 
     async def _adopt(self, adopt: Adopt, identity: bytes, versions: Sequence[tuple[memoryview, bytes]]) -> None:
         self.identity = identity
         for fragment, version in enumerate(versions):
             self.ahead[fragment] = version
             await adopt(fragment, *version)
-
-    async def _version(self, fragment: Fragment) -> tuple[memoryview, bytes]:
-        data = await in_daemon_thread(
-            partial(self.weights.keep, self.store, fragment, self.record.spec.workers.whole)
-        )
-        digest = partial(self.connection.blobs.digest, data)
-        return data, await self.connection.persist(digest, "read the server's limit")

@@ -64,6 +64,20 @@ def test_only_a_worker_with_the_same_model_and_step_shares_the_head_start():
     assert bench.state.job.batches == {1: BATCH / 2, 2: BATCH / 2}
 
 
+@pytest.mark.parametrize(("beside", "together"), [(False, [[], ["a", "same"]]), (True, [[]])])
+def test_a_worker_of_the_head_start_shares_an_upload_that_crosses_a_network(beside, together):
+    bench = Bench(born=False)
+    for name in ("a", "other", "same", "third"):
+        bench.join(name, can_init=True, beside=beside and name == "a")
+    for name in ("a", "same", "third"):
+        ask(bench, name, initial=SAME)
+    bench.elapse(2)
+    assert [message.together for message in told(SendInit, bench.log)] == together
+    bench.join("late", can_init=True, beside=True)
+    bench.elapse(2)
+    assert (5 in asked(bench)) is not beside, "a worker on the server's machine overtakes only remote ones"
+
+
 def test_a_head_start_that_is_under_way_invites_nobody():
     bench = waiting()
     train(bench, "a", ask(bench, "a", initial=SAME))
