@@ -3,7 +3,7 @@
     python -m benchmarks.clock --data FOLDER
     python -m benchmarks.clock --data FOLDER --account
 
-The first command takes three hours. The second takes under five minutes, and only prints where a shorter job's time
+The first command takes 100 minutes. The second takes under five minutes, and only prints where a shorter job's time
 goes, beside the previous release. Both need root for their network namespaces, and BANKING77 in the folder.
 """
 
@@ -24,20 +24,20 @@ from benchmarks.common import machine
 from benchmarks.common.tables import rewrite
 
 RESULTS = ROOT / "docs" / "results" / "clock.json"
-ACCOUNT = RESULTS.with_name("account.json")
+JOB = "full"
 REPETITIONS = 3
 ACCOUNT_STEPS = 50
 
 
-def measure(setup: Setup, earlier: Path, run: plan.Run) -> Row:
+def measure(setup: Setup, earlier: Path, run: plan.Run) -> list[Row]:
     if run.method == "launch":
-        return runs.launch(setup, run.job, run.link, earlier if run.release else ROOT)
+        return [runs.launch(setup, JOB, run.link, earlier if run.release else ROOT)]
     if run.method == "shorter":  # It is neither padded nor timed, and has a schedule to match its steps.
         shorter = replace(setup, steps=round(run.share * setup.steps), example_s=0.0)
-        return {"loss": runs.alone(shorter, run.job)["loss"]}
+        return [{"loss": runs.alone(shorter, JOB)["loss"]}]
     if run.method.startswith("ddp"):
-        return runs.ddp(setup, run.job, run.link, run.method.partition(" ")[2])
-    return runs.limit(setup, run.job) if run.method == "limit" else runs.alone(setup, run.job)
+        return runs.ddp(setup, JOB, run.link, run.method.partition(" ")[2], run.copies)
+    return [runs.limit(setup, JOB) if run.method == "limit" else runs.alone(setup, JOB)]
 
 
 def publish(rows: list[Row]) -> None:
@@ -77,12 +77,12 @@ def main(arguments: list[str] | None = None) -> None:
     rows: list[Row] = []
     with releases.checked_out(against) as earlier:
         for run in planned:
-            rows.append(run._asdict() | measure(setup, earlier, run))
-            sys.stderr.write(json.dumps(rows[-1]) + "\n")
+            for figures in measure(setup, earlier, run):
+                rows.append(run._asdict() | figures)
+                sys.stderr.write(json.dumps(rows[-1]) + "\n")
     if not options.account:
         results |= {"steps": setup.steps, "example_s": setup.example_s, "rows": rows}
-        for file in (RESULTS, ACCOUNT):
-            file.write_text(json.dumps(results, indent=1) + "\n")
+        RESULTS.write_text(json.dumps(results, indent=1) + "\n")
         publish(rows)
         sys.stdout.write(tables.complete(rows) + "\n\n")
     sys.stdout.write(tables.account(rows) + "\n")

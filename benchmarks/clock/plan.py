@@ -1,42 +1,37 @@
-"""The runs of the benchmark. They follow each other, because runs side by side took up to twice as long."""
+"""The runs of the benchmark. They follow each other, because runs side by side took up to twice as long.
+
+The exception is plain DDP on a slow link, which waits for the network nearly all the time. Its
+repetitions run together.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 from benchmarks.clock.runs import SHORTER
 
-HEADLINE_LINKS = ("100mbit", "20mbit")
-#: By job and link, the hook with which DDP does best at equal loss.
-HOOKS = {
-    ("full", "1gbit"): "bf16",
-    ("full", "100mbit"): "powersgd",
-    ("full", "20mbit"): "powersgd",
-    ("lora", "100mbit"): "bf16",
-}
+SLOW_LINKS = ("100mbit", "20mbit")
+FAST_LINK = "1gbit"
+#: By link, the hook with which DDP does best at equal loss.
+HOOKS = {FAST_LINK: "bf16"} | dict.fromkeys(SLOW_LINKS, "powersgd")
 
 
 class Run(NamedTuple):
-    job: str
     method: str
     link: str = ""
     release: str = ""  # a commit other than the current one
     share: float = 1.0  # of the job's steps
-
-
-def _beside(against: str, links: Sequence[str]) -> list[Run]:
-    return [Run("full", "limit"), *(Run("full", "launch", link, against) for link in links)]
+    copies: int = 1  # repetitions that run at the same time
 
 
 def account(against: str) -> list[Run]:
-    return [Run("full", "launch", HEADLINE_LINKS[0]), *_beside(against, HEADLINE_LINKS[:1])]
+    return [Run("launch", SLOW_LINKS[0]), Run("limit"), Run("launch", SLOW_LINKS[0], against)]
 
 
 def whole(against: str, repetitions: int) -> list[Run]:
-    jobs = dict.fromkeys(job for job, _ in HOOKS)
-    timed = [Run(job, "alone") for job in jobs]
-    for (job, link), hook in HOOKS.items():
-        timed += [Run(job, method, link) for method in ("launch", "ddp", f"ddp {hook}")]
-    shorter = [Run(job, "shorter", share=share) for job in jobs for share in SHORTER]
-    return [*_beside(against, HEADLINE_LINKS), *timed * repetitions, *shorter]
+    launched = [Run("limit"), *(Run("launch", link) for link in (*SLOW_LINKS, FAST_LINK))]
+    peers = [Run("alone"), Run("ddp", FAST_LINK), *(Run(f"ddp {hook}", link) for link, hook in HOOKS.items())]
+    earlier = [Run("launch", link, against) for link in SLOW_LINKS]
+    waiting = [Run("ddp", link, copies=repetitions) for link in SLOW_LINKS]
+    shorter = [Run("shorter", share=share) for share in SHORTER]
+    return [*launched, *earlier, *peers, *shorter, *waiting, *(launched + peers) * (repetitions - 1)]

@@ -12,7 +12,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -28,6 +28,7 @@ WORKERS = 2
 FIRST_STEPS = 2  # DDP builds its buckets in them, and PowerSGD may not compress them.
 TIMED_STEPS = 2  # that tell how long DDP would take
 LONGEST_S = 900.0  # A longer job under DDP is extrapolated.
+APART_S = 2.7  # between the starts of copies, so that they compute at different times
 PATIENCE_S = 1800.0
 SHORTER = (0.7, 0.85)  # shares of the job's steps
 
@@ -60,9 +61,12 @@ class Scripts:
         script = [setup.script, *data, f"--job={job}", f"--files={own}", *sizes, *flags]
         self.processes.append(live.start([*launch, *script], own.with_suffix(".log"), prefix=prefix))
 
-    def go(self) -> float:
+    def await_ready(self) -> None:
         count = len(self.processes)
         live.until(lambda: len(list(self.folder.glob("*.ready"))) == count, "all are ready", 600, self.processes)
+
+    def go(self) -> float:
+        self.await_ready()
         (self.folder / "go").touch()
         return time.monotonic()
 
@@ -155,17 +159,31 @@ def launch(setup: Setup, job: str, link: str, package: Path) -> Row:
     return row
 
 
-def ddp(setup: Setup, job: str, link: str, hook: str) -> Row:
-    with linked_hosts(link, WORKERS) as hosts, scripts(setup, f"ddp {job} {link} {hook}") as run:
-        for rank, machine in enumerate(hosts[1:]):
-            flags = [f"--hook={hook}", *["--score"] * (rank == 0)]
-            run.start(job, BATCH // WORKERS, 1.0, *flags, prefix=_as_rank(machine, rank, hosts))
-        began = run.go()
-        ends = run.await_steps(FIRST_STEPS + TIMED_STEPS)
-        step_s = (ends[-1] - ends[FIRST_STEPS - 1]) / (len(ends) - FIRST_STEPS)
-        if (seconds := ends[-1] - began + (setup.steps - len(ends)) * step_s) > LONGEST_S:
-            return {"seconds": round(seconds), "is_extrapolated": True}
-        return _summary(run.results())
+def ddp(setup: Setup, job: str, link: str, hook: str, copies: int = 1) -> list[Row]:
+    """Several `copies` run at the same time, each on a network of its own."""
+    with ExitStack() as stack:
+        started = []
+        for _ in range(copies):
+            hosts = stack.enter_context(linked_hosts(link, WORKERS))
+            started.append(run := stack.enter_context(scripts(setup, f"ddp {job} {link} {hook}")))
+            for rank, machine in enumerate(hosts[1:]):
+                flags = [f"--hook={hook}", *["--score"] * (rank == 0)]
+                run.start(job, BATCH // WORKERS, 1.0, *flags, prefix=_as_rank(machine, rank, hosts))
+        for run in started:
+            run.await_ready()
+        began = []
+        for run in started:
+            time.sleep(APART_S if began else 0.0)
+            began.append(run.go())
+        return [_ddp_result(*one) for one in zip(started, began, strict=True)]
+
+
+def _ddp_result(run: Scripts, began: float) -> Row:
+    ends = run.await_steps(FIRST_STEPS + TIMED_STEPS)
+    step_s = (ends[-1] - ends[FIRST_STEPS - 1]) / (len(ends) - FIRST_STEPS)
+    if (seconds := ends[-1] - began + (run.setup.steps - len(ends)) * step_s) > LONGEST_S:
+        return {"seconds": round(seconds), "is_extrapolated": True}
+    return _summary(run.results())
 
 
 def _as_rank(machine: Host, rank: int, hosts: Sequence[Host]) -> list[str]:

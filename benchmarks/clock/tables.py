@@ -10,13 +10,12 @@ from benchmarks.clock.runs import Row
 from benchmarks.common.hosts import bits_per_s
 from benchmarks.common.tables import markdown
 
-JOBS = {"full": "full fine-tuning", "lora": "LoRA"}
 METHODS = {"launch": "`launch`", "ddp": "DDP", "ddp bf16": "DDP, bf16", "ddp powersgd": "DDP, PowerSGD"}
 PARTS = ("before_s", "within_s", "after_s")
 
 
-def _select(rows: Sequence[Row], job: str, method: str, link: str = "", release: str = "") -> list[Row]:
-    wanted = {"job": job, "method": method, "link": link, "release": release}
+def _select(rows: Sequence[Row], method: str, link: str = "", release: str = "") -> list[Row]:
+    wanted = {"method": method, "link": link, "release": release}
     return [row for row in rows if wanted.items() <= row.items()]
 
 
@@ -27,7 +26,11 @@ def _median(rows: Sequence[Row], key: str) -> float:
 def _seconds(rows: Sequence[Row]) -> str:
     times = sorted(row["seconds"] for row in rows)
     text = f"{median(times):,.0f}" + (f" ({times[0]:,.0f}–{times[-1]:,.0f})" if len(times) > 1 else "")
-    return text + ", extrapolated" * any(row.get("is_extrapolated") for row in rows)
+    return text + _extrapolated(rows)
+
+
+def _extrapolated(rows: Sequence[Row]) -> str:
+    return ", extrapolated" * any(row.get("is_extrapolated") for row in rows)
 
 
 def _link(rate: str) -> str:
@@ -35,22 +38,21 @@ def _link(rate: str) -> str:
     return f"{mbit:g} Mbit/s" if mbit < 1000 else f"{mbit / 1000:g} Gbit/s"
 
 
-def _cases(rows: Sequence[Row]) -> list[tuple[str, str]]:
-    cases = {(row["job"], row["link"]) for row in rows if row["method"] == "launch"}
-    return sorted(cases, key=lambda case: (case[0], -bits_per_s(case[1])))
+def _links(rows: Sequence[Row]) -> list[str]:
+    return sorted({row["link"] for row in rows if row["method"] == "launch"}, key=bits_per_s, reverse=True)
 
 
 def _loss(rows: Sequence[Row], own: Sequence[Row]) -> float:
     """DDP's loss does not depend on the link, so an extrapolated run has that of the finished ones."""
-    same = [row for row in rows if (row["job"], row["method"]) == (own[0]["job"], own[0]["method"]) and "loss" in row]
+    same = [row for row in rows if row["method"] == own[0]["method"] and "loss" in row]
     return _median([row for row in own if "loss" in row] or same, "loss")
 
 
 def at_equal_loss(rows: Sequence[Row], own: Sequence[Row]) -> float:
     """Return one machine's time to the loss of these runs, divided by their time. A lower loss than alone earns
     nothing, and one above the shortest run's is extrapolated."""
-    alone, loss = _select(rows, own[0]["job"], "alone"), _loss(rows, own)
-    curve = sorted(((row["share"], row["loss"]) for row in _select(rows, own[0]["job"], "shorter")), reverse=True)
+    alone, loss = _select(rows, "alone"), _loss(rows, own)
+    curve = sorted(((row["share"], row["loss"]) for row in _select(rows, "shorter")), reverse=True)
     spans = list(pairwise([(1.0, _median(alone, "loss")), *curve]))
     (more, low), (fewer, high) = next((span for span in spans if loss <= span[1][1]), spans[-1])
     share = more + (fewer - more) * max(0.0, loss - low) / (high - low)
@@ -58,33 +60,34 @@ def at_equal_loss(rows: Sequence[Row], own: Sequence[Row]) -> float:
 
 
 def complete(rows: Sequence[Row]) -> str:
-    lines = [["job, link", "method", "seconds (range)", "loss", "speed-up at equal loss"]]
-    for job in sorted({job for job, _ in _cases(rows)}):
-        alone = _select(rows, job, "alone")
-        lines.append([JOBS[job], "one machine", _seconds(alone), f"{_median(alone, 'loss'):.2f}", "1.00×"])
-        for link in (link for its_job, link in _cases(rows) if its_job == job):
-            for method, label in METHODS.items():
-                if own := _select(rows, job, method, link):
-                    figures = [_seconds(own), f"{_loss(rows, own):.2f}", f"{at_equal_loss(rows, own):.2f}×"]
-                    lines.append([f"{JOBS[job]}, {_link(link)}" if method == "launch" else "", label, *figures])
+    alone = _select(rows, "alone")
+    lines = [["link", "method", "seconds (range)", "loss", "speed-up at equal loss"]]
+    lines.append(["", "one machine", _seconds(alone), f"{_median(alone, 'loss'):.2f}", "1.00×"])
+    for link in _links(rows):
+        for method, label in METHODS.items():
+            if own := _select(rows, method, link):
+                figures = [_seconds(own), f"{_loss(rows, own):.2f}", f"{at_equal_loss(rows, own):.2f}×"]
+                lines.append([_link(link) if method == "launch" else "", label, *figures])
     return markdown(lines)
 
 
 def headline(rows: Sequence[Row]) -> str:
+    def cell(own: Sequence[Row]) -> str:
+        return f"{at_equal_loss(rows, own):.2f}×" + _extrapolated(own)
+
     lines = [["speed-up of two machines at equal loss", "`anabranch launch`", "DDP", "DDP with compression"]]
-    for job, link in _cases(rows):
-        found = filter(None, (_select(rows, job, method, link) for method in METHODS))
-        lines.append([f"{JOBS[job]}, {_link(link)}", *(f"{at_equal_loss(rows, own):.2f}×" for own in found)])
+    for link in _links(rows):
+        lines.append([_link(link), *map(cell, filter(None, (_select(rows, method, link) for method in METHODS)))])
     return markdown(lines)
 
 
 def account(rows: Sequence[Row]) -> str:
     """Say where the workers' time goes, for the links on which an earlier release has run too."""
-    limit = _select(rows, "full", "limit")
+    limit = _select(rows, "limit")
     groups = {"the limit": limit}
     for earlier in (row for row in rows if row["release"]):
         for label, release in ((earlier["release"], earlier["release"]), ("this release", "")):
-            groups[f"{_link(earlier['link'])}, {label}"] = _select(rows, "full", "launch", earlier["link"], release)
+            groups[f"{_link(earlier['link'])}, {label}"] = _select(rows, "launch", earlier["link"], release)
     head = ["seconds", "before the first step", "within the steps", "after the last step", "in all"]
     lines = [[*head, "share of the limit", "loss", "H"]]
     for label, own in groups.items():

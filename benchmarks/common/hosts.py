@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
@@ -12,6 +13,8 @@ from typing import NamedTuple
 
 BURST_S = 0.008  # A longer burst would carry much of a small model's update for free.
 LEAST_BURST_BYTES = 1 << 16
+
+_networks = itertools.count()
 
 
 class Host(NamedTuple):
@@ -27,10 +30,10 @@ def _run(command: str) -> str:
 @contextmanager
 def linked_hosts(rate: str, remote: int = 1) -> Iterator[list[Host]]:
     """Yield a hub, and `remote` hosts that each reach it and one another through a link of their own."""
-    hosts = []
+    hosts, network = [], next(_networks)
     with ExitStack() as stack:
         for number in range(remote + 1):
-            name, address = f"anabranch-{os.getpid()}-{number}", f"192.0.2.{number + 1}"
+            name, address = f"anabranch-{os.getpid()}-{network}-{number}", f"192.0.2.{number + 1}"
             _run(f"ip netns add {name}")
             stack.callback(_run, f"ip netns delete {name}")
             hosts.append(Host(address, ("ip", "netns", "exec", name, "env", "GLOO_SOCKET_IFNAME=wire"), name))

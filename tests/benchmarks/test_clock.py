@@ -10,7 +10,7 @@ from benchmarks.common.hosts import bits_per_s
 
 
 def row(method, link="", release="", share=1.0, **figures):
-    return plan.Run("full", method, link, release=release, share=share)._asdict() | figures
+    return plan.Run(method, link, release=release, share=share)._asdict() | figures
 
 
 def timed(*parts):
@@ -33,10 +33,10 @@ ROWS = [
 
 def test_the_median_of_a_launched_job_is_compared_with_the_rows_of_its_own_link():
     assert tables.complete(ROWS).splitlines()[3:5] == [
-        "| full fine-tuning, 20 Mbit/s | `launch` | 125 (123–183) | 1.10 | 1.44× |",
+        "| 20 Mbit/s | `launch` | 125 (123–183) | 1.10 | 1.44× |",
         "|  | DDP | 1,200, extrapolated | 1.01 | 0.17× |",
     ]
-    assert tables.headline(ROWS).splitlines()[-1] == "| full fine-tuning, 20 Mbit/s | 1.44× | 0.17× | 0.93× |"
+    assert tables.headline(ROWS).splitlines()[-1] == "| 20 Mbit/s | 1.44× | 0.17×, extrapolated | 0.93× |"
 
 
 def test_the_account_shows_both_releases_beside_the_limit():
@@ -60,9 +60,10 @@ def test_the_manual_shows_a_whole_recorded_benchmark():
     rows = json.loads(clock.RESULTS.read_text())["rows"]
     assert tables.complete(rows) in (clock.ROOT / "docs/speed.md").read_text()
     assert tables.headline(rows) in (clock.ROOT / "README.md").read_text()
-    assert tables.account(json.loads(clock.ACCOUNT.read_text())["rows"]) in (clock.ROOT / "docs/speed.md").read_text()
-    planned = {run for run in plan.whole("earlier", 1) if not run.release and run.method != "limit"}
-    assert planned <= {plan.Run(*(one[key] for key in plan.Run._fields)) for one in rows}
+    assert tables.account(rows) in (clock.ROOT / "docs/speed.md").read_text()
+    (earlier,) = {one["release"] for one in rows} - {""}
+    planned = [run for run in plan.whole(earlier, clock.REPETITIONS) for _ in range(run.copies)]
+    assert planned == [plan.Run(*(one[key] for key in plan.Run._fields)) for one in rows]
 
 
 def test_missing_data_and_a_wrong_rate_are_named(tmp_path, capsys):
