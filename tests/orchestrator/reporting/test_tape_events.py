@@ -66,7 +66,7 @@ EVENTS: list[dict[str, Any]] = [
         "device": "cuda:0",
         "reason": "worker a joined (A100)",
     },
-    {"kind": "init asked", "incarnation": 1, "reason": "the initial model is requested from a"},
+    {"kind": "init asked", "incarnation": 1, "together": [], "reason": "the initial model is requested from a"},
     {"kind": "born", "reason": "version 0 of 2 fragments, 40 parameters", "timeline": "0-bench"},
     {
         "kind": "turned away",
