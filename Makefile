@@ -104,7 +104,7 @@ bench: $(STAMP)  ## speed benchmarks; writes benchmarks/speed/README.md
 bench-steps: $(STAMP)  ## the time and the waits that `launch` adds to a step (7 minutes); writes docs/gpu/README.md
 	$(BIN)/python -m tests.support.training.standin $(BIN)/python -m benchmarks.speed.step_cost
 
-bench-clock: $(STAMP)  ## whole jobs compared with one machine and DDP on slow links (DATA=folder; 100 minutes, as root); writes docs/speed.md
+bench-clock: $(STAMP)  ## whole jobs compared with one machine and DDP on slow links (DATA=folder; two hours, as root); writes docs/speed.md
 	$(BIN)/python -m benchmarks.clock --data '$(or $(DATA),data)'
 
 bench-account: $(STAMP)  ## where a short job's time goes, beside the previous release (DATA=folder; 5 minutes, as root); run it before a release

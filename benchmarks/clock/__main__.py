@@ -3,7 +3,7 @@
     python -m benchmarks.clock --data FOLDER
     python -m benchmarks.clock --data FOLDER --account
 
-The first command takes 100 minutes. The second takes under five minutes, and only prints where a shorter job's time
+The first command takes two hours. The second takes under five minutes, and only prints where a shorter job's time
 goes, beside the previous release. Both need root for their network namespaces, and BANKING77 in the folder.
 """
 
