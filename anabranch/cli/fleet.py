@@ -91,8 +91,10 @@ def launch(
     plan.python, plan.per_gpu, plan.is_detached = options.python, options.per_gpu, options.detach
     plan.remote_dir, plan.wait_s = options.remote_dir or plan.remote_dir, float(str(passed["--wait-s"]))
     plan.host_on = next((name for name, text in plan.machines.items() if options.host_on in (name, text)), "")
-    if options.host_on and not plan.host_on:
-        raise UsageError(f"--host-on {options.host_on}: expected one of the machines, {', '.join(plan.machines)}")
+    plan.chooses_host = not (options.host_on or where)
+    if options.host_on not in ("", LOCAL) and not plan.host_on:
+        names = ", ".join(plan.machines)
+        raise UsageError(f"--host-on {options.host_on}: expected one of the machines, {names}, or local")
     if where:
         plan.url = _checked_url(where, plan.wait_s, several=len(plan.machines) > 1 or plan.per_gpu)
     screen = Screen()

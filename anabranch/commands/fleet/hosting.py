@@ -9,6 +9,7 @@ import shlex
 import socket
 import sys
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 
 from anabranch._util.loops import end_tasks
@@ -84,8 +85,9 @@ class Hosting:
 class OwnHosting(Hosting):
     """Runs `anabranch up` here or on one of the machines, and starts it again if it fails or is needed again."""
 
-    def __init__(self, launch: Launch, site: Site | None, *, attaches: bool) -> None:
+    def __init__(self, launch: Launch, sites: Mapping[str, Site], *, attaches: bool) -> None:
         super().__init__(launch)
+        site = sites.get(launch.plan.host_on)
         self._site, self._is_here = site or Site(launch, NAME, LOCAL), site is None
         self._program = Program(launch, self._site, NAME, self._read)
         self._folder = "run" if site is None else f"run-{launch.plan.id}"

@@ -59,7 +59,7 @@ class _Launcher:
         self._sites = {name: Site(launch, name, address) for name, address in self._plan.machines.items()}
         self._hosting = Hosting(launch)
         if not self._plan.url:
-            self._hosting = OwnHosting(launch, self._sites.get(self._plan.host_on), attaches=attaches)
+            self._hosting = OwnHosting(launch, self._sites, attaches=attaches)
         self._reporter = Reporter(launch)
         self._checks: dict[str, asyncio.Task[bool]] = {}
         self._machines: list[asyncio.Task[None]] = []  # Each ends when it has started its workers.

@@ -69,6 +69,8 @@ def begin(
             record, before = earlier[0]
             for name in ("id", "key", "place", "state"):
                 setattr(plan, name, getattr(before, name))
+            if plan.chooses_host:
+                plan.host_on = before.host_on
             say(f"continuing the interrupted launch in {record}. --again starts anew")
         else:
             record = _create(root, plan, files, earlier, ignored)

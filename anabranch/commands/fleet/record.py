@@ -40,6 +40,7 @@ class Plan(BaseModel):
     remote_dir: str = "~/.anabranch"
     url: str = ""  # of the user's own host
     host_on: str = ""  # the machine of the launch's host, if it is not this one
+    chooses_host: bool = False  # The user has named no place for the host, so the launcher sets `host_on`.
     is_detached: bool = False
     again: bool = False
     wait_s: float = 300.0
