@@ -37,7 +37,7 @@ def member_rules(keys: Keys, name: str) -> list[str]:
     own = (*(f"{begins}{name}:*" for begins in keys.blobs), keys.visit(f"{name}:*"))
     return [
         *(f"%R~{key}" for key in (*readable, keys.host, keys.answer(f"{name}:*"))),
-        *[f"&{keys.knock}", f"&{keys.visits}"],
+        *[f"&{keys.knock}", f"&{keys.visits}", f"&{keys.announcements}"],
         *["-@all", *_GREETING, "+get", "+getrange", "+exists", "+hmget", "+xread", "+xrevrange", "+publish", "+time"],
         f"({' '.join(f'%W~{pattern}' for pattern in own)} +set +pexpire +unlink)",
         f"(%W~{keys.contributions(name)} %W~{keys.progress(name)} +xadd +expire)",

@@ -11,7 +11,7 @@ from pydantic import BaseModel, ValidationError
 
 from anabranch.errors import CommandRefused, MalformedMessage
 from anabranch.queue.client.retries import STALL
-from anabranch.queue.protocol.host import IDLE, SILENT_S, Answer, Notice, Visit
+from anabranch.queue.protocol.host import IDLE, SILENT_S, Announcement, Answer, Notice, Visit
 from anabranch.queue.protocol.keys import Keys
 
 if TYPE_CHECKING:
@@ -52,6 +52,19 @@ class Visitor:
             async with asyncio.timeout(LEAVE_S):
                 await self._redis.unlink(self._keys.visit(self._id))
                 await self._redis.publish(self._keys.visits, self._id)
+
+
+class Announcer:
+    """Tells the host about the machines of `launch --on`. A host of an earlier release does not listen."""
+
+    def __init__(self, redis: Redis, keys: Keys, announcement_id: str) -> None:
+        self._redis = redis
+        self._keys = keys
+        self._id = announcement_id
+
+    async def send(self, announcement: Announcement) -> None:
+        await self._redis.set(self._keys.visit(self._id), announcement.model_dump_json(), ex=int(SILENT_S))
+        await self._redis.publish(self._keys.announcements, self._id)
 
 
 def _parse(kind: type[M], data: bytes | str | None) -> M | None:

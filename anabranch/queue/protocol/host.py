@@ -2,11 +2,14 @@
 
 A program stores a `Visit` under its own key, and publishes that key's suffix again and again while the visit lasts.
 The launcher's visit says that a program is there. A script's visit has a `Request`, which the host answers.
+The launcher of `launch --on` stores an `Announcement` in the same way, but publishes on a channel of its own, so that
+no host takes it for a waiting program.
 Unknown fields are ignored, so that a later release may add some.
 """
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Annotated, Literal
 
@@ -16,6 +19,8 @@ REPEAT_S = 2.0  # between two signs of a visit
 SILENT_S = 20.0  # after which a visit is over
 IDLE = " idle"  # follows the published suffix while the program seems to hang
 VISIT_BYTES = 1024 * 1024
+TEXT_LENGTH = 400
+MACHINES_ANNOUNCED = 200
 OUTLINE_REVISION = 1  # Raise it when a digest is computed differently. Release 0.7 wrote none.
 #: Stands for a name that the host must not learn. It has the kind of thing, and keyed digests of its short and its
 #: full name, as in "[an argument 5f0c19aa7be2d403]".
@@ -31,7 +36,20 @@ def _printable(text: str) -> str:
     return "".join(letter if letter.isprintable() else "?" for letter in text)
 
 
-Text = Annotated[str, Field(max_length=400), AfterValidator(_printable)]
+def _shortened(text: str) -> str:
+    if len(text) > TEXT_LENGTH:
+        text = text[: TEXT_LENGTH - 1] + "…"
+    return _printable(text)
+
+
+def _duration(seconds: float) -> float:
+    if not math.isfinite(seconds):
+        return 0.0
+    return max(0.0, seconds)
+
+
+Text = Annotated[str, Field(max_length=TEXT_LENGTH), AfterValidator(_printable)]
+ShortenedText = Annotated[str, AfterValidator(_shortened)]
 Count = Annotated[int, Field(ge=0, lt=2**63)]
 Positive = Annotated[Count, Field(ge=1)]
 Samples = dict[Text, tuple[list[int], str]]  # the shape and base64 float32 values of some tensors
@@ -127,6 +145,24 @@ class Visit(_Model):
     machine: Text = ""
     label: Text = ""
     request: Request | None = None
+
+
+MachineStage = Literal[
+    "checking", "installing", "sending", "waiting", "starting", "training", "fetching", "finished", "unused", "failed"
+]
+
+
+class MachineState(_Model):
+    """What the launcher of `launch --on` is doing with one machine."""
+
+    name: ShortenedText
+    state: MachineStage
+    detail: ShortenedText = ""  # for people, such as "1.2 of 3.4 GB"
+    seconds: Annotated[float, AfterValidator(_duration)] = 0.0  # in this state
+
+
+class Announcement(_Model):
+    machines: list[MachineState] = Field(default=[], max_length=MACHINES_ANNOUNCED)
 
 
 class Answer(_Model):

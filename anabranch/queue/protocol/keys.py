@@ -23,8 +23,9 @@ one slot of a Redis Cluster), s is the shard. Type and content of each:
 | `checkpoints` | pub/sub channel | the owner | a request (`checkpoint_transfer.py`) |
 | `checkpoints:<id>` | pub/sub channel | leader | the reply to it |
 | `host` | string | `anabranch up` | JSON: a `Notice` (`host.py`) |
-| `visit:<name>:<id>` | string, TTL | that member's program | JSON: a `Visit` |
+| `visit:<name>:<id>` | string, TTL | that member's program | JSON: a `Visit` or an `Announcement` |
 | `visits` | pub/sub channel | programs | `<name>:<id>` of a visit that lasts or has ended |
+| `announcements` | pub/sub channel | `launch --on` | `<name>:<id>` of an announcement that has changed |
 | `answer:<name>:<id>` | string, TTL | `anabranch up` | JSON: the `Answer` to that visit |
 | `blob:<owner>:<id>:<n>` | string | owner | one chunk of a payload |
 | `blob:_data:manifest` | string | `anabranch share` | JSON: the shared archives (`shared_data.py`) |
@@ -98,6 +99,7 @@ class Keys:
         self.knock = self.prefix + "knock"
         self.host = self.prefix + "host"
         self.visits = self.prefix + "visits"
+        self.announcements = self.prefix + "announcements"
         self.checkpoint_requests = self.prefix + "checkpoints"
         self.mergers = self.prefix + "mergers"
         self.shared_data = f"{self.prefix}blob:{SYNCHRONIZER}data:"  # Every invitation can read blobs.

@@ -1,0 +1,69 @@
+"""Tells the host what each machine is doing, so that its status page shows them all."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
+from importlib import import_module
+
+from anabranch.commands.fleet.record import Record
+from anabranch.errors import AnabranchError
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.host import MACHINES_ANNOUNCED, Announcement, MachineState
+from anabranch.queue.protocol.keys import Keys
+
+log = logging.getLogger("anabranch.launch")
+
+ANNOUNCE_S = 1.0
+NAME = "launcher"  # of the announcement's key, unless an invitation prescribes another
+
+
+async def announce(
+    record: Record, current_url: Callable[[], Awaitable[RunUrl | None]], machines: Callable[[], list[MachineState]]
+) -> None:
+    """Run until cancelled. The host may be absent, fail or change at any time."""
+    is_own_host = not record.plan().url
+    token = secrets.token_hex(8)
+
+    async def find_url() -> RunUrl | None:
+        with suppress(AnabranchError, OSError):
+            return await current_url()
+        return None
+
+    def describe() -> Announcement:
+        states = machines()[:MACHINES_ANNOUNCED]
+        if not is_own_host:  # A detail may name files and packages.
+            states = [one.model_copy(update={"detail": ""}) for one in states]
+        return Announcement(machines=states)
+
+    while True:
+        url = await find_url()
+        if url is None:
+            await asyncio.sleep(ANNOUNCE_S)
+        else:
+            await _announce_to(url, token, find_url, describe)
+
+
+async def _announce_to(
+    url: RunUrl, token: str, find_url: Callable[[], Awaitable[RunUrl | None]], describe: Callable[[], Announcement]
+) -> None:
+    """Return when the host is no longer at this URL."""
+    # The Redis client takes a moment to import, for which no worker should wait.
+    await asyncio.to_thread(import_module, "anabranch.queue.client.visits")
+    from anabranch.queue.client.connection import connect
+    from anabranch.queue.client.retries import REPLY_S, STALL
+    from anabranch.queue.client.visits import Announcer
+
+    name = NAME if url.invitation is None else url.invitation.name
+    async with aclosing(connect(url, name="anabranch-launch", retries=0)) as redis:
+        announcer = Announcer(redis, Keys(url.run), f"{name}:{token}")
+        while await find_url() == url:
+            try:
+                async with asyncio.timeout(REPLY_S):
+                    await announcer.send(describe())
+            except (AnabranchError, *STALL) as error:
+                log.debug("the host does not know of the machines: %s", error)
+            await asyncio.sleep(ANNOUNCE_S)
