@@ -1,0 +1,89 @@
+"""Decides where a launch's host runs. There is no I/O here.
+
+A place is judged by the time in which it can send one update to every machine. These transfers share its link, so
+their times add up. The host stays on the launching machine unless that is slow and another place is clearly faster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from anabranch._util.values import duration_text, rate_text
+
+UPDATE_BYTES = 11e6  # The model is not known yet. This is an update of 21M parameters.
+ENOUGH_BYTES_PER_S = 50e6 / 8  # for each machine. A job then loses about a tenth of its speed to the link.
+CLEARLY = 3.0  # A short measurement may be wrong by a factor of two.
+
+
+@dataclass(frozen=True)
+class Link:
+    """The route from the launching machine to another, in bytes per second."""
+
+    up: float
+    down: float
+    round_trip_s: float
+
+    @property
+    def update_s(self) -> float:
+        return self.round_trip_s + UPDATE_BYTES / min(self.up, self.down)
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """A machine that is ready to run the host."""
+
+    name: str
+    rates: Mapping[str, float]  # of the machines that reach it directly, in bytes per second
+    forwards_ports: bool = True  # The launcher needs that for the job's status and the page.
+
+
+@dataclass(frozen=True)
+class Placement:
+    machine: str  # or "" for the launching machine
+    reason: str
+
+
+def is_fast(links: Mapping[str, Link]) -> bool:
+    """Whether the launching machine's links are so good that no other place needs to be measured."""
+    return _seconds_here(links) <= UPDATE_BYTES / ENOUGH_BYTES_PER_S
+
+
+def decide(links: Mapping[str, Link], candidates: Collection[Candidate], *, trains_here: bool = False) -> Placement:
+    """`links` has the other machines that train, which include the candidates."""
+    if is_fast(links):
+        return Placement("", "this machine's links are fast")
+    usable = [one for one in candidates if one.forwards_ports]
+    if not usable:
+        return Placement("", "no machine that is ready forwards ports")
+    best = min(usable, key=lambda one: _seconds_on(one, links, trains_here))
+    if CLEARLY * _seconds_on(best, links, trains_here) > _seconds_here(links):
+        return Placement("", "no machine has clearly better links to the others")
+    return Placement(best.name, _figures(best, links[best.name]))
+
+
+def _seconds_here(links: Mapping[str, Link]) -> float:
+    return sum(link.update_s for link in links.values())
+
+
+def _seconds_on(host: Candidate, links: Mapping[str, Link], trains_here: bool) -> float:
+    own = links[host.name]
+    seconds = own.update_s if trains_here else 0.0
+    for name, link in links.items():
+        if name in host.rates:
+            seconds += UPDATE_BYTES / host.rates[name]
+        elif name != host.name:  # Its updates would travel through both SSH connections.
+            seconds += own.update_s + link.update_s
+    return seconds
+
+
+def _figures(host: Candidate, link: Link) -> str:
+    text = (
+        f"this machine reaches it at {rate_text(link.up)} up and {rate_text(link.down)} down, with a round trip of "
+        f"{duration_text(link.round_trip_s)}"
+    )
+    if not host.rates:
+        return text
+    slowest = min(host.rates, key=host.rates.__getitem__)
+    who = slowest if len(host.rates) == 1 else f"{len(host.rates)} others"
+    return f"{text}, and {who} at {rate_text(host.rates[slowest])} or more"

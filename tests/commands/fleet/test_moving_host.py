@@ -1,0 +1,80 @@
+"""A laptop with a slow link, and real SSH servers: a machine gets the host, and the job survives its loss."""
+
+from __future__ import annotations
+
+import re
+import signal
+import subprocess
+from contextlib import suppress
+
+import psutil
+import pytest
+
+from tests.support.tools import require, system_path
+
+#: The link through which the laptop reaches each machine, as seen from its nearer end.
+WAYS = {"gpu1": ("laptop", "gpu1"), "gpu2": ("jump", "gpu2")}
+
+
+@pytest.fixture
+def slow_laptop(laptop):
+    tc = require(system_path("tc"), "iproute2")
+    net = laptop.machines.net
+    for other in ("gpu1", "jump"):
+        device = ["dev", f"to-{other}", "root", "tbf", "rate", "16mbit", "burst", "16k", "latency", "50ms"]
+        subprocess.run([tc, "-n", net.namespace("laptop"), "qdisc", "replace", *device], check=True)
+    yield laptop
+    for way in WAYS.values():
+        net.set_link(*way, "up")
+
+
+def lose(machines, name):
+    """Its connections are closed first, so that the launcher need not wait for their silence."""
+    own = {process.pid for process in machines.net.processes(name)}
+    for process in machines.leftovers():
+        if process.pid in own:
+            with suppress(psutil.Error):
+                process.kill()
+    machines.net.set_link(*WAYS[name], "down")
+
+
+def await_copy(laptop, launch):
+    copy = laptop.project / ".anabranch/1/host/copy"
+    launch.until(copy.exists, "the laptop has a checkpoint")
+
+
+def restored_step(said):
+    return int(re.search(r"continues from the copied checkpoint of step (\d+)", said)[1])
+
+
+def test_a_machine_gets_the_host_and_the_job_survives_its_loss(slow_laptop):
+    laptop = slow_laptop
+    launch = laptop.launch("gpu1,gpu2", "--wait-s", "3")
+    launch.says("--host-on local keeps it on this machine")
+    host = re.search(r"the host runs on (\w+): this machine reaches it at [\d.]+ Mbit/s up", launch.said)[1]
+    [other] = WAYS.keys() - {host}
+    await_copy(laptop, launch)
+    lose(laptop.machines, host)
+    launch.says("The host moves to this machine")
+    laptop.pace.touch()
+    assert restored_step(launch.ends()) > 0
+    assert laptop.result()["machine"] == other
+    assert "joins job 1" in laptop.log(other)
+    assert not (laptop.project / ".anabranch/1/host").exists()
+    laptop.no_process_is_left()
+
+
+def test_the_same_command_continues_a_job_whose_host_is_gone(slow_laptop):
+    laptop = slow_laptop
+    launch = laptop.launch("gpu1", "--host-on", "gpu1")
+    await_copy(laptop, launch)
+    launch.process.send_signal(signal.SIGINT)
+    launch.ends(130)
+    lose(laptop.machines, "gpu1")
+    laptop.pace.touch()
+    said = laptop.launch("gpu1,gpu2", "--host-on", "gpu1").ends()
+    assert "the host cannot run on gpu1" in said
+    assert restored_step(said) > 0
+    assert "joins job 1" in said
+    assert laptop.result()["machine"] == "gpu2"
+    laptop.no_process_is_left()
