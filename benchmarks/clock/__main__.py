@@ -24,6 +24,7 @@ from benchmarks.common import machine
 from benchmarks.common.tables import rewrite
 
 RESULTS = ROOT / "docs" / "results" / "clock.json"
+LAPTOP_RESULTS = RESULTS.with_name("laptop.json")
 JOB = "full"
 REPETITIONS = 3
 ACCOUNT_STEPS = 50
@@ -40,10 +41,20 @@ def measure(setup: Setup, earlier: Path, run: plan.Run) -> list[Row]:
     return [runs.limit(setup, JOB) if run.method == "limit" else runs.alone(setup, JOB)]
 
 
-def publish(rows: list[Row]) -> None:
+def publish() -> None:
+    """Rewrite the tables from the stored results of this benchmark and of `laptop.py`."""
+    rows = json.loads(RESULTS.read_text())["rows"]
+    from_laptop = json.loads(LAPTOP_RESULTS.read_text())["rows"]
     rewrite(ROOT / "docs" / "speed.md", tables.complete(rows), "clock")
     rewrite(ROOT / "docs" / "speed.md", tables.account(rows), "account")
-    rewrite(ROOT / "README.md", tables.headline(rows), "clock")
+    rewrite(ROOT / "README.md", tables.headline(rows, from_laptop), "clock")
+    rewrite(ROOT / "docs" / "speed.md", tables.from_laptop(from_laptop), "laptop")
+
+
+def check_data(parser: argparse.ArgumentParser, folder: Path) -> None:
+    for part in ("train", "test"):
+        if not (file := folder / f"banking77_{part}.csv").is_file():
+            parser.error(f"{file} is missing: --data must be a folder with BANKING77 (docs/quality.md)")
 
 
 def _options(arguments: list[str] | None) -> argparse.Namespace:
@@ -53,9 +64,7 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--against", metavar="COMMIT", help="another commit than the previous release's last")
     parser.add_argument("--keep", type=Path, help="folder in which to keep the logs")
     options = parser.parse_args(arguments)
-    for part in ("train", "test"):
-        if not (file := options.data / f"banking77_{part}.csv").is_file():
-            parser.error(f"{file} is missing: --data must be a folder with BANKING77 (docs/quality.md)")
+    check_data(parser, options.data)
     if os.geteuid() != 0 or not shutil.which("tc"):
         parser.error("rate-limited links need root and iproute2")
     return options
@@ -83,7 +92,7 @@ def main(arguments: list[str] | None = None) -> None:
     if not options.account:
         results |= {"steps": setup.steps, "example_s": setup.example_s, "rows": rows}
         RESULTS.write_text(json.dumps(results, indent=1) + "\n")
-        publish(rows)
+        publish()
         sys.stdout.write(tables.complete(rows) + "\n\n")
     sys.stdout.write(tables.account(rows) + "\n")
 

@@ -71,8 +71,7 @@ class Scripts:
         return time.monotonic()
 
     def step_ends(self, number: int = 0) -> list[float]:
-        path = self.folder / f"{number}.steps"
-        return [float(line.split()[0]) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+        return _step_ends(self.folder / str(number))
 
     def await_steps(self, count: int, workers: int = 1) -> list[float]:
         """Wait for so many steps of each of the first `workers`, and return the ends of the very first one's."""
@@ -88,14 +87,26 @@ class Scripts:
         for number, process in enumerate(self.processes):
             if status := process.wait(PATIENCE_S):
                 raise RuntimeError(f"process {number} ended with status {status}")
-            own, ends = json.loads((self.folder / f"{number}.json").read_text()), self.step_ends(number)
-            began, ended = own.pop("began"), own.pop("ended")
-            times = {"seconds": ended - began, "after_s": ended - ends[-1]}
-            if (file := self.folder / f"{number}.first").exists():
-                first = float(file.read_text())
-                times |= {"before_s": first - began, "within_s": ends[-1] - first}
-            found.append({key: round(value, 2) for key, value in times.items()} | {"steps": len(ends)} | own)
+            found.append(result_of(self.folder / str(number)))
         return found
+
+
+def _step_ends(own: Path) -> list[float]:
+    path = own.with_suffix(".steps")
+    return [float(line.split()[0]) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+
+
+def result_of(own: Path) -> Row:
+    """Read the files of the script whose `--files` was `own`."""
+    result = json.loads(own.with_suffix(".json").read_text())
+    ends = _step_ends(own)
+    began = result.pop("began")
+    ended = result.pop("ended")
+    times = {"seconds": ended - began, "after_s": ended - ends[-1]}
+    if own.with_suffix(".first").exists():
+        first = float(own.with_suffix(".first").read_text())
+        times |= {"before_s": first - began, "within_s": ends[-1] - first}
+    return {key: round(value, 2) for key, value in times.items()} | {"steps": len(ends)} | result
 
 
 @contextmanager
@@ -113,7 +124,7 @@ def scripts(setup: Setup, name: str) -> Iterator[Scripts]:
                 shutil.copytree(folder, setup.keep / f"{name} {Path(folder).name}")
 
 
-def _summary(workers: Sequence[Row]) -> Row:
+def summary(workers: Sequence[Row]) -> Row:
     if len({worker.pop("weights") for worker in workers}) > 1:
         raise RuntimeError("the workers ended with different weights")
     scores = {key: workers[0].pop(key) for key in ("loss", "accuracy")}
@@ -124,14 +135,14 @@ def alone(setup: Setup, job: str) -> Row:
     with scripts(setup, f"alone {job}") as run:
         run.start(job, BATCH, 1.0, "--score")
         run.go()
-        return _summary(run.results())
+        return summary(run.results())
 
 
-def limit(setup: Setup, job: str) -> Row:
+def limit(setup: Setup, job: str, count: int = WORKERS) -> Row:
     """Train each worker's part of the batch without any communication."""
     with scripts(setup, f"limit {job}") as run:
-        for _ in range(WORKERS):
-            run.start(job, BATCH // WORKERS)
+        for _ in range(count):
+            run.start(job, BATCH // count)
         run.go()
         workers = [{key: value for key, value in one.items() if key != "weights"} for one in run.results()]
     return {"seconds": max(worker["seconds"] for worker in workers), "workers": workers}
@@ -149,7 +160,7 @@ def launch(setup: Setup, job: str, link: str, package: Path) -> Row:
             run.start(job, BATCH, 1.0, *["--score"] * (number == 0), prefix=(*machine.prefix, *within), url=host.url)
         run.go()
         try:
-            row = _summary(run.results())
+            row = summary(run.results())
         finally:
             shutil.copy(host.directory / "log", run.folder / "host.log")
             shutil.copy(host.directory / "run" / "tape.jsonl", run.folder)
@@ -183,7 +194,7 @@ def _ddp_result(run: Scripts, began: float) -> Row:
     step_s = (ends[-1] - ends[FIRST_STEPS - 1]) / (len(ends) - FIRST_STEPS)
     if (seconds := ends[-1] - began + (run.setup.steps - len(ends)) * step_s) > LONGEST_S:
         return {"seconds": round(seconds), "is_extrapolated": True}
-    return _summary(run.results())
+    return summary(run.results())
 
 
 def _as_rank(machine: Host, rank: int, hosts: Sequence[Host]) -> list[str]:
