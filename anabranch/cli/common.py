@@ -22,6 +22,7 @@ from anabranch.errors import UsageError
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 
 RUN_DIR = Path("runs/run")  # the default run directory of `up`
+_PLACEHOLDER = "URL"  # in advice whose author does not know how the user names the run
 
 app = Commands(
     cls=Group,
@@ -42,8 +43,41 @@ Url = Annotated[
         show_default=False,
     ),
 ]
+
+
+def or_default(text: str) -> str:
+    """Return the run that a command inspects or controls. Commands that join or start a run have no such default.
+
+    If none is named, it is that of ANABRANCH_URL, or `RUN_DIR` (as ""), or else the project's newest launch.
+    """
+    if text == _PLACEHOLDER and not Path(text).exists():
+        text = ""
+    return text or os.environ.get(URL_VARIABLE) or default_folder()
+
+
+def default_folder() -> str:
+    """Return the folder of the project's newest launch, or "" if there is none or `RUN_DIR` exists."""
+    if RUN_DIR.is_dir() or not Path(".anabranch").is_dir():
+        return ""
+    from anabranch.commands.fleet.host_lookup import newest_launch
+
+    return newest_launch(Path.cwd())
+
+
+DEFAULT_RUN = f"Default: {RUN_DIR}, or else the newest `launch --on` in this folder."
+UrlOrLaunch = Annotated[
+    str,
+    typer.Argument(
+        envvar="ANABRANCH_URL",
+        help=f"Run URL (redis[s]://[user:password@]host[:port]/DB?run=NAME) or run directory. {DEFAULT_RUN}",
+        metavar="[URL|DIR]",
+        show_default=False,
+        callback=or_default,
+    ),
+]
 UrlAndName = Annotated[
-    list[str], typer.Argument(help="The run (default: ANABRANCH_URL) and a member's name.", metavar="[URL|DIR] NAME")
+    list[str],
+    typer.Argument(help="The run (default: as for `status`) and a member's name.", metavar="[URL|DIR] NAME"),
 ]
 SpecPath = Annotated[
     Path | None, typer.Option("--spec", help="Settings file (run.toml). `up --print-config` prints one.")
@@ -61,6 +95,7 @@ class JobFinished(UsageError):
 
 def run_url(text: str) -> RunUrl:
     """Resolve a URL or run directory ("" means `RUN_DIR`), and tag later log lines with the run name."""
+    text = located(text)
     folder = folder_of(text)
     if folder is None and text and not re.search("[:@?]", text):
         raise UsageError(f"{text}: no such folder, and not a run URL (redis://host:port/0?run=NAME)")
@@ -83,6 +118,8 @@ def running_url(text: str) -> RunUrl:
         again = "anabranch up" if folder == RUN_DIR else f"anabranch up --dir {shlex.quote(str(folder))}"
         if result := Remembered(folder).result():
             raise JobFinished("; ".join([f"run {url.run!r} has finished its job", *result, f"`{again}` serves it"]))
+        if is_launch(text):
+            raise UsageError(f"the launch {text} stopped at {when}; repeat its command to continue the job")
         raise UsageError(f"run {url.run!r} stopped at {when}; `{again}` continues it")
     return url
 
@@ -112,8 +149,39 @@ def typed_address(text: str) -> str:
     return RunUrl.parse(text).pasteable if "://" in text else shlex.quote(text)
 
 
+def is_launch(text: str) -> bool:
+    """Whether the text names the folder of a `launch --on`, `.anabranch/N`."""
+    return "://" not in text and _is_launch_folder(values.folder(values.unquoted(text)))
+
+
+def _is_launch_folder(folder: Path) -> bool:
+    return folder.parent.name == ".anabranch" and (folder / "launch.json").is_file()
+
+
+def located(text: str) -> str:
+    """Replace a launch's folder with its host's run directory or URL, also in the path of an earlier job."""
+    if "://" in text:
+        return text
+    folder = values.folder(values.unquoted(text))
+    is_job = folder.parent.name == "jobs" and _is_launch_folder(folder.parents[1])
+    if not (is_job or _is_launch_folder(folder)):
+        return text
+    from anabranch.commands.fleet.host_lookup import host_of
+
+    if not is_job:
+        return host_of(folder)
+    host = host_of(folder.parents[1])
+    if "://" in host:
+        raise UsageError(
+            f"{text}: the host is on another machine, from which only the current job can be read. The files that "
+            "the script has saved come back when it ends"
+        )
+    return str(Path(host, "jobs", folder.name))
+
+
 def folder_of(text: str) -> Path | None:
     """Return the named run directory (`RUN_DIR` for ""), or None for a URL or a missing folder."""
+    text = located(text)
     if "://" in text:
         return None
     folder = values.folder(values.unquoted(text) or RUN_DIR)
@@ -144,7 +212,7 @@ def where_and_what(words: list[str], what: str) -> tuple[str, str]:
     *where, last = words
     if len(where) > 1:
         raise UsageError(f"{' '.join(map(repr, words))}: expected a URL and {what}")
-    return where[0] if where else os.environ.get(URL_VARIABLE, ""), last
+    return or_default(where[0] if where else ""), last
 
 
 def _version(wanted: bool) -> None:

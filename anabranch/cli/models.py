@@ -13,22 +13,33 @@ from typing import Annotated, Literal
 
 import typer
 
+from anabranch._util import values
 from anabranch._util.loops import run_async
-from anabranch._util.values import unquoted
-from anabranch.cli.common import RUN_DIR, AsJson, Overrides, SpecPath, app, folder_of, run_url, running_url
+from anabranch.cli.common import (
+    DEFAULT_RUN,
+    RUN_DIR,
+    AsJson,
+    Overrides,
+    SpecPath,
+    app,
+    default_folder,
+    folder_of,
+    is_launch,
+    located,
+    or_default,
+    run_url,
+    running_url,
+)
 from anabranch.cli.workers import Lora, Model, TaskName, task_options
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.queue.client.url import SCHEMES, without_passwords
 
 log = logging.getLogger("anabranch.export")
 
-CheckpointPath = Annotated[
-    str,
-    typer.Argument(
-        help="Checkpoint, or run directory (uses its newest checkpoint), as a path or fsspec URL; or a run URL.",
-        metavar="CHECKPOINT",
-    ),
-]
+EXPORT_FOLDER = "weights"
+
+_CHECKPOINT_HELP = "Checkpoint, or run directory (uses its newest checkpoint), as a path or fsspec URL; or a run URL."
+CheckpointPath = Annotated[str, typer.Argument(help=_CHECKPOINT_HELP, metavar="CHECKPOINT")]
 
 
 Best = Annotated[bool, typer.Option("--best", help="Use the checkpoint with the lowest held-out loss.")]
@@ -37,14 +48,18 @@ Best = Annotated[bool, typer.Option("--best", help="Use the checkpoint with the 
 @app.command()
 def checkpoints(
     where: Annotated[
-        str, typer.Argument(help="Run directory, folder of checkpoints or run URL.", metavar="DIR")
-    ] = str(RUN_DIR),
+        str,
+        typer.Argument(
+            help=f"Run directory, folder of checkpoints or run URL. {DEFAULT_RUN}", metavar="DIR", show_default=False
+        ),
+    ] = "",
     as_json: AsJson = False,
 ) -> None:
     """List a run's checkpoints with their held-out losses."""
     from anabranch.checkpoints.listing import list_checkpoints
     from anabranch.commands.remote.remote_checkpoints import list_remote
 
+    where = located(where or default_folder() or str(RUN_DIR))
     found = run_async(list_remote(run_url(where))) if _is_run_url(where) else list_checkpoints(where)
     if as_json:
         typer.echo(json.dumps([one._asdict() for one in found]))
@@ -58,18 +73,25 @@ def checkpoints(
 
 @app.command()
 def jobs(
-    directory: Annotated[Path, typer.Argument(help="Run directory.", metavar="DIR")] = RUN_DIR,
+    directory: Annotated[
+        str, typer.Argument(help=f"Run directory. {DEFAULT_RUN}", metavar="DIR", show_default=False)
+    ] = "",
     as_json: AsJson = False,
 ) -> None:
     """List the jobs of a run directory, with their results and export commands."""
     from anabranch.commands.host.records import read_all
     from anabranch.commands.output.tables import job_lines
+    from anabranch.commands.remote.operate import posted_jobs
 
-    if (found := folder_of(str(directory))) is None or not (found / "url").is_file():
-        raise UsageError(
-            f"{without_passwords(str(directory))}: not a run directory; `jobs` runs on the host's machine"
-        )
-    listed = [job.shown(shlex.quote(str(found)), current=not job.closed) for job in read_all(found)]
+    directory = directory or default_folder() or str(RUN_DIR)
+    found = folder_of(directory)
+    if found is not None and (found / "url").is_file():
+        address = shlex.quote(directory if is_launch(directory) else str(found))
+        listed = [job.shown(address, current=not job.closed) for job in read_all(found)]
+    elif is_launch(directory):
+        listed = run_async(posted_jobs(run_url(directory)))
+    else:
+        raise UsageError(f"{without_passwords(directory)}: not a run directory; `jobs` runs on the host's machine")
     typer.echo(json.dumps(listed) if as_json else "\n".join(job_lines(listed)))
 
 
@@ -94,7 +116,7 @@ def scrub(directory: Annotated[Path, typer.Argument(help="Run directory.", metav
 
 
 def _is_run_url(where: str) -> bool:
-    scheme, separator, _ = unquoted(where).partition("://")
+    scheme, separator, _ = values.unquoted(where).partition("://")
     return bool(separator) and scheme.lower() in SCHEMES
 
 
@@ -104,6 +126,8 @@ def _checkpoint(where: str, *, best: bool, current: bool = False) -> Iterator[st
     from anabranch.checkpoints.listing import best_checkpoint
     from anabranch.commands.remote import model_source
 
+    named = where
+    where = located(named)
     if _is_run_url(where):
         with TemporaryDirectory(prefix="anabranch-") as scratch:
             yield run_async(model_source.download(run_url(where), Path(scratch), use_best=best))
@@ -111,7 +135,7 @@ def _checkpoint(where: str, *, best: bool, current: bool = False) -> Iterator[st
         yield model_source.announce_best(best_checkpoint(where))
     elif current and (folder := folder_of(where)) is not None and (folder / "url").is_file():
         with TemporaryDirectory(prefix="anabranch-") as scratch:
-            yield _current(where, folder, Path(scratch))
+            yield _current(named, folder, Path(scratch))
     else:
         yield where
 
@@ -125,8 +149,8 @@ def _current(where: str, folder: Path, scratch: Path) -> str | Path:
     except AnabranchError as error:
         log.info("%s", error)
         run = run_in(folder)
-        return where if run is None else run_async(model_source.current_at_rest(folder, run, scratch))
-    return run_async(model_source.current(url, where, scratch))
+        return folder if run is None else run_async(model_source.current_at_rest(folder, run, scratch))
+    return run_async(model_source.current(url, located(where), scratch))
 
 
 @app.command()
@@ -174,8 +198,17 @@ def sample(
 
 @app.command()
 def export(
-    where: CheckpointPath,
-    out: Annotated[Path, typer.Argument(help="Output folder. Must be new or empty.", metavar="OUT")],
+    where: Annotated[
+        str, typer.Argument(help=f"{_CHECKPOINT_HELP} {DEFAULT_RUN}", metavar="[CHECKPOINT]", show_default=False)
+    ] = "",
+    out: Annotated[
+        Path | None,
+        typer.Argument(
+            help=f"Output folder. Must be new or empty. Default: {EXPORT_FOLDER}.",
+            metavar="[OUT]",
+            show_default=False,
+        ),
+    ] = None,
     format_: Annotated[
         Literal["hf", "safetensors", "gguf", "merged"],
         typer.Option(
@@ -194,12 +227,30 @@ def export(
     """Export a checkpoint in a format that other tools load.
 
     A live run first gets a checkpoint of the current model. With the run's URL, the model is downloaded to TMPDIR.
+    A single argument is the output folder.
     """
     from anabranch.commands.output.terminal import busy
     from anabranch.workers.export.model_folder import ExportOptions, export_checkpoint
 
-    if _is_run_url(where) and out.exists() and (not out.is_dir() or any(out.iterdir())):  # before a long download
+    if out is None:
+        out = _only_argument(where)
+        where = ""
+    where = or_default(where) or str(RUN_DIR)
+    if _is_run_url(located(where)) and _is_taken(out):  # before a long download
         raise UsageError(f"{out} exists and is not an empty folder: choose a new one")
     with _checkpoint(where, best=best, current=True) as source, busy(f"reading {source}, checking it, writing {out}"):
         written = export_checkpoint(source, out, ExportOptions(format_, config, max_shard_mb))
     typer.echo(f"{out}: {', '.join(written)}")
+
+
+def _is_taken(out: Path) -> bool:
+    return out.exists() and (not out.is_dir() or any(out.iterdir()))
+
+
+def _only_argument(text: str) -> Path:
+    """Return the output folder. A user who has named only the run must not get another run's model."""
+    out = values.folder(text or EXPORT_FOLDER)
+    if text and ("://" in text or _is_taken(out)):
+        shown = without_passwords(text)
+        raise UsageError(f"{shown} is not a new or empty folder. If it is the checkpoint, add an output folder")
+    return out

@@ -16,6 +16,7 @@ from anabranch.cli.common import (
     JobFinished,
     Url,
     UrlAndName,
+    UrlOrLaunch,
     app,
     folder_of,
     run_url,
@@ -41,7 +42,7 @@ Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the comma
 
 @app.command()
 def status(
-    url: Url = "",
+    url: UrlOrLaunch = "",
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh until Ctrl-C.")] = False,
     as_json: AsJson = False,
 ) -> None:
@@ -110,7 +111,7 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
 
 
 @app.command()
-def workers(url: Url = "", as_json: AsJson = False) -> None:
+def workers(url: UrlOrLaunch = "", as_json: AsJson = False) -> None:
     """List current and departed members, those with findings first."""
     from anabranch.commands.output.status_screen import gone_lines
     from anabranch.commands.output.tables import members_table
@@ -132,7 +133,7 @@ def workers(url: Url = "", as_json: AsJson = False) -> None:
 
 
 @app.command()
-def runs(url: Url = "", as_json: AsJson = False) -> None:
+def runs(url: UrlOrLaunch = "", as_json: AsJson = False) -> None:
     """List the runs on a server."""
     from anabranch.commands.output.tables import runs_table
     from anabranch.commands.remote.operate import runs as read_runs
@@ -148,7 +149,7 @@ def runs(url: Url = "", as_json: AsJson = False) -> None:
 
 @app.command()
 def doctor(
-    url: Url = "",
+    url: UrlOrLaunch = "",
     parameters: Annotated[
         str | None, typer.Option(help="Model size, such as 125M or 7B. Default: the run's model.", metavar="N")
     ] = None,
@@ -189,7 +190,7 @@ def _command_of(action: Action) -> None:
     """Register a command for an action without arguments."""
 
     @app.command(action, help=ACTIONS[action].help)
-    def send(url: Url = "", wait: Wait = True) -> None:
+    def send(url: UrlOrLaunch = "", wait: Wait = True) -> None:
         _command(url, action, wait=wait)
 
 
@@ -201,7 +202,7 @@ def _command_to_member(action: Action) -> None:
 
 
 def checkpoint(
-    url: Url = "",
+    url: UrlOrLaunch = "",
     wait: Wait = True,
     to: Annotated[
         str | None,
@@ -231,7 +232,7 @@ def set_(
     words: Annotated[
         list[str],
         typer.Argument(
-            help="The run (default: ANABRANCH_URL) and a setting, such as rounds.quorum=2.",
+            help="The run (default: as for `status`) and a setting, such as rounds.quorum=2.",
             metavar="[URL|DIR] KEY=VALUE",
         ),
     ],

@@ -13,7 +13,7 @@ import typer
 
 from anabranch._util.loops import run_async
 from anabranch._util.recordings import Comparison
-from anabranch.cli.common import AsJson, Overrides, SpecPath, Url, app, folder_of, running_url
+from anabranch.cli.common import AsJson, Overrides, SpecPath, UrlOrLaunch, app, folder_of, running_url
 from anabranch.cli.reading import Commands
 from anabranch.commands.output.terminal import plain_console
 from anabranch.errors import UsageError
@@ -146,7 +146,7 @@ def hours(
 @app.command("events")
 @app.command(hidden=True)
 def tape(
-    where: Url = "",
+    where: UrlOrLaunch = "",
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Print new events until Ctrl-C.")] = False,
     every: Annotated[bool, typer.Option("--all", help="Include the routine events of every round.")] = False,
     out: Annotated[

@@ -1,4 +1,7 @@
-"""Tells the host what each machine is doing, so that its status page shows them all."""
+"""Tells the host what each machine is doing, so that its status page shows them all.
+
+Meanwhile, the launch's folder has the host's URL, with which other commands find the run (`host_lookup.py`).
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from contextlib import aclosing, suppress
 from importlib import import_module
 
 from anabranch.commands.fleet.record import Record
+from anabranch.commands.run_setup.run_directory import RunDirectory
 from anabranch.errors import AnabranchError
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.host import MACHINES_ANNOUNCED, Announcement, MachineState
@@ -18,7 +22,9 @@ from anabranch.queue.protocol.keys import Keys
 log = logging.getLogger("anabranch.launch")
 
 ANNOUNCE_S = 1.0
-NAME = "launcher"  # of the announcement's key, unless an invitation prescribes another
+URL_FILE = "host-url"
+
+_LOOK_S = 0.2  # for a host that is starting
 
 
 async def announce(
@@ -35,16 +41,31 @@ async def announce(
 
     def describe() -> Announcement:
         states = machines()[:MACHINES_ANNOUNCED]
-        if not is_own_host:  # A detail may name files and packages.
-            states = [one.model_copy(update={"detail": ""}) for one in states]
-        return Announcement(machines=states)
+        if is_own_host:
+            return Announcement(machines=states, launch_folder=str(record))
+        # A detail may name files and packages.
+        return Announcement(machines=[one.model_copy(update={"detail": ""}) for one in states])
 
-    while True:
-        url = await find_url()
+    try:
+        while True:
+            url = await find_url()
+            _store(record, url)
+            if url is None:
+                await asyncio.sleep(_LOOK_S)
+            else:
+                await _announce_to(url, token, find_url, describe)
+    finally:
+        _store(record, None)
+
+
+def _store(record: Record, url: RunUrl | None) -> None:
+    try:
         if url is None:
-            await asyncio.sleep(ANNOUNCE_S)
+            (record.path / URL_FILE).unlink(missing_ok=True)
         else:
-            await _announce_to(url, token, find_url, describe)
+            RunDirectory(record.path).write(URL_FILE, str(url))
+    except (AnabranchError, OSError) as error:  # A full disk must not end the launch.
+        log.debug("other commands cannot find the host: %s", error)
 
 
 async def _announce_to(
@@ -57,13 +78,21 @@ async def _announce_to(
     from anabranch.queue.client.retries import REPLY_S, STALL
     from anabranch.queue.client.visits import Announcer
 
-    name = NAME if url.invitation is None else url.invitation.name
+    name = Announcement.OWNER if url.invitation is None else url.invitation.name
     async with aclosing(connect(url, name="anabranch-launch", retries=0)) as redis:
         announcer = Announcer(redis, Keys(url.run), f"{name}:{token}")
-        while await find_url() == url:
-            try:
-                async with asyncio.timeout(REPLY_S):
-                    await announcer.send(describe())
-            except (AnabranchError, *STALL) as error:
-                log.debug("the host does not know of the machines: %s", error)
-            await asyncio.sleep(ANNOUNCE_S)
+        is_heard = False
+        try:
+            while await find_url() == url:
+                try:
+                    async with asyncio.timeout(REPLY_S):
+                        await announcer.send(describe())
+                    is_heard = True
+                except (AnabranchError, *STALL) as error:
+                    log.debug("the host does not know of the machines: %s", error)
+                    is_heard = False
+                await asyncio.sleep(ANNOUNCE_S)
+        except asyncio.CancelledError:
+            if is_heard:
+                await announcer.withdraw()
+            raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import math
 import time
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from anabranch._util.loops import end_tasks
 from anabranch.commands.allocator import release_freed_memory
 from anabranch.commands.host import averages, records, succession, summary
+from anabranch.commands.host.announcements import Announcements
 from anabranch.commands.host.assignment import Comparisons, Decision, Phase, Situation, decide
 from anabranch.commands.host.earlier import EarlierJob
 from anabranch.commands.host.records import JobRecord
@@ -74,6 +76,7 @@ class Host:
     _salt = ""
     _synchronizer: Synchronizer
     _visitors: Visitors
+    _announcements: Announcements
     _on_job_end: Callable[[], None]
 
     def __init__(self, directory: Path, *, stays: bool, linger_s: float) -> None:
@@ -88,6 +91,7 @@ class Host:
         self._kept_at = -math.inf
         self._notice: Notice | None = None
         self._revision, self._said = 0, ""
+        self._posted_jobs: tuple[int, float] | None = None  # the current job, and when its summary was written
 
     @property
     def job(self) -> int:
@@ -119,13 +123,15 @@ class Host:
         self._synchronizer, self._on_job_end = synchronizer, on_job_end
         async with aclosing(connect(self._url, name="anabranch-host")) as self._redis:
             self._visitors = Visitors(self._redis, self._keys)
+            self._announcements = Announcements(self._redis, self._keys)
             synchronizer.host = self
+            hearing = asyncio.create_task(self._announcements.listen(), name="host: hear of machines")
             listening = asyncio.create_task(self._visitors.listen(), name="host: listen")
             looping = asyncio.create_task(self._loop(), name="host")
             try:
                 yield looping
             finally:
-                await end_tasks(looping, listening)
+                await end_tasks(looping, listening, hearing)
                 self._follow(write=True)
                 with suppress(AnabranchError, *STALL):
                     async with asyncio.timeout(KEEP_SERVED_S):
@@ -138,9 +144,18 @@ class Host:
         """Whether the current job's scripts keep their last weights, and not the best."""
         return bool(self._jobs[-1].outlines) and self._jobs[-1].exported != "best"
 
+    @property
+    def launch_folder(self) -> str:
+        return self._announcements.launch_folder
+
     def status(self) -> dict[str, Any]:
-        shown = {"job": self.job, "stays": self._stays, "revision": self._revision}
-        return shown | {"machines": self._visitors.shown(MACHINES_SHOWN)}
+        return {
+            "job": self.job,
+            "stays": self._stays,
+            "revision": self._revision,
+            "machines": self._visitors.shown(MACHINES_SHOWN),
+            "fleet": self._announcements.shown(MACHINES_SHOWN),
+        }
 
     def jobs(self) -> list[dict[str, Any]]:
         listed = (job for job in self._jobs if job.closed or job.outlines or job.workers)
@@ -165,6 +180,7 @@ class Host:
         self._follow_tickets()
         self._follow_launchers()
         await self._post_notice(has_workers=now.busy)
+        await self._post_jobs()
         for visitor in [one for one in self._visitors.all.values() if one.is_asking]:
             request = visitor.visit.request
             assert request is not None
@@ -274,6 +290,13 @@ class Host:
         if notice != self._notice:
             await self._redis.set(self._keys.host, notice.model_dump_json())
             self._notice = notice
+
+    async def _post_jobs(self) -> None:
+        """A launch's host may be on another machine, where `anabranch jobs` cannot read the summaries."""
+        written = (self.job, self._written_at)
+        if self.launch_folder and written != self._posted_jobs:
+            await self._redis.set(self._keys.host_jobs, json.dumps(self.jobs()))
+            self._posted_jobs = written
 
     async def _keep_weights(self) -> None:
         core, now = self._synchronizer.core, time.monotonic()

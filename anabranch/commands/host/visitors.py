@@ -28,7 +28,7 @@ log = logging.getLogger("anabranch.run")
 MOST, MOST_OF_A_NAME = 4096, 32  # visits at a time
 JOIN_S = 60.0  # for which a job is kept for a script that was told to join it
 _RETRY_S = 0.2
-_ID = re.compile(r"[\w.-]{1,64}:[0-9a-f]{16}", re.ASCII)
+VISIT_ID = re.compile(r"[\w.-]{1,64}:[0-9a-f]{16}", re.ASCII)
 
 
 @dataclass
@@ -79,7 +79,7 @@ class Visitors:
                     message = await pubsub.get_message(ignore_subscribe_messages=True, timeout=REPEAT_S)
                     if message is not None:
                         text = message["data"].decode(errors="replace")
-                        if _ID.fullmatch(id_ := text.removesuffix(IDLE)):
+                        if VISIT_ID.fullmatch(id_ := text.removesuffix(IDLE)):
                             await self._read(id_, idle=id_ != text)
                     else:  # Only a host that has caught up can tell silence.
                         self._forget_silent()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import secrets
 import shlex
 import time
@@ -205,6 +206,16 @@ async def has_task(url: RunUrl) -> bool:
     async with operator(url) as redis:
         record = await read_run(redis, Keys(url.run))
     return record is not None and record.spec.task != TaskSpec()
+
+
+async def posted_jobs(url: RunUrl) -> list[dict[str, Any]]:
+    """Read the list of jobs that the host of a `launch --on` keeps on its server."""
+    async with operator(url) as redis:
+        data = await redis.get(Keys(url.run).host_jobs)
+    if data is None:
+        raise UsageError(f"the host of run {url.run} has not listed its jobs yet; try again shortly")
+    listed: list[dict[str, Any]] = json.loads(data)
+    return listed
 
 
 async def curves(url: RunUrl) -> History:

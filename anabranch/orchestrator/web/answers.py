@@ -62,7 +62,12 @@ def current_status(synchronizer: Synchronizer) -> dict[str, Any]:
 
 
 def address(synchronizer: Synchronizer) -> str:
-    """Return the run's address for local commands: its folder, or else its URL if that has no password."""
+    """Return the run's address for local commands: its folder, or else its URL if that has no password.
+
+    The user of a launch's host works in the project, possibly on another machine, and names the launch's folder.
+    """
+    if synchronizer.host is not None and synchronizer.host.launch_folder:
+        return synchronizer.host.launch_folder
     if synchronizer.directory is not None:
         folder = synchronizer.directory.absolute()
         with suppress(OSError, ValueError):  # the folder we began in may be gone, and this one need not be in it

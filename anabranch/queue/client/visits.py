@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
-from anabranch.errors import CommandRefused, MalformedMessage
+from anabranch.errors import AnabranchError, CommandRefused, MalformedMessage
 from anabranch.queue.client.retries import STALL
 from anabranch.queue.protocol.host import IDLE, SILENT_S, Announcement, Answer, Notice, Visit
 from anabranch.queue.protocol.keys import Keys
@@ -65,6 +65,12 @@ class Announcer:
     async def send(self, announcement: Announcement) -> None:
         await self._redis.set(self._keys.visit(self._id), announcement.model_dump_json(), ex=int(SILENT_S))
         await self._redis.publish(self._keys.announcements, self._id)
+
+    async def withdraw(self) -> None:
+        with suppress(AnabranchError, *STALL):
+            async with asyncio.timeout(LEAVE_S):
+                await self._redis.unlink(self._keys.visit(self._id))
+                await self._redis.publish(self._keys.announcements, self._id)
 
 
 def _parse(kind: type[M], data: bytes | str | None) -> M | None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 import re
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
@@ -162,7 +162,11 @@ class MachineState(_Model):
 
 
 class Announcement(_Model):
+    OWNER: ClassVar[str] = "_launcher"  # names the key of a launcher without an invitation; no member has this name
+
     machines: list[MachineState] = Field(default=[], max_length=MACHINES_ANNOUNCED)
+    #: Sent only to the launch's own host, whose suggested commands then name the run by this folder of the project.
+    launch_folder: str = Field(default="", pattern=r"^(\.anabranch/[0-9]{1,18})?$")
 
 
 class Answer(_Model):

@@ -23,6 +23,7 @@ one slot of a Redis Cluster), s is the shard. Type and content of each:
 | `checkpoints` | pub/sub channel | the owner | a request (`checkpoint_transfer.py`) |
 | `checkpoints:<id>` | pub/sub channel | leader | the reply to it |
 | `host` | string | `anabranch up` | JSON: a `Notice` (`host.py`) |
+| `host:jobs` | string | `anabranch up` | JSON: the list of jobs, if `launch --on` has started it |
 | `visit:<name>:<id>` | string, TTL | that member's program | JSON: a `Visit` or an `Announcement` |
 | `visits` | pub/sub channel | programs | `<name>:<id>` of a visit that lasts or has ended |
 | `announcements` | pub/sub channel | `launch --on` | `<name>:<id>` of an announcement that has changed |
@@ -98,6 +99,7 @@ class Keys:
         self.control = self.prefix + "control"
         self.knock = self.prefix + "knock"
         self.host = self.prefix + "host"
+        self.host_jobs = self.host + ":jobs"
         self.visits = self.prefix + "visits"
         self.announcements = self.prefix + "announcements"
         self.checkpoint_requests = self.prefix + "checkpoints"

@@ -707,6 +707,33 @@ async def test_jobs_and_machines_stay_text_and_fit_a_phone(browser, run_url, run
         await shown.page.locator("#machines-card").wait_for(state="hidden")
 
 
+async def test_the_first_view_shows_every_machine_of_a_launch(browser, run_url, run_name, host) -> None:
+    host["fleet"] = [
+        {"name": "gpu2", "state": "installing", "detail": "the packages of uv.lock", "seconds": 12.5},
+        {"name": EVIL, "state": "failed", "detail": EVIL, "seconds": 12.5},
+        {"name": "gpu3", "state": "starting", "detail": "", "seconds": 12.5},
+        {"name": "gpu1", "state": "training", "detail": "", "seconds": 12.5},
+    ]
+    loading = {"name": "gpu3.gpu0", "machine": "node", "label": "", "state": "loading", "detail": "", "seconds": 1}
+    host["machines"] = [loading]
+    async with (
+        bench(run_url, small(run_name)) as run,
+        serve_page(run.synchronizer, PageOptions()) as address,
+        opened(browser, address, (320, 700)) as shown,
+    ):
+        await shown.until("#hint", "the launcher is preparing its machines")
+        assert await shown.page.is_visible("#machines")
+        assert await shown.read("#machines-note") == "1 of 4 training"
+        assert await shown.rows("#machines li") == [
+            "gpu2 installing: the packages of uv.lock for 12.5 s",
+            f"{EVIL} failed: {EVIL} for 12.5 s",
+            "gpu3 starting its script for 12.5 s",
+            "gpu1 training for 12.5 s",
+        ]
+        assert await shown.ask("[window.hacked, document.images.length]") == [None, 0]
+        assert await shown.ask("document.documentElement.scrollWidth") == 320
+
+
 async def test_the_page_follows_the_host_to_its_next_job(browser, run_url, run_name, host, server_factory) -> None:
     past = {"time": [0, 60], "tokens": [0, 9], "trained": [0, 9], "loss": [3, 2], "live": [1, 1]}
     told = {"run": past | {"participating": [1, 1], "goodput": [1, 1]}, "heldout": []}

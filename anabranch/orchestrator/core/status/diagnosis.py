@@ -12,7 +12,7 @@ from anabranch.orchestrator.core.ledger import weighted
 from anabranch.orchestrator.core.rounds import eligibility, short_interval, standstill
 from anabranch.orchestrator.core.state import Departed, Member, State
 from anabranch.orchestrator.core.status import data_findings, goodput, job_findings
-from anabranch.orchestrator.core.status.findings import FINISHED, KINDS, Finding, several
+from anabranch.orchestrator.core.status.findings import FINISHED, JOIN_WITH_SCRIPT, KINDS, Finding, several
 from anabranch.spec import SYNTHETIC, TaskSpec
 
 PATIENCE_S = 60.0  # a first step may compile the model
@@ -50,7 +50,7 @@ def is_for_scripts(state: State) -> bool:
 
 
 def _join_command(state: State) -> str:
-    return "anabranch launch URL -- python train.py" if is_for_scripts(state) else "anabranch worker URL"
+    return JOIN_WITH_SCRIPT if is_for_scripts(state) else "anabranch worker URL"
 
 
 def _is_finished(state: State) -> bool:

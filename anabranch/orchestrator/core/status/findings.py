@@ -13,6 +13,8 @@ Tone = Literal["bad", "warn", "quiet"]
 
 FINISHED = "the job is finished"
 OVER = ("stopped", FINISHED)  # phases that need no synchronizer
+JOIN_WITH_SCRIPT = "anabranch launch URL -- python train.py"
+_LAUNCH_FOLDER = re.compile(r"\.anabranch/\d+")
 
 #: The severity of every kind of finding, most important first. Quiet ones need no action.
 KINDS: dict[str, Tone] = {
@@ -168,6 +170,8 @@ def addressed(shown: dict[str, Any], address: str) -> dict[str, Any]:
 
 def at(text: str, address: str) -> str:
     """Replace `URL` in commands with the address, or remove it if the address is empty and may be omitted."""
+    if _LAUNCH_FOLDER.fullmatch(address):  # Only its launcher has the key that a further worker needs.
+        text = text.replace(JOIN_WITH_SCRIPT, "anabranch attach --add MACHINE")
     text = text if address else text.replace("export URL", "export DIR")
     return re.sub(r"( ?)\bURL\b", lambda found: address and found[1] + address, text)
 

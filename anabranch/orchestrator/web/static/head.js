@@ -3,6 +3,7 @@
 import { $, announce, attr, keyed, make, text } from "./dom.js";
 import { bytes, count, duration, loss, percent, whole } from "./format.js";
 import { isFinished } from "./known.js";
+import { isPreparing } from "./machines.js";
 
 const GLYPHS = { good: "●", warn: "▲", bad: "✕", quiet: "○" };
 
@@ -12,7 +13,8 @@ export function drawHead(s) {
   const stands = findings.find((finding) => finding.says === s.phase); // the finding that blocks the run
   const tone = ["bad", "warn"].find((one) => findings.some((finding) => finding.tone === one)) ?? (isFinished(s) ? "good" : stands?.tone ?? "good");
   text($("phase"), s.phase);
-  text($("hint"), stands?.remedy ?? "");
+  const needsWorker = stands?.kind === "no model yet" || stands?.kind === "no worker";
+  text($("hint"), needsWorker && isPreparing(s) ? "the launcher is preparing its machines" : stands?.remedy ?? "");
   attr($("phase-line"), "data-tone", tone);
   text($("phase-glyph"), isFinished(s) && tone === "good" ? "✓" : GLYPHS[tone]);
   drawFindings(findings.filter((finding) => finding !== stands));

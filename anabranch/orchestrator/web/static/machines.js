@@ -1,13 +1,27 @@
-// Machines on which `anabranch launch` runs a program that is not training at the moment.
+// Every machine of `launch --on`, and others on which `anabranch launch` runs a program that is not training at the moment.
 
 import { $, attr, keyed, make, text } from "./dom.js";
 import { duration } from "./format.js";
 
 const STATES = { loading: "loading its script", waiting: "waiting for its turn", between: "between stages, or finishing" };
+const FLEET_STATES = { checking: "being checked", sending: "receiving files", starting: "starting its script", fetching: "returning its files", unused: "not used" };
+const PREPARING = ["checking", "installing", "sending", "waiting", "starting"];
+
+/** Whether a launcher is about to start a worker, so that the user need not. */
+export const isPreparing = ({ host }) => (host?.fleet ?? []).some((one) => PREPARING.includes(one.state));
 
 export function drawMachines({ host }) {
-  const machines = (host?.machines ?? []).filter((one) => one.state !== "training");
+  const fleet = host?.fleet ?? [];
+  // A worker's name begins with its machine's. Only the host knows why a script waits.
+  const isListed = (one) => one.state !== "waiting" && fleet.some(({ name }) => one.name === name || one.name.startsWith(`${name}.`));
+  const programs = (host?.machines ?? []).filter((one) => one.state !== "training" && !isListed(one));
+  const machines = [
+    ...fleet.map((one) => ({ ...one, machine: one.name, name: "", words: FLEET_STATES[one.state] })),
+    ...programs.map((one) => ({ ...one, words: STATES[one.state] })),
+  ];
+  const training = fleet.filter((one) => one.state === "training");
   $("machines-card").hidden = machines.length === 0;
+  text($("machines-note"), fleet.length ? `${training.length} of ${fleet.length} training` : "that are not training now");
   keyed($("machines"), machines, (_, index) => index,
     () => make("li", {}, make("strong", { class: "isolate" }), make("span", { class: "muted isolate" }), make("span", { class: "isolate" }),
       make("span", { class: "muted" })),
@@ -16,7 +30,7 @@ export function drawMachines({ host }) {
       attr(item, "data-state", one.state);
       text(machine, one.machine);
       text(worker, [one.name, one.label].filter(Boolean).join(" · "));
-      text(state, [STATES[one.state] ?? one.state, one.detail].filter(Boolean).join(": "));
+      text(state, [one.words ?? one.state, one.detail].filter(Boolean).join(": "));
       text(time, `for ${duration(Math.max(1, one.seconds))}`);
     });
 }

@@ -75,7 +75,7 @@ export function drawMembers(s) {
   $("members-on").disabled = asked.offset + here.length >= total;
   const heartbeat = s.settings?.heartbeat_s ?? 1;
   keyed($("members"), here, (m) => m.incarnation, makeMember, (row, m) => updateMember(row, m, heartbeat));
-  $("members-empty").hidden = here.length > 0 || isFinished(known.status) || s.host?.machines.length > 0;
+  $("members-empty").hidden = here.length > 0 || isFinished(known.status) || s.host?.machines.length > 0 || s.host?.fleet?.length > 0;
   $("members").closest(".scroll").hidden = here.length === 0;
   text($("members-note"), tally(s.conditions ?? {}));
   drawDeparted(s);
