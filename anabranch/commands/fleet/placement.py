@@ -85,5 +85,7 @@ def _figures(host: Candidate, link: Link) -> str:
     if not host.rates:
         return text
     slowest = min(host.rates, key=host.rates.__getitem__)
-    who = slowest if len(host.rates) == 1 else f"{len(host.rates)} others"
-    return f"{text}, and {who} at {rate_text(host.rates[slowest])} or more"
+    rate = rate_text(host.rates[slowest])
+    if len(host.rates) == 1:
+        return f"{text}, whereas {slowest} reaches it at {rate}"
+    return f"{text}, whereas {len(host.rates)} other machines reach it at {rate} or more"

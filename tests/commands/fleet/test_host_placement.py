@@ -24,7 +24,7 @@ def test_a_slow_laptop_gives_the_host_to_a_machine_and_names_the_figures():
     assert chosen.machine == "a"
     assert chosen.reason == (
         "this machine reaches it at 20 Mbit/s up and 20 Mbit/s down, with a round trip of 40 ms, "
-        "and b at 940 Mbit/s or more"
+        "whereas b reaches it at 940 Mbit/s"
     )
 
 
