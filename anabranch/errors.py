@@ -124,11 +124,13 @@ class MachineFailed(AnabranchError):
     Args:
         message: The problem and its remedy.
         details: All errors of the command that has failed there.
+        is_disk_full: Whether that is the problem.
     """
 
-    def __init__(self, message: str, details: str = "") -> None:
+    def __init__(self, message: str, details: str = "", *, is_disk_full: bool = False) -> None:
         super().__init__(message)
         self.details = details
+        self.is_disk_full = is_disk_full
 
 
 class ConnectionLost(MachineFailed):

@@ -6,7 +6,7 @@ import asyncio
 import os
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -33,23 +33,63 @@ On = Annotated[
         metavar="A,B,…",
     ),
 ]
-PerGpu = Annotated[bool, _option("--per-gpu", help="Start a worker on each GPU. Without --on, on this machine.")]
+PerGpu = Annotated[
+    bool,
+    _option(
+        "--per-gpu",
+        help="Start a worker on each free GPU, even for a script that would use several. Without --on, on this "
+        "machine.",
+    ),
+]
+PerMachine = Annotated[
+    bool, _option("--per-machine", help="Start one worker with all free GPUs of a machine, instead of one on each.")
+]
 Python = Annotated[str, _option(help="The machines' own Python, instead of building an environment.", metavar="PATH")]
+Conda = Annotated[
+    str, _option(help="The machines' own conda environment, instead of building one.", metavar="NAME|PATH")
+]
 Packages = Annotated[
     str,
     _option(
-        help="A requirements file for the machines, or `installed` for the versions on this one. Default: uv.lock, "
-        "requirements.txt or else those versions.",
+        help="A requirements file, pyproject.toml or uv.lock for the machines, or `installed` for the versions on "
+        "this one. Default: those versions, if they cover the project's uv.lock or requirements.txt, and else "
+        "that file.",
         metavar="FILE",
     ),
+]
+Extra = Annotated[
+    list[str] | None, _option(help="Also install this extra of the project. Repeatable.", metavar="NAME")
+]
+DependencyGroup = Annotated[
+    list[str] | None, _option(help="Also install this dependency group of the project. Repeatable.", metavar="NAME")
+]
+Setup = Annotated[
+    str, _option(help="A shell command that runs in each worker's folder before the script.", metavar="COMMAND")
+]
+AtEnd = Annotated[
+    str, _option(help="A shell command that runs on each machine once the launch is over.", metavar="COMMAND")
+]
+SendLogins = Annotated[
+    bool, _option("--send-logins", help="Pass on your logins for Hugging Face, W&B and other trackers.")
+]
+Fresh = Annotated[
+    bool, _option("--fresh", help="Delete what earlier scripts have downloaded into the project on the machines.")
 ]
 Env = Annotated[list[str] | None, _option(help="An environment variable to pass on. Repeatable.", metavar="NAME")]
 Send = Annotated[
     list[str] | None,
     _option(help="Also send this ignored file or folder, key, or link's target. Repeatable.", metavar="PATH"),
 ]
-RemoteDir = Annotated[str, _option(help="Anabranch's folder on the machines. Default: ~/.anabranch.", metavar="PATH")]
-HostOn = Annotated[str, _option(help="Run the host on this one of the machines instead of here.", metavar="MACHINE")]
+RemoteDir = Annotated[
+    str, _option(help="The machines' folder for Anabranch and all caches. Default: ~/.anabranch.", metavar="PATH")
+]
+HostOn = Annotated[
+    str,
+    _option(
+        help="Run the host on this machine of --on, or here with `local`. Default: where the links are best.",
+        metavar="MACHINE",
+    ),
+]
 Detach = Annotated[
     bool, _option("--detach", help="Exit once the job trains, and leave it running. Needs --host-on or a run.")
 ]
@@ -59,13 +99,41 @@ Detach = Annotated[
 class Options:
     on: list[str] = field(default_factory=list)
     per_gpu: bool = False
+    per_machine: bool = False
     python: str = ""
+    conda: str = ""
     packages: str = ""
+    extra: list[str] = field(default_factory=list)
+    dependency_group: list[str] = field(default_factory=list)
+    setup: str = ""
     env: list[str] = field(default_factory=list)
+    send_logins: bool = False
     send: list[str] = field(default_factory=list)
+    fresh: bool = False
     remote_dir: str = ""
     host_on: str = ""
     detach: bool = False
+    at_end: str = ""
+
+    @classmethod
+    def given(cls, parameters: Mapping[str, Any]) -> Options:
+        """Take these options from all of the command's."""
+        values = {one.name: parameters[one.name] for one in fields(cls) if parameters[one.name]}
+        lists: dict[str, Any] = {name: list(value) for name, value in values.items() if isinstance(value, tuple)}
+        return cls(**(values | lists))
+
+
+#: Of each group, only one option may be given.
+EXCLUSIVE = (
+    ("per_gpu", "per_machine"),
+    ("python", "conda", "packages"),
+    ("python", "conda", "extra"),
+    ("python", "conda", "dependency_group"),
+)
+
+
+def flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
 
 
 def launch(
@@ -80,16 +148,22 @@ def launch(
 ) -> int:
     """`alone` has the options that suit only a single worker, and `passed` those that each worker gets."""
     _check(options, where, alone, passed)
-    from anabranch.commands.fleet import launcher, planning
+    from anabranch.commands.fleet import launcher, planning, variables
     from anabranch.commands.fleet.machine import LOCAL
+    from anabranch.commands.fleet.packages import Wishes
     from anabranch.commands.fleet.record import Plan
     from anabranch.commands.fleet.screen import Screen
 
     words = [name if value is True else f"{name}={value}" for name, value in passed.items() if value]
     plan = Plan(command=command, options=[*words, *(f"--ignore={name}" for name in ignore)], again=again)
-    plan.machines, plan.variables = planning.machines_in(options.on or [LOCAL]), planning.variables_for(options.env)
-    plan.python, plan.per_gpu, plan.is_detached = options.python, options.per_gpu, options.detach
-    plan.remote_dir, plan.wait_s = options.remote_dir or plan.remote_dir, float(str(passed["--wait-s"]))
+    plan.machines = planning.machines_in(options.on or [LOCAL])
+    plan.variables = variables.named(options.env)
+    for name in ("per_gpu", "per_machine", "python", "conda", "setup", "at_end"):
+        setattr(plan, name, getattr(options, name))
+    plan.is_detached = options.detach
+    plan.keeps_downloads = not options.fresh
+    plan.remote_dir = options.remote_dir or plan.remote_dir
+    plan.wait_s = float(str(passed["--wait-s"]))
     plan.host_on = next((name for name, text in plan.machines.items() if options.host_on in (name, text)), "")
     plan.chooses_host = not (options.host_on or where)
     if options.host_on not in ("", LOCAL) and not plan.host_on:
@@ -98,7 +172,16 @@ def launch(
     if where:
         plan.url = _checked_url(where, plan.wait_s, several=len(plan.machines) > 1 or plan.per_gpu)
     screen = Screen()
-    record = planning.begin(Path.cwd(), plan, screen.say, sent=options.send, wanted=options.packages, ignored=ignore)
+    wishes = Wishes(options.packages, options.extra, options.dependency_group)
+    record = planning.begin(
+        Path.cwd(),
+        plan,
+        screen.say,
+        sent=options.send,
+        wishes=wishes,
+        ignored=ignore,
+        sends_logins=options.send_logins,
+    )
     return asyncio.run(launcher.run(record, screen))
 
 
@@ -107,17 +190,24 @@ def _check(options: Options, where: str, alone: Mapping[str, object], passed: Ma
         raise UsageError("--on needs Linux or macOS: run this command in WSL (`wsl --install`)")
     if not (options.on or options.per_gpu):
         given = next(name for name, value in vars(options).items() if value)
-        raise UsageError(f"--{given.replace('_', '-')} needs --on, which names the machines")
+        raise UsageError(f"{flag(given)} needs --on, which names the machines")
     if name := next((name for name, value in alone.items() if value), ""):
         raise UsageError(f"{name} is for a single worker: leave it out with --on and --per-gpu")
-    if options.python and options.packages:
-        raise UsageError("--python uses an environment as it is, and --packages builds one: pass only one of them")
+    for group in EXCLUSIVE:
+        if len(flags := [flag(name) for name in group if getattr(options, name)]) > 1:
+            raise UsageError(f"{' and '.join(flags)} contradict each other: pass only one of them")
+    if options.packages == "installed" and (options.extra or options.dependency_group):
+        raise UsageError("`--packages installed` takes no extras or groups: install them here instead")
     if where and options.host_on:
         raise UsageError("--host-on starts a host, but a run is given too: leave out one, or unset ANABRANCH_URL")
-    if options.detach and not (where or options.host_on):
+    if options.detach and not where and options.host_on in ("", "local") and options.host_on not in _names(options):
         raise UsageError("--detach needs a host that stays when this machine sleeps: choose one with --host-on")
     if passed["--job"] and not where:
         raise UsageError("--job chooses among the jobs of a run: give that run, or leave --job out")
+
+
+def _names(options: Options) -> list[str]:
+    return [name.strip() for listed in options.on for name in listed.split(",") if name.strip()]
 
 
 def _checked_url(where: str, wait_s: float, *, several: bool) -> str:
@@ -139,7 +229,7 @@ def attach(
     stop: Annotated[bool, typer.Option("--stop", help="Stop the job. The same launch command continues it.")] = False,
 ) -> None:
     """Return to a job of `launch --on` from its project folder: show it, and fetch its files when it ends."""
-    from anabranch.commands.fleet import launcher, planning
+    from anabranch.commands.fleet import launcher, planning, release
     from anabranch.commands.fleet.record import Record
     from anabranch.commands.fleet.screen import Screen
 
@@ -153,6 +243,9 @@ def attach(
         raise UsageError(
             f"{Path.cwd()} has {which} that is running or has files to fetch: start one with `launch --on`"
         )
+    if record.plan().release != release.digest() and record.archive.exists():
+        options = ["--stop"] if stop else [f"--add={add}"]
+        release.hand_over(record.archive, ["attach", record.path.name, *options])
     request = launcher.STOP if stop else add and f"{launcher.ADD} {add}"
     if record.lock():
         raise typer.Exit(asyncio.run(launcher.run(record, Screen(), attaches=True, request=request)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -12,6 +13,7 @@ from anabranch._util.loops import run_async
 from anabranch.cli import fleet
 from anabranch.cli.common import app, folder_of, running_url
 from anabranch.cli.help_text import GroupedCommand
+from anabranch.cli.saved_options import with_saved_options
 from anabranch.cli.workers import Duty, Label, MaxDownload, MaxUpload, Name, OffloadBase, Spot, WarmStart
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import URL_VARIABLE
@@ -67,6 +69,16 @@ OwnFolder = Annotated[
 Alike = Annotated[
     bool, typer.Option("--alike", help="All workers of the run have the same files and packages.", hidden=True)
 ]
+OwnGpu = Annotated[
+    str, typer.Option("--own-gpu", help="The one GPU that the launcher has chosen for this worker.", hidden=True)
+]
+Placeholders = Annotated[
+    bool, typer.Option("--placeholders", help="Some of the project's files were not uploaded.", hidden=True)
+]
+WriterBefore = Annotated[
+    list[str] | None,
+    typer.Option("--writer-before", help="The own folder of an earlier worker of this machine.", hidden=True),
+]
 
 
 class _EndsAtTheProgram(GroupedCommand):
@@ -87,16 +99,25 @@ class _EndsAtTheProgram(GroupedCommand):
 
 @app.command(cls=_EndsAtTheProgram)
 def launch(
+    context: typer.Context,
     words: Words,
     on: fleet.On = None,
     per_gpu: fleet.PerGpu = False,
+    per_machine: fleet.PerMachine = False,
     python: fleet.Python = "",
+    conda: fleet.Conda = "",
     packages: fleet.Packages = "",
+    extra: fleet.Extra = None,
+    dependency_group: fleet.DependencyGroup = None,
+    setup: fleet.Setup = "",
     env: fleet.Env = None,
+    send_logins: fleet.SendLogins = False,
     send: fleet.Send = None,
+    fresh: fleet.Fresh = False,
     remote_dir: fleet.RemoteDir = "",
     host_on: fleet.HostOn = "",
     detach: fleet.Detach = False,
+    at_end: fleet.AtEnd = "",
     name: Name = None,
     label: Label = "",
     duty: Duty = 1.0,
@@ -114,11 +135,15 @@ def launch(
     spot: Spot = None,
     own_folder: OwnFolder = "",
     alike: Alike = False,
+    own_gpu: OwnGpu = "",
+    placeholders: Placeholders = False,
+    writer_before: WriterBefore = None,
 ) -> None:
     """Run an unchanged Trainer, TRL or Lightning program on several machines, or as one worker of a run.
 
     With --on, it copies the current folder to the machines, installs the packages, trains there, and brings back the
-    files that the program writes. It starts its own host unless a run is given.
+    files that the program writes. It starts its own host unless a run is given. The options for several machines may
+    also be kept in anabranch.toml, or under [tool.anabranch] in pyproject.toml.
     """
     where, command = (words[0], words[1:]) if _names_a_run(words[0]) else (os.environ.get(URL_VARIABLE, ""), words)
     if not command:
@@ -127,7 +152,9 @@ def launch(
         raise UsageError(f"--duty {duty}: expected a fraction above 0 and at most 1")
     if again and job:
         raise UsageError(f"--again starts a new job, and --job {job} chooses an existing one: pass only one of them")
-    machines = fleet.Options(on or [], per_gpu, python, packages, env or [], send or [], remote_dir, host_on, detach)
+    machines = fleet.Options.given(context.params)
+    if not (own_folder or dry_run or name or group) and (machines.on or machines.per_gpu or not where):
+        machines = with_saved_options(machines, Path.cwd(), has_run=bool(where))
     if machines != fleet.Options():
         alone = {"--name": name, "--group": group, "--dry-run": dry_run}
         passed = {
@@ -167,6 +194,7 @@ def launch(
         "prefix": "" if is_named else shown_as,
     }
     for_host |= {"job": job or 0, "ignore": ignore or [], "own_folder": own_folder, "are_alike": alike}
+    for_host |= {"own_gpu": own_gpu, "has_placeholders": placeholders, "writers_before": writer_before or []}
     with present(url, shown_as, label, launch_id):
         status = program.launch(str(url), command, name=name, label=label, duty=duty, **options, **for_host)
     program.exit_like(status)

@@ -14,6 +14,7 @@ from anabranch.serving.readings import Hook, Source
 from anabranch.workers.common.arguments import whole
 from anabranch.workers.data_order import reseed_unseeded
 from anabranch.workers.distributed.island import Island
+from anabranch.workers.launch import marks
 from anabranch.workers.launch.options import launched, member_name, note_start, with_launch_options
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
 from anabranch.workers.model.selection import AlsoSync
@@ -110,6 +111,8 @@ def start_session(
 ) -> Participation:
     """Do `join`. The other `options` are those of `Session`, including its internal ones."""
     note_start()
+    if (launch := launched()) is not None and launch.own_folder:
+        marks.note_first_join(launch.own_folder)
     device = next((str(parameter.device) for parameter in model.parameters()), "")
     if dist.is_available() and dist.is_initialized() and (ranks := dist.get_world_size()) > 1:
         device = f"{ranks} × {device}"

@@ -61,4 +61,4 @@ def connect(
     for module in filter(None, map(sys.modules.get, TRAINERS)):
         attach(module)
     if not any(isinstance(finder, Finder) for finder in sys.meta_path):
-        sys.meta_path.insert(0, Finder(ATTACH))
+        sys.meta_path.insert(0, Finder({"integration": ATTACH}))

@@ -7,9 +7,10 @@ import os
 from pathlib import Path
 
 from anabranch._util.values import size_text
-from anabranch.commands.fleet import results
+from anabranch.commands.fleet import results, returned
+from anabranch.commands.fleet.command import paths_in
 from anabranch.commands.fleet.program import RESTARTS, SETTLE_S
-from anabranch.commands.fleet.project import counted, paths_in, some
+from anabranch.commands.fleet.project import counted, some
 from anabranch.commands.fleet.site import Launch
 from anabranch.commands.fleet.worker import Worker
 from anabranch.errors import ConnectionLost, MachineFailed
@@ -22,15 +23,30 @@ async def fetch(launch: Launch, worker: Worker) -> list[str]:
     for _ in range(RESTARTS):
         try:
             await site.ready()
-            sizes = await site.ask("written", place=site.place(worker.name))
-            if names := sorted(filter(results.is_wanted, sizes)):
-                size = size_text(sum(sizes[name] for name in names))
-                launch.screen.say(f"{worker.name}: fetching {counted(len(names), 'file')} ({size})")
-                await site.machine.fetch(worker.folder, folder, names)
+            written = await site.ask("written", place=site.place(worker.name))
+            names, downloads = results.select(written, launch.record.root, launch.project)
+            if names:
+                await _transfer(launch, worker, names, sum(written[name][0] for name in names), folder)
+            if downloads:
+                listed = some([f"{name} ({size_text(size)})" for name, size in sorted(downloads.items())])
+                launch.screen.say(
+                    f"{worker.name} keeps {listed} in {worker.folder}, which is from before the training"
+                )
             return names
         except ConnectionLost:
             await asyncio.sleep(SETTLE_S)
     raise MachineFailed("its connection keeps failing")
+
+
+async def _transfer(launch: Launch, worker: Worker, names: list[str], size: int, folder: Path) -> None:
+    subject = counted(len(names), "file")
+    launch.screen.say(f"{worker.name}: fetching {subject} ({size_text(size)})")
+
+    async def arrived_bytes() -> int:
+        return await asyncio.to_thread(lambda: sum(path.lstat().st_size for path in folder.rglob("*")))
+
+    async with worker.site.activity.transferring("fetching", subject, size, arrived_bytes):
+        await worker.site.machine.fetch(worker.folder, folder, names)
 
 
 def deliver(launch: Launch, names: list[str]) -> bool:
@@ -38,6 +54,7 @@ def deliver(launch: Launch, names: list[str]) -> bool:
     record, say = launch.record, launch.screen.say
     fetched, spare = record.path / "results", record.path / "replaced"
     placed = results.place(names, fetched, record.root, launch.project, launch.plan.began_ns, spare)
+    returned.add(record.root, set(placed.moved) - set(placed.unchanged))
     if placed.moved:
         say(f"the script has written {some(_tops(placed.moved))}")
     elif not names:
@@ -60,7 +77,9 @@ def deliver(launch: Launch, names: list[str]) -> bool:
 
 def _is_outside(root: Path, path: str) -> bool:
     """Whether the word is a path outside the project, and not that of an input file."""
-    return path.startswith(("/", "../")) and not path.startswith("//") and not os.path.isfile(root / path)
+    if not path.startswith(("/", "../")) or path.startswith("//"):
+        return False
+    return not (root / path).resolve().is_relative_to(root) and not os.path.isfile(root / path)
 
 
 def _tops(names: list[str]) -> list[str]:

@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from anabranch._util.loops import end_tasks
-from anabranch.commands.fleet import collection
+from anabranch.commands.fleet import at_end, collection, machine_states, seating
+from anabranch.commands.fleet.announcing import announce
 from anabranch.commands.fleet.hosting import Hosting, OwnHosting
 from anabranch.commands.fleet.planning import machines_in
 from anabranch.commands.fleet.project import some
@@ -25,16 +26,15 @@ from anabranch.commands.fleet.record import Record, Stage
 from anabranch.commands.fleet.reporting import Reporter
 from anabranch.commands.fleet.screen import Screen
 from anabranch.commands.fleet.site import Launch, Site
-from anabranch.commands.fleet.worker import LEAVE_S, Worker
+from anabranch.commands.fleet.worker import LEAVE_S, Seat, Worker
 from anabranch.commands.signals import set_on_signals
 from anabranch.errors import AnabranchError, MachineFailed, ServerError, UsageError
+from anabranch.queue.protocol.host import MachineState
 
 STOP, ADD = "stop", "add"  # the requests of `anabranch attach`
 INTERRUPTED, ERROR = 130, 2
 OTHERS_S = 60.0  # for the other workers that have trained, once one has finished
 STATUS_S, LOOK_S = 1.0, 0.05
-
-_DIVIDES_ITSELF = {"torchrun", "accelerate", "torch.distributed.run"}
 
 
 async def run(record: Record, screen: Screen, *, attaches: bool = False, request: str = "") -> int:
@@ -42,14 +42,16 @@ async def run(record: Record, screen: Screen, *, attaches: bool = False, request
     with tempfile.TemporaryDirectory(prefix="anabranch-", dir="/tmp") as sockets:  # A socket's path must be short.
         launcher = _Launcher(Launch(record, record.plan(), record.project(), screen, Path(sockets)), attaches)
         with set_on_signals(launcher.interrupted):
+            status = ERROR
             try:
-                return await launcher.run(request)
+                status = await launcher.run(request)
             except ServerError:
                 if not attaches:  # Without a host, nothing is worth leaving behind.
                     launcher.release()
                 raise
             finally:
-                await launcher.close()
+                is_complete = await launcher.close(status)
+            return status if is_complete else status or ERROR
 
 
 class _Launcher:
@@ -65,8 +67,11 @@ class _Launcher:
         self._machines: list[asyncio.Task[None]] = []  # Each ends when it has started its workers.
         self._workers: dict[Worker, asyncio.Task[None]] = {}
         self._others: list[asyncio.Task[Any]] = []
+        self._showing: asyncio.Task[None] | None = None
         self._work: dict[str, float] = {}  # the merged tokens of each worker that has joined
         self._stops = self._is_trained = False
+        self._states = machine_states.Board()
+        self._has_files_left = False  # A machine has files that could not be fetched.
 
     async def run(self, request: str) -> int:
         self._stops = request == STOP
@@ -77,6 +82,9 @@ class _Launcher:
             self._add(request)
         if not self._stops:
             self._others += [asyncio.create_task(self._watch(), name="read the run's status")]
+            announcing = announce(self._launch.record, self._hosting.current_url, self._machine_states)
+            self._others += [asyncio.create_task(announcing, name="announce the machines")]
+        self._showing = asyncio.create_task(self._show_machines(), name="show the machines")
         finished_at = math.inf
         while self._is_busy() and not self._has_enough(finished_at):
             for asked in self._launch.record.requests():
@@ -147,36 +155,81 @@ class _Launcher:
             await site.ready(installs=False)
         except MachineFailed as error:
             self._say(f"{site.name} cannot be used: {error}")
+            self._states.set_idle(site.name, "failed", str(error))
             return False
         return True
 
     async def _staff(self, site: Site, attaches: bool) -> None:
-        if not await asyncio.shield(self._checks[site.name]) or not await self._is_worth_it(site):
+        if not await asyncio.shield(self._checks[site.name]):
             return
-        gpus = site.survey.gpus
-        if len(gpus) > 1 and not self._plan.per_gpu and _DIVIDES_ITSELF.isdisjoint(self._plan.command):
-            site.say(f"it has {len(gpus)} GPUs and gets one worker; --per-gpu starts one on each")
-        for gpu in gpus if self._plan.per_gpu and gpus else [None]:
-            worker = Worker(self._launch, site, self._hosting, gpu, self._reporter.line)
-            worker.may_run = attaches
+        await self._hosting.measured()  # Uploads would share the link with that measurement.
+        if attaches and site.name in self._plan.workers:
+            self._start_workers(site, seating.recorded(self._plan, site), may_run=True)
+        elif reason := await self._reason_to_skip(site):
+            self._say(f"{site.name} gets no worker: {reason}")
+            self._states.set_idle(site.name, "unused", reason)
+        else:
+            self._start_workers(site, seating.choose(self._plan, site), may_run=False)
+
+    def _start_workers(self, site: Site, seats: list[Seat], *, may_run: bool) -> None:
+        self._plan.workers[site.name] = {seat.name: seat.gpus for seat in seats}
+        self._launch.record.store(self._plan)
+        for seat in seats:
+            worker = Worker(self._launch, site, self._hosting, seat, self._reporter.line, self._may_train)
+            worker.may_run = may_run
             if self._stops:
                 worker.stop()
             self._workers[worker] = asyncio.create_task(self._work_on(worker), name=f"run {worker.name}")
 
-    async def _is_worth_it(self, site: Site) -> bool:
+    async def _reason_to_skip(self, site: Site) -> str:
         """A machine without a GPU trains only if no other has one."""
+        if site.survey.gpus and not site.survey.free_gpus:
+            return seating.all_are_busy(site)
         if not site.survey.has_gpu:
             await asyncio.wait(self._checks.values())
             if any(one.connections and one.survey.has_gpu for one in self._sites.values()):
-                self._say(f"{site.name} gets no worker: it has no GPU, or nvidia-smi fails there")
-                return False
-            if not self._attaches:
-                site.say("it has no GPU, or nvidia-smi fails there, so it trains on its CPU")
-        return True
+                return "it has no GPU, or nvidia-smi fails there"
+            site.say("it has no GPU, or nvidia-smi fails there, so it trains on its CPU")
+        return ""
+
+    async def _may_train(self, site: Site) -> bool:
+        """A machine whose GPU torch cannot use trains only if that holds for all, so it waits for their verdicts."""
+        await site.check_gpu()
+        if not site.gpu_problem:
+            return True
+        with site.activity.doing("waiting", "for the other machines, because torch cannot use its GPU"):
+            while not self._has_working_gpu() and self._has_open_verdicts():  # noqa: ASYNC110
+                await asyncio.sleep(LOOK_S)
+        trains = not self._has_working_gpu()
+        self._reporter.unusable_gpu(site, trains=trains)
+        return trains
+
+    def _has_working_gpu(self) -> bool:
+        sites = (worker.site for worker in self._workers if worker.is_active or worker.has_trained)
+        return any(site.gpu_problem == "" and site.survey.has_gpu for site in sites)
+
+    def _has_open_verdicts(self) -> bool:
+        if not all(task.done() for task in self._machines):
+            return True
+        return any(worker.site.gpu_problem is None for worker in self._in_state("preparing"))
 
     async def _work_on(self, worker: Worker) -> None:
         await worker.run()
-        self._reporter.ended(worker)
+        group = [one for one in self._workers if one.site is worker.site]
+        if worker.seat.is_tentative and not self._stops and seating.needs_all_gpus(group, self._work):
+            worker.site.say(seating.retry_message(group))
+            self._workers = {one: task for one, task in self._workers.items() if one not in group}
+            self._start_workers(worker.site, seating.together(worker.site, group), may_run=False)
+        else:
+            self._reporter.ended(worker)
+
+    def _machine_states(self) -> list[MachineState]:
+        return self._states.describe(self._sites.values(), self._workers, self._work)
+
+    async def _show_machines(self) -> None:
+        while True:
+            self._launch.screen.machines(self._machine_states())
+            await asyncio.sleep(STATUS_S)
 
     # --- the job ------------------------------------------------------------------------------------------
 
@@ -204,10 +257,7 @@ class _Launcher:
             self._is_trained = progress >= 1
             if self._plan.state == "starting":
                 self._enter("training")
-            if self._is_trained:
-                self._launch.screen.end_progress()
-            else:
-                self._launch.screen.progress(status)
+            self._launch.screen.progress(None if self._is_trained else status)
 
     # --- the end ------------------------------------------------------------------------------------------
 
@@ -226,7 +276,7 @@ class _Launcher:
         if self._attaches and self._plan.is_detached and not self._stops:
             self._detach()
             return INTERRUPTED
-        self._launch.screen.end_progress()
+        self._launch.screen.progress(None)
         self._say("stopping the workers. Another Ctrl-C does not wait for them")
         if self._attaches:  # Their scripts may be running, although this launcher has not reached them yet.
             await asyncio.wait(self._machines)
@@ -262,13 +312,18 @@ class _Launcher:
         """Nothing runs on the machines any more, so the same command may continue the job."""
         self._plan.is_detached = False
         self._launch.record.store(self._plan)
-        if self._plan.state == "training":
+        if self._plan.state != "collecting" and any(worker.has_trained for worker in self._in_state("failed")):
+            self._say(
+                "the job is finished, and the script has failed after its training. The same command gets the "
+                "trained model again without training, and `anabranch export` writes its weights"
+            )
+        elif self._plan.state == "training":
             self._say("the job is not finished; the same command continues it")
         elif self._plan.state == "collecting":
             self._say("the job is finished; `anabranch attach` fetches its files")
 
     async def _conclude(self) -> int:
-        self._launch.screen.end_progress()
+        self._launch.screen.progress(None)
         if late := [worker.name for worker in self._in_state("running") if worker.name in self._work]:
             self._say(f"no longer waiting for {some(late)}, since another worker has finished")
         await self._stop_workers()
@@ -282,7 +337,9 @@ class _Launcher:
             ending = asyncio.create_task(self._hosting.end(stops=True), name="end the host")
             self._others = [ending]
             return await self._unless_interrupted(self._collect(done))
-        if failed := self._in_state("failed"):
+        if failed := sorted(self._in_state("failed"), key=lambda worker: not worker.has_trained):
+            if failed[0].has_trained:  # A short job may have ended between two looks at its status.
+                self._enter("training")
             await self._unless_interrupted(self._rescue(failed[0]))
         if self._plan.is_detached and self._unreached():
             raise UsageError(f"{some(self._unreached())} may still be training: `anabranch attach` tries again")
@@ -321,15 +378,34 @@ class _Launcher:
 
     async def _rescue(self, worker: Worker) -> int:
         """A script may have saved its model before it failed, and the next launch would delete it."""
-        with suppress(MachineFailed):
+        try:
             if self._plan.state == "training" and await collection.fetch(self._launch, worker):
                 self._say(f"the files that the script wrote before it failed are in {self._launch.record}/results")
+        except MachineFailed:
+            self._has_files_left = True
         return 0
 
-    async def close(self) -> None:
+    async def close(self, status: int) -> bool:
+        """Return False if the user's command for the end has failed."""
+        if self._showing is not None:
+            await end_tasks(self._showing)
         self._launch.screen.end_progress()
         if not self._plan.is_detached:
             await self._stop_workers()
         await end_tasks(*self._others, *self._machines, *self._checks.values(), *self._workers.values())
         await self._hosting.end(stops=not self._plan.is_detached)
-        await asyncio.gather(*(site.close() for site in self._sites.values()))
+        try:
+            return await self._run_at_end(status)
+        finally:
+            await asyncio.gather(*(site.close() for site in self._sites.values()))
+
+    async def _run_at_end(self, status: int) -> bool:
+        """The command may delete a machine, so it runs only if nothing is left to lose there."""
+        if not self._plan.at_end:
+            return True
+        is_given_up = not (self._plan.is_detached or self._has_files_left or self._plan.state == "collecting")
+        was_stopped = self.interrupted.is_set() or self._stops
+        if self._plan.state == "finished" or (is_given_up and not was_stopped):
+            return await at_end.run(self._plan.at_end, self._sites.values(), status)
+        self._say("the command of --at-end has not run, because the launch is not over")
+        return True

@@ -14,7 +14,7 @@ import shlex
 import shutil
 import signal
 from asyncio.subprocess import DEVNULL, PIPE, Process, SubprocessStreamProtocol
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -94,16 +94,29 @@ async def output_of(*command: str, data: bytes = b"", **options: Any) -> tuple[i
         return await _outcome(process, data)
 
 
-async def _outcome(process: Process, data: bytes | None) -> tuple[int, str, str]:
+async def _outcome(
+    process: Process, data: bytes | None, on_error_line: Callable[[str], None] | None = None
+) -> tuple[int, str, str]:
     """The input ends after `data`, or with None stays open."""
     if data is not None and process.stdin is not None:
         write(process, data)
         process.stdin.close()
-    streams = process.stdout, process.stderr
-    out, errors = await asyncio.gather(*(one.read() if one else asyncio.sleep(0, b"") for one in streams))
+    out, errors = await asyncio.gather(_read(process.stdout, None), _read(process.stderr, on_error_line))
     if process.stdin is not None:
         process.stdin.close()
     return await process.wait(), os.fsdecode(out), errors.decode(errors="replace")
+
+
+async def _read(stream: asyncio.StreamReader | None, on_line: Callable[[str], None] | None) -> bytes:
+    if stream is None:
+        return b""
+    if on_line is None:
+        return await stream.read()
+    lines = []
+    async for line in stream:
+        lines.append(line)
+        on_line(line.decode(errors="replace").rstrip())
+    return b"".join(lines)
 
 
 def last_line(text: str) -> str:
@@ -116,6 +129,7 @@ class Machine:
     def __init__(self, text: str, socket: Path) -> None:
         self.address, self.is_local = Address.parse(text), text == LOCAL
         self.has_rsync = False
+        self.preamble = ""  # precedes each script on this connection
         self._socket = socket
         self._shared: list[str] = []  # the options that select the connection
         self._first: Process | None = None
@@ -137,6 +151,7 @@ class Machine:
     async def connected(self, script: str) -> AsyncIterator[str]:
         """Stay logged in during the block, and yield the output of `script`."""
         self._shared, ssh = [], []
+        self.preamble = ""
         # The user's own shared connection may have needed a password or a second factor.
         if not self.is_local and (await output_of(*self._ssh("-O", "check"), *self.address.words))[0]:
             self._socket.unlink(missing_ok=True)
@@ -147,13 +162,14 @@ class Machine:
             assert process.stderr is not None
             errors = asyncio.create_task(process.stderr.read(), name="read the errors of ssh")
             try:
-                write(process, _framed(f"{{ {script}\n}} </dev/null\necho '{_READY}'; exec cat"))
+                write(process, _framed(f"{{ {script}\n}} </dev/null\necho '{_READY}'; cat"))
                 async with asyncio.timeout(ANSWER_S):
                     said = await process.stdout.readuntil(_READY.encode())
                 self._first = process
-            except asyncio.IncompleteReadError:
+            except asyncio.IncompleteReadError as ended:
                 reason = (await errors).decode(errors="replace")
-                raise self._failure((await _outcome(process, None))[0], reason) from None
+                status, _, _ = await _outcome(process, None)
+                raise self._refusal(status, ended.partial.decode(errors="replace"), reason) from None
             except TimeoutError:
                 raise ConnectionLost(f"it has not answered within {ANSWER_S:g} s") from None
             else:
@@ -165,13 +181,15 @@ class Machine:
     @asynccontextmanager
     async def start(self, script: str) -> AsyncIterator[Process]:
         async with started(*self._shell(self._session())) as process:
-            write(process, _framed(script))
+            write(process, _framed(self.preamble + script))
             yield process
 
-    async def run(self, script: str, data: bytes | None = None) -> str:
+    async def run(
+        self, script: str, data: bytes | None = None, on_error_line: Callable[[str], None] | None = None
+    ) -> str:
         """Return the output. Raises `MachineFailed` with the script's last error."""
         async with self.start(_TIE + script if data is None else script) as process:
-            status, out, errors = await _outcome(process, data)
+            status, out, errors = await _outcome(process, data, on_error_line)
         if status:
             raise self._failure(status, errors)
         return out
@@ -181,6 +199,14 @@ class Machine:
         status, _, errors = await _outcome(process, None)
         return self._failure(status, errors)
 
+    def _refusal(self, status: int, output: str, errors: str) -> MachineFailed:
+        """A provider's gateway or a forced command may give its reason on standard output, with any status."""
+        words = " ".join(output.split())
+        if not words or status == _SSH_FAILED or (errors.strip() and status != 128 + signal.SIGALRM):
+            return self._failure(status, errors)
+        shown = "".join(filter(str.isprintable, words[-300:]))
+        return MachineFailed(f'it runs no commands over SSH, and answers "{shown}". Use an address with a full shell')
+
     def _failure(self, status: int, errors: str) -> MachineFailed:
         if status in (_SSH_FAILED, 128 + signal.SIGALRM) or status < 0:  # The alarm ends a follower in silence.
             for sign, problem in _LOGIN_PROBLEMS.items():
@@ -189,7 +215,7 @@ class Machine:
             reason = next((line for line in errors.splitlines() if line.startswith(("ssh:", "channel"))), "")
             return ConnectionLost(f"it is unreachable ({reason.strip() or last_line(errors)})")
         if "No space left on device" in errors or "quota exceeded" in errors:
-            return MachineFailed(DISK_FULL, errors)
+            return MachineFailed(DISK_FULL, errors, is_disk_full=True)
         return MachineFailed(last_line(errors), errors)
 
     async def forward(self, option: str, places: str) -> str:
@@ -233,10 +259,10 @@ class Machine:
     async def _rsync(self, there: str, names: Collection[str], *words: str) -> None:
         # Versions of rsync quote a remote path differently, so the remote side starts in its folder instead.
         ssh = shlex.join([*self._session(), *self.address.words[:-1]])
+        # Only options that work with protocol 29 are used, because the rsync of macOS speaks no other.
         options = [
             "-lptI",
             "--partial",
-            "--no-implied-dirs",
             "--from0",
             "--files-from=-",
             f"--rsync-path=cd {shlex.quote(there)} && rsync",

@@ -11,16 +11,16 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from anabranch._util import locks
-from anabranch.commands.fleet import packages, project
+from anabranch.commands.fleet import command, git_files, local_environment, packages, project, release, variables
+from anabranch.commands.fleet.local_environment import Environment
 from anabranch.commands.fleet.machine import LOCAL, Address
 from anabranch.commands.fleet.record import Plan, Record
 from anabranch.commands.fleet.remote.folder import stamp
 from anabranch.commands.run_setup.run_directory import RunDirectory
 from anabranch.errors import UsageError
-from anabranch.queue.client.url import URL_VARIABLE
-from anabranch.workers.launch.options import VARIABLE
 
-_SECRET = re.compile("TOKEN(?!IZER|S)|SECRET|PASS(?!ES)|CREDENTIAL|AUTH(?!OR)|(^|_)KEY|APIKEY", re.IGNORECASE)
+#: An interrupted launch is continued only if these are the same.
+_DEFINING = ("command", "options", "python", "conda", "setup", "remote_dir")
 
 
 def machines_in(texts: Iterable[str], known: Mapping[str, str] | None = None) -> dict[str, str]:
@@ -39,60 +39,116 @@ def machines_in(texts: Iterable[str], known: Mapping[str, str] | None = None) ->
     return machines
 
 
-def variables_for(names: Iterable[str]) -> dict[str, str | None]:
-    """Anabranch's own variables are always passed on. A secret is read anew by each launcher."""
-    for name in names:
-        if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII):
-            shown = name.partition("=")[0]
-            raise UsageError(f"--env {shown}: give only the name, as in `NAME=VALUE anabranch launch --env NAME`")
-        if name not in os.environ:
-            raise UsageError(f"--env {name}: that variable is not set here; export it first")
-    ours = [name for name in os.environ if name.startswith("ANABRANCH_") and name not in (URL_VARIABLE, VARIABLE)]
-    values = {name: os.environ[name] for name in (*names, *ours)}
-    return {name: None if _SECRET.search(name) or "@" in value else value for name, value in values.items()}
-
-
 def begin(
-    root: Path, plan: Plan, say: Callable[[str], None], *, sent: Sequence[str], wanted: str, ignored: Collection[str]
+    root: Path,
+    plan: Plan,
+    say: Callable[[str], None],
+    *,
+    sent: Sequence[str] = (),
+    wishes: packages.Wishes | None = None,
+    ignored: Collection[str] = (),
+    sends_logins: bool = False,
 ) -> Record:
-    """Return the record, locked. `wanted` is the value of --packages."""
-    python = packages.scripts_python(plan.command[0])
-    plan.command[0] = packages.portable_program(plan.command[0], python)
-    installs = not plan.python and set(plan.machines.values()) != {LOCAL}
-    plan.packages = packages.choose(root, packages.describe(python), wanted, installs=installs)
-    files = project.choose(root, plan.command, sent)
-    given = [plan.command, plan.variables, plan.python, plan.packages.files, plan.host_on, plan.remote_dir, plan.url]
-    plan.digest = hashlib.sha256(ascii([files.digest(), plan.options, given]).encode()).hexdigest()
+    """Return the record, locked."""
+    assigned, plan.command = command.split_variables(plan.command)
+    plan.variables |= variables.assigned(assigned)
+    is_remote = set(plan.machines.values()) != {LOCAL}
+    if is_remote:
+        _add_services(root, plan, sends_logins=sends_logins)
+    here = local_environment.find(root, plan.command, assigned)
+    plan.command[0] = local_environment.portable_program(plan.command[0], here.python)
+    installs = is_remote and not (plan.python or plan.conda)
+    plan.packages = packages.choose(root, here, wishes or packages.Wishes(), say, installs=installs)
+    files = project.choose(root, [*plan.command, *(f"{name}={value}" for name, value in _paths(assigned))], sent)
     with locks.held(RunDirectory(root / project.OURS).path / "lock"):  # Two launches must not choose one place.
         earlier = [(record, record.plan()) for record in Record.all_in(root)]
-        if earlier and _continues(plan, *earlier[0]):
+        if earlier and _continues(plan, files, *earlier[0]):
             record, before = earlier[0]
-            for name in ("id", "key", "place", "state"):
+            for name in ("id", "key", "place", "state", "sends_outputs"):
                 setattr(plan, name, getattr(before, name))
             if plan.chooses_host:
                 plan.host_on = before.host_on
             say(f"continuing the interrupted launch in {record}. --again starts anew")
         else:
-            record = _create(root, plan, files, earlier, ignored)
-        plan.release = packages.pack_anabranch(record.archive)  # It may be newer than the interrupted launch's.
+            record = _create(root, plan, earlier)
+            _fill(record, plan, files, here, sent, ignored)
+        plan.release = release.pack(record.archive)  # It may be newer than the interrupted launch's.
         record.remove("requests")
         (record.path / "began").write_text(plan.id)
         plan.began_ns = stamp((record.path / "began").stat())[-1]
         record.store(plan)
     for line in files.summary():
         say(line)
+    if is_remote:
+        for line in _notes(record, plan):
+            say(line)
     return record
 
 
-def _continues(plan: Plan, record: Record, before: Plan) -> bool:
-    if plan.again or plan.url or before.digest != plan.digest or before.state != "training":
+def _paths(assigned: Mapping[str, str]) -> list[tuple[str, str]]:
+    """A variable such as DATA=rows.csv names a file as an argument does. A search path or a cache does not."""
+    return [(name, value) for name, value in assigned.items() if not re.search("PATH$|HOME$|CACHE|TMP", name)]
+
+
+def _add_services(root: Path, plan: Plan, *, sends_logins: bool) -> None:
+    plan.settings = {
+        name: value for name, value in variables.service_settings(root).items() if name not in plan.variables
+    }
+    logins = [name for name in variables.service_logins() if name not in plan.variables]
+    if sends_logins:
+        plan.variables |= dict.fromkeys(logins)
+    else:
+        plan.withheld_logins = logins
+
+
+def _notes(record: Record, plan: Plan) -> list[str]:
+    """Say what the script has here but not on the machines."""
+    files = record.project()
+    notes = []
+    if plan.settings:
+        notes.append(f"passing on {project.some(sorted(plan.settings), 8)}")
+    if plan.withheld_logins:
+        notes.append(f"your logins stay here ({project.some(plan.withheld_logins)}). --send-logins passes them on")
+    if plan.packages.local_only:
+        notes.append(f"left out because only this machine has them: {project.some(plan.packages.local_only)}")
+    texts = files.texts(record.snapshot, ".py", ".sh", ".yaml", ".yml", ".toml", "Makefile")
+    if naming := [name for name, text in texts if command.mapped(text, files.root_names, "") != text]:
+        notes.append(
+            f"the absolute path of the project in {project.some(naming, 3)} leads nowhere on the machines. If the "
+            "script uses it, make it relative"
+        )
+    wrapper = local_environment.wrapper_text(record.root, plan.command)
+    configuration = variables.hub_folder() / "accelerate" / "default_config.yaml"
+    if re.search("accelerate[ -]launch", wrapper) and "config_file" not in wrapper and configuration.exists():
+        notes.append(f"{configuration} stays here. If you need it, copy it into the project, and pass --config_file")
+    if files.outside_outputs:
+        notes.append(
+            f"what the script writes to {project.some(files.outside_outputs)} stays on the machines. Only files in "
+            "the project come back"
+        )
+    return notes
+
+
+def _continues(plan: Plan, files: project.Project, record: Record, before: Plan) -> bool:
+    if plan.again or plan.url or before.url or before.state != "training":
         return False
-    return not record.is_active(before) and record.lock()
+    if any(getattr(plan, name) != getattr(before, name) for name in _DEFINING):
+        return False
+    if not plan.chooses_host and plan.host_on != before.host_on:
+        return False
+    # Format 1 listed the same packages in other files. The host still compares the scripts.
+    if before.format > 1 and plan.packages.files != before.packages.files:
+        return False
+    if _without_secrets(plan.variables) != _without_secrets(before.variables):
+        return False
+    return files.digest() == record.project().digest() and not record.is_active(before) and record.lock()
 
 
-def _create(
-    root: Path, plan: Plan, files: project.Project, earlier: list[tuple[Record, Plan]], ignored: Collection[str]
-) -> Record:
+def _without_secrets(values: Mapping[str, str | None]) -> dict[str, str]:
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _create(root: Path, plan: Plan, earlier: list[tuple[Record, Plan]]) -> Record:
     # A copy of the project, with this folder in it, must not get the original's folders on the machines.
     salt = RunDirectory(root / project.OURS).secret("salt")
     digest = hashlib.sha256(ascii([salt, root]).encode()).hexdigest()[:8]
@@ -100,18 +156,38 @@ def _create(
     taken = {before.place for record, before in earlier if record.is_active(before)}
     plan.place = next(place for number in itertools.count(1) if (place := f"{stem}/{number}") not in taken)
     plan.id, plan.key = secrets.token_hex(8), secrets.token_urlsafe(24)
-    record = Record.create(root)
+    return Record.create(root)
+
+
+def _fill(
+    record: Record,
+    plan: Plan,
+    files: project.Project,
+    here: Environment,
+    sent: Sequence[str],
+    ignored: Collection[str],
+) -> None:
+    """Take the snapshot and check it. A launch that is refused leaves no folder."""
+
+    def is_imported(module: str) -> bool:
+        statement = re.compile(rf"^(import|from) {re.escape(module)}\b", re.MULTILINE)
+        return any(statement.search(text) for _, text in files.texts(record.snapshot, ".py"))
+
     try:
         record.snapshot.mkdir(parents=True)
-        files.take_snapshot(root, record.snapshot)
+        files.take_snapshot(record.root, record.snapshot)
         if set(plan.machines.values()) != {LOCAL}:
-            _check_variables(files.variables_read(record.snapshot, os.environ), {*plan.variables, *ignored})
+            decided = {*plan.variables, *plan.settings, *plan.withheld_logins, *ignored}
+            _check_variables(files.variables_read(record.snapshot, os.environ), decided)
+            if not plan.setup:
+                packages.check_local_only(plan.packages, here, is_imported)
+        has_history = git_files.FOLDER in map(os.path.normpath, sent)
+        files.add_repository(record.root, record.snapshot, has_history=has_history)
         record.store(files)
     except BaseException:
         record.unlock()
         record.remove(".")
         raise
-    return record
 
 
 def _check_variables(read: Mapping[str, str], decided: Collection[str]) -> None:

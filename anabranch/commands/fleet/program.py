@@ -6,7 +6,7 @@ import asyncio
 import json
 from asyncio.subprocess import Process
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -38,7 +38,7 @@ class Exit:
     status: int | None  # negative for a signal; None if the launch has not started the program there
     was_stopped: bool = False  # by a launcher, or for lack of one
     is_full: bool = False  # The disk is.
-    has_given_up: bool = False  # its last job, as after an error that the script has caught
+    marks: Sequence[str] = ()  # that the script has left (`workers/launch/marks.py`)
 
 
 class Program:

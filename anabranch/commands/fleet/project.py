@@ -8,21 +8,23 @@ import os
 import re
 import shutil
 import subprocess
+import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import pairwise
 from pathlib import Path
 
 from pathspec import GitIgnoreSpec
 from pydantic import BaseModel
 
 from anabranch._util.values import size_text
-from anabranch.commands.fleet.remote.folder import stamp
+from anabranch.commands.fleet import command as commands
+from anabranch.commands.fleet import git_files, returned
+from anabranch.commands.fleet.remote.folder import ancestry, is_environment, stamp
+from anabranch.commands.fleet.returned import OURS as OURS
 from anabranch.errors import UsageError
 from anabranch.workers.experiment.machine import is_local, names_the_machine, plain_name
 from anabranch.workers.launch.startup.sitecustomize import SETTINGS
 
-OURS = ".anabranch"
 COPIED_FILE_BYTES, COPIED_BYTES, COPIED_FILES = 1 << 20, 64 << 20, 4000
 
 _CODE = (*SETTINGS, ".sh")
@@ -33,7 +35,6 @@ _KEYS = re.compile(
     r"|secrets\.(json|toml|ya?ml)"
 )
 _PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----(\s|\\n)+[\w+/]{20}")
-_TRACKERS = re.compile(r"(report.to|log.with|logger)=\w+$")
 _READS = re.compile(r"""(?:environ(?:\.get\(|\[)|getenv\(|\$\{?(?:oc\.env:)?)\s*["']?([A-Za-z_]\w*)""")
 _OF_THE_MACHINE = re.compile(
     r"HOME|PWD|SHELL|TERM|LANG|LOGNAME|TMPDIR|TEMP|TMP|DISPLAY|VIRTUAL_ENV|HF_HOME|_|\w*PATH|\w+_CACHE|\w+_PROXY"
@@ -55,20 +56,37 @@ class Project(BaseModel):
     keys: list[str] = []  # that are left out
     ignored: list[str] = []
     named: list[str] = []  # that are ignored, but sent because of the command
+    root_names: list[str] = []  # the absolute paths by which the command may refer to the project
+    environments: list[str] = []  # folders such as `.venv`, for which a machine gets its own
+    outputs: list[str] = []  # the values of options such as `--output_dir`
+    outside_outputs: list[str] = []  # paths outside the project to which the script may write
+    placeholders: list[str] = []  # large outputs of earlier runs, which are sent only once the script reads one
+    unsent: dict[str, str] = {}  # see `returned.unsent_digests`
 
     def digest(self) -> str:
-        """A log of the launcher's own output does not make the project another one."""
-        stamps = sorted((name, one) for name, one in self.files.items() if not name.endswith((".log", ".out")))
+        """Neither a commit nor a log of the launcher's own output makes the project another one."""
+        names = (name for name in self.files if not name.endswith((".log", ".out")) and not _is_gits(name))
+        stamps = sorted((name, self.files[name]) for name in names)
         return hashlib.sha256(ascii(stamps).encode()).hexdigest()
 
     def size(self, names: Collection[str]) -> int:
         return sum(self.files[name][0] for name in names)
 
     def summary(self) -> list[str]:
-        lines = [f"the project has {counted(len(self.files), 'file')} ({size_text(self.size(self.files))})"]
-        lines += [f"sent despite .gitignore, because the command names it: {some(self.named)}"] * bool(self.named)
-        lines += [f"left out as keys: {some(self.keys)}"] * bool(self.keys)
-        return lines + [f"left out by .gitignore: {some(self.ignored)}. --send PATH adds one"] * bool(self.ignored)
+        names = [name for name in self.files.keys() - self.placeholders if not _is_gits(name)]
+        lines = [f"the project has {counted(len(names), 'file')} ({size_text(self.size(names))})"]
+        if self.named:
+            lines.append(f"sent despite .gitignore, because the command names it: {some(self.named)}")
+        if self.keys:
+            lines.append(f"left out as keys: {some(self.keys)}")
+        if self.ignored:
+            lines.append(f"left out by .gitignore: {some(self.ignored)}. --send PATH adds one")
+        if self.placeholders:
+            lines.append(
+                f"earlier outputs ({size_text(self.size(self.placeholders))}) are uploaded only if the script reads "
+                f"them: {some(self.placeholders, 2)}"
+            )
+        return lines
 
     def changed(self, root: Path, names: Collection[str]) -> list[str]:
         return [
@@ -87,15 +105,29 @@ class Project(BaseModel):
                 self.copied.add(name)
                 total += size
 
+    def add_repository(self, root: Path, snapshot: Path, *, has_history: bool) -> None:
+        """The stamps depend on the content, so that a second launch does not send these files again."""
+        for name in git_files.write_repository(root, snapshot, has_history=has_history):
+            file = snapshot / name
+            is_named_by_content = "/objects/" in name
+            self.files[name] = [file.stat().st_size, 0, 0 if is_named_by_content else zlib.crc32(file.read_bytes())]
+            self.copied.add(name)
+            self.folders += [folder for folder in ancestry(name)[:-1] if folder not in self.folders]
+
+    def texts(self, snapshot: Path, *suffixes: str) -> Iterator[tuple[str, str]]:
+        """Yield the copied files of these kinds, each with its content."""
+        for name in sorted(self.copied - self.links.keys()):
+            if name.endswith(suffixes):
+                yield name, (snapshot / name).read_text(errors="replace")
+
     def variables_read(self, root: Path, environment: Mapping[str, str]) -> dict[str, str]:
         """Return the variables that are set here and that the project reads, each with a file that does."""
         found: dict[str, str] = {}
-        for name in sorted(self.copied - self.links.keys()):
-            if name.endswith((".py", ".sh", ".yaml", ".yml")):
-                for variable in set(_READS.findall((root / name).read_text(errors="replace"))) & environment.keys():
-                    is_machines = _OF_THE_MACHINE.fullmatch(variable.upper()) or names_the_machine(variable)
-                    if not (is_machines or is_local(plain_name(variable))):
-                        found.setdefault(variable, name)
+        for name, text in self.texts(root, ".py", ".sh", ".yaml", ".yml"):
+            for variable in set(_READS.findall(text)) & environment.keys():
+                is_machines = _OF_THE_MACHINE.fullmatch(variable.upper()) or names_the_machine(variable)
+                if not (is_machines or is_local(plain_name(variable))):
+                    found.setdefault(variable, name)
         return found
 
 
@@ -107,12 +139,8 @@ def some(names: Sequence[str], most: int = 5) -> str:
     return ", ".join(names[:most]) + f" and {len(names) - most:,} more" * (len(names) > most)
 
 
-def paths_in(arguments: Sequence[str]) -> list[str]:
-    """Return the words that may be paths, also within `--data=a,b` and `data.files=[a,b]`."""
-    # `--report_to wandb` does not mean the folder of that name.
-    words = (word for before, word in pairwise(["", *arguments]) if not _TRACKERS.search(f"{before}={word}"))
-    parts = (part for word in words for part in (word, word.partition("=")[2], *re.split(r"[=,\[\]]", word)))
-    return [part for part in dict.fromkeys(parts) if part and "\0" not in part and os.path.normpath(part) not in "./"]
+def _is_gits(name: str) -> bool:
+    return name.startswith(f"{git_files.FOLDER}/")
 
 
 def choose(root: Path, command: Sequence[str], sent: Sequence[str] = ()) -> Project:
@@ -124,13 +152,61 @@ def choose(root: Path, command: Sequence[str], sent: Sequence[str] = ()) -> Proj
     for path in sent:
         if not (root / path).exists() or not _is_within(root, path):
             raise UsageError(f"--send {path}: expected a file or folder within {root}")
-    existing = [path for path in paths_in(command) if os.path.exists(root / path)]
-    required = [path for path in existing if os.path.isabs(path) or not _is_within(root, path)]
-    named = {Path(os.path.normpath(root / path)) for path in existing if path not in required}
-    walk = _Walk(root, named, {Path(os.path.normpath(root / path)) for path in sent})
-    walk.project.required = required
+    root_names = commands.names_of(root)
+    relative_command = [commands.mapped(word, root_names, ".") for word in command]
+    outputs, others = commands.split_outputs(relative_command)
+    inputs = [path for path in commands.paths_in(others) if os.path.exists(root / path)]
+    walk = _Walk(root, _within(root, [*inputs, *outputs]), _within(root, sent))
+    project = walk.project
+    project.root_names = root_names
+    project.required = [path for path in inputs if os.path.isabs(path) or not _is_within(root, path)]
+    project.outputs = sorted(str(path.relative_to(root)) for path in _within(root, outputs) - {root})
+    project.outside_outputs = _outside_outputs(root, outputs, commands.paths_in(others))
     walk.visit(root, _outer_rules(root), is_named=False, is_sent=root in walk.sent)
-    return walk.project
+    earlier = returned.read(root)
+    project.placeholders = _placeholders(root, project, earlier, _within(root, [*inputs, *sent]))
+    project.unsent = returned.unsent_digests(root, (name.rstrip("/") for name in project.ignored), earlier)
+    return project
+
+
+def is_ignored(root: Path, name: str, *, is_folder: bool) -> bool:
+    """Apply the rules to a path that need not exist here."""
+    rules = _outer_rules(root)
+    for path in ancestry(name):
+        parent = (root / path).parent
+        rules = rules + _rules_in(parent, parent / ".gitignore")
+        if _is_ignored(rules, root / path, is_folder=is_folder or path != name):
+            return True
+    return False
+
+
+def _within(root: Path, paths: Sequence[str]) -> set[Path]:
+    inside = (path for path in paths if _is_within(root, path) and not path.startswith("~"))
+    return {Path(os.path.normpath(root / path)) for path in inside}
+
+
+def _outside_outputs(root: Path, outputs: list[str], other_paths: list[str]) -> list[str]:
+    """A new path in a folder of this machine is probably an output too. `/data/x` may exist only on the machines."""
+    found = [path for path in outputs if path.startswith("~/") or not _is_within(root, path)]
+    for path in other_paths:
+        if path.startswith(("/", "../")) and not _is_within(root, path) and not os.path.lexists(root / path):
+            above = Path(os.path.normpath(root / path)).parents
+            if any(os.path.isdir(folder) for folder in above[:-2]):
+                found.append(path)
+    return found
+
+
+def _placeholders(root: Path, project: Project, earlier: Mapping[str, list[int]], needed: set[Path]) -> list[str]:
+    """`needed` are the paths that the user has sent, or that the command names as something else than an output."""
+    found = []
+    for name, its_stamp in project.files.items():
+        if its_stamp[0] <= COPIED_FILE_BYTES:
+            continue
+        paths = ancestry(name)
+        is_output = earlier.get(name) == its_stamp or not set(paths).isdisjoint(project.outputs)
+        if is_output and root not in needed and not any(root / path in needed for path in paths):
+            found.append(name)
+    return found
 
 
 def _is_within(root: Path, path: str | Path) -> bool:
@@ -190,6 +266,7 @@ class _Walk:
         self._root, self._named = root, named
         self._on_the_way = {above for path in named | sent for above in path.parents}
         self._output = set(_own_output())
+        self._tracked = {path for name in git_files.tracked(root) for path in ancestry(name)}
 
     def visit(self, folder: Path, rules: _Rules | None, *, is_named: bool, is_sent: bool) -> None:
         """`rules` is None within an ignored folder."""
@@ -202,16 +279,19 @@ class _Walk:
 
     def _take(self, path: Path, rules: _Rules | None, *, is_named: bool, is_sent: bool) -> None:
         project, name, is_folder = self.project, str(path.relative_to(self._root)), path.is_dir()
-        if is_folder and any(os.path.exists(path / mark) for mark in ("pyvenv.cfg", "conda-meta")):
+        if is_folder and is_environment(path):
+            project.environments.append(name)
             return
         leads_to_sent = is_folder and any(path in one.parents for one in self.sent)
         is_ignored = rules is None or _is_ignored(rules, path, is_folder=is_folder)
-        project.named += [name] * (is_ignored and path in self._named and not _holds_a_key(path))
+        is_tracked = name in self._tracked  # It is in every clone, whatever the rules say.
+        if is_ignored and not is_tracked and path in self._named and not _holds_a_key(path):
+            project.named.append(name)
         if path not in self.sent and _holds_a_key(path):
             project.keys.append(name)
         elif path.is_symlink() and not self._is_followed(path, is_sent=is_sent or leads_to_sent):
             self._link(path, name, is_named=is_named or path in self._on_the_way)
-        elif is_ignored and not (is_named or is_sent or path in self._on_the_way):
+        elif is_ignored and not (is_tracked or is_named or is_sent or path in self._on_the_way):
             project.ignored += [name + "/" * is_folder]
             project.folders += [name] * is_folder  # The script may write there without creating it.
         elif is_folder:

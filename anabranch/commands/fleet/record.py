@@ -27,17 +27,25 @@ from anabranch.errors import UsageError
 M = TypeVar("M", bound=BaseModel)
 #: A launch is `collecting` from its first finished worker until the files are here.
 Stage = Literal["starting", "training", "collecting", "finished"]
+DEFAULT_REMOTE_DIR = "~/.anabranch"
 
 
 class Plan(BaseModel):
-    format: Literal[1] = 1
+    format: Literal[1, 2] = 2
     command: list[str]
     options: list[str] = []  # of each worker's `anabranch launch`
     machines: dict[str, str] = {}  # addresses, by the name that workers and folders get
     variables: dict[str, str | None] = {}  # A secret's value is not stored.
+    settings: dict[str, str] = {}  # of Hugging Face and the trackers, which travel unasked
+    withheld_logins: list[str] = []  # variables with which the user has logged in to those services here
     python: str = ""
-    per_gpu: bool = False
-    remote_dir: str = "~/.anabranch"
+    conda: str = ""  # the name or path of the machines' own environment
+    setup: str = ""  # a command that runs in each worker's folder before the script
+    at_end: str = ""  # a command that runs on each machine once the files are here
+    per_gpu: bool = False  # even for a script that would use several
+    per_machine: bool = False
+    keeps_downloads: bool = True
+    remote_dir: str = DEFAULT_REMOTE_DIR
     url: str = ""  # of the user's own host
     host_on: str = ""  # the machine of the launch's host, if it is not this one
     chooses_host: bool = False  # The user has named no place for the host, so the launcher sets `host_on`.
@@ -48,10 +56,12 @@ class Plan(BaseModel):
 
     id: str = ""
     key: str = ""  # ANABRANCH_KEY, unless the user has one
-    digest: str = ""  # of the command and all that it is given
     release: str = ""  # of Anabranch's files
     place: str = ""  # the folder below `projects` on the machines, which no other active launch has
     started: list[str] = []  # the machines on which a worker may run
+    #: By machine, each worker's CUDA_VISIBLE_DEVICES. A launcher that attaches would find those GPUs busy.
+    workers: dict[str, dict[str, str | None]] = {}
+    sends_outputs: bool = False  # The script has read a placeholder.
     began_ns: int = 0  # by the clock of the project's file system
     state: Stage = "starting"
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import shlex
 from collections import deque
 
+from anabranch.commands.fleet.environment import OTHER_WAYS
 from anabranch.commands.fleet.program import RECENT_LINES
-from anabranch.commands.fleet.site import Launch
+from anabranch.commands.fleet.project import some
+from anabranch.commands.fleet.site import Launch, Site
 from anabranch.commands.fleet.worker import Worker
 
 TAIL_LINES = 10  # of a script that has failed without a traceback
@@ -19,6 +21,7 @@ class Reporter:
         self._shown: Worker | None = None
         self._printed = deque[str](maxlen=5 * RECENT_LINES)
         self._of_errors: set[str] = set()  # lines that another worker need not repeat
+        self._of_gpus: set[str] = set()  # the machines whose unusable GPU has been named
 
     def line(self, worker: Worker, line: str) -> None:
         if self._shown is None or self._shown.state not in ("running", "finished"):
@@ -39,6 +42,10 @@ class Reporter:
             self._screen.say(f"{worker.name} cannot be used: {worker.problem}")
         elif worker.state == "unfinished":
             self._screen.say(f"{worker.name}: the script has exited with status 0, but has not finished its last job")
+        elif worker.state == "cramped":
+            self._screen.say(
+                f"{worker.name} has ended, because the script does not keep to the GPU that it was given"
+            )
         elif worker.state == "failed":
             lines = worker.lines()
             error = lines[next((at for at, line in enumerate(lines) if _TRACEBACK in line), -TAIL_LINES) :]
@@ -48,9 +55,41 @@ class Reporter:
             is_first, self._of_errors = not self._of_errors, self._of_errors | {*error}
             log = worker.program.log.relative_to(self._launch.record.root)
             self._screen.say(f"{worker.name}: the script has failed with exit status {worker.status}; see {log}")
-            left_out = (*self._launch.project.ignored, *self._launch.project.keys) * is_first
-            if name := next((name for name in left_out if name.rstrip("/") in _exception_in(error)), ""):
-                self._screen.say(f"{name} was not sent to the machines. --send {shlex.quote(name)} sends it")
+            if is_first:
+                for hint in self._hints(worker, _exception_in(error)):
+                    self._screen.say(hint)
+
+    def _hints(self, worker: Worker, exception: str) -> list[str]:
+        """Name what the script has here but not on the machine, since any of it may explain the failure."""
+        project = self._launch.project
+        plan = self._launch.plan
+        hints = []
+        if name := next((name for name in (*project.ignored, *project.keys) if name.rstrip("/") in exception), ""):
+            hints.append(f"{name} was not sent to the machines. --send {shlex.quote(name)} sends it")
+        if worker.has_trained:
+            return hints
+        if plan.withheld_logins:
+            hints.append(f"if the script needs your login ({some(plan.withheld_logins)}), add --send-logins")
+        if worker.has_placeholders:
+            hints.append(f"if it needs the earlier output {project.placeholders[0]}, add --send for that folder")
+        if missing := [*worker.site.installation.left_out, *plan.packages.local_only]:
+            hints.append(f"{worker.site.name} lacks {some(missing)}. If the script needs that, {OTHER_WAYS}")
+        elif plan.packages.files and not plan.packages.follows_local:
+            hints.append(
+                f"the machines have only the packages of {plan.packages.source}. If the script needs more, "
+                "`--packages installed` gives them all of yours"
+            )
+        return hints
+
+    def unusable_gpu(self, site: Site, *, trains: bool) -> None:
+        if site.name in self._of_gpus:
+            return
+        self._of_gpus.add(site.name)
+        outcome = "so it trains on its CPU" if trains else "so it gets no worker"
+        remedy = "Install a build of torch that suits this driver and GPU, or update the driver"
+        if "uv.lock" in self._launch.plan.packages.files:
+            remedy += ". --extra chooses among the lock's builds, and with `--packages installed` uv chooses one"
+        site.say(f"{site.gpu_problem}, {outcome}. {remedy}")
 
     def results_from(self, worker: Worker) -> None:
         """Its last notes may concern its files."""

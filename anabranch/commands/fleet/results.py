@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import filecmp
 import os
 import shutil
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
-from anabranch.commands.fleet.project import OURS, Project
-from anabranch.commands.fleet.remote.folder import stamp
+from anabranch.commands.fleet.project import OURS, Project, is_ignored
+from anabranch.commands.fleet.remote.folder import LARGE_DOWNLOAD_BYTES, by_top, overlaps, stamp
 
 
 @dataclass
 class Placed:
     moved: list[str] = field(default_factory=list)
+    unchanged: list[str] = field(default_factory=list)  # those of them that were here already, with that content
     held_back: list[str] = field(default_factory=list)  # because the local file has changed since the launch began
     links: list[str] = field(default_factory=list)  # that lead out of the project, and are left out
     replaced: list[str] = field(default_factory=list)  # local files that the script has not seen
@@ -29,6 +31,31 @@ def is_wanted(name: str) -> bool:
     return not path.is_absolute() and {"..", ".git", OURS}.isdisjoint(part.lower() for part in path.parts)
 
 
+def select(written: Mapping[str, tuple[int, bool]], root: Path, project: Project) -> tuple[list[str], dict[str, int]]:
+    """Return the files to fetch, and the sizes of the downloads that stay on the machine.
+
+    `written` has each file's size, and whether the script wrote it before its training. A download is a large file or
+    folder that git ignores, that is no named output, and that the script has not touched since its training began.
+    """
+    names = []
+    downloads = {}
+    wanted = [name for name in written if is_wanted(name)]
+    wanted = [name for name in wanted if not any(overlaps(name, folder) for folder in project.environments)]
+    for top, group in by_top(wanted, project.files).items():
+        size = sum(written[name][0] for name in group)
+        is_early = all(written[name][1] and name not in project.files for name in group)
+        is_output = any(overlaps(top, output) for output in project.outputs)
+        if is_early and not is_output and size >= LARGE_DOWNLOAD_BYTES and _is_cache(root, top, group != [top]):
+            downloads[top] = size
+        else:
+            names += group
+    return sorted(names), downloads
+
+
+def _is_cache(root: Path, path: str, is_folder: bool) -> bool:
+    return PurePosixPath(path).name == ".cache" or is_ignored(root, path, is_folder=is_folder)
+
+
 def place(names: Collection[str], fetched: Path, root: Path, project: Project, began_ns: int, spare: Path) -> Placed:
     """A local file that was not sent moves to `spare` first, because the script alone might have appended to it."""
     placed = Placed(links=[name for name in sorted(names) if _leaves(fetched, name)])
@@ -36,6 +63,10 @@ def place(names: Collection[str], fetched: Path, root: Path, project: Project, b
         source, target = fetched / name, root / name
         if _has_changed(target, project.files.get(name), began_ns):
             placed.held_back.append(name)
+            continue
+        if _are_equal(source, target):
+            placed.moved.append(name)
+            placed.unchanged.append(name)
             continue
         if os.path.lexists(target) and name not in project.files:
             (spare / name).parent.mkdir(parents=True, exist_ok=True)
@@ -46,6 +77,11 @@ def place(names: Collection[str], fetched: Path, root: Path, project: Project, b
         partial.replace(target)
         placed.moved.append(name)
     return placed
+
+
+def _are_equal(source: Path, target: Path) -> bool:
+    are_files = all(path.is_file() and not path.is_symlink() for path in (source, target))
+    return are_files and filecmp.cmp(source, target, shallow=False)
 
 
 def _has_changed(target: Path, sent: list[int] | None, began_ns: int) -> bool:

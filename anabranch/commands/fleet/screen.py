@@ -1,4 +1,4 @@
-"""The launcher's terminal: its own messages and a progress bar on standard error, and one worker's output."""
+"""The launcher's terminal: its messages, the progress and the machines on standard error, and one worker's output."""
 
 from __future__ import annotations
 
@@ -9,13 +9,19 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from rich.progress import BarColumn, Progress, TextColumn
+from rich.console import Group, RenderableType
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.table import Table
 from rich.text import Text
 
+from anabranch._util.values import duration_text
 from anabranch.commands.output.terminal import plain_console
 from anabranch.commands.output.wording import SUMMARY_EVERY_S, RecentLoss, progress_line
 from anabranch.queue.client.url import without_passwords
+from anabranch.queue.protocol.host import MachineState
 
+MOST_ROWS = 12
 _MOVES = re.compile(r"\x1b\[\d*[A-K]|\x1b\[\?25[hl]")
 
 
@@ -44,13 +50,12 @@ def _visible(data: bytes) -> str | None:
 class Screen:
     def __init__(self) -> None:
         self._console = plain_console(stderr=True, highlight=False, soft_wrap=True)
-        columns = BarColumn(20), TextColumn("{task.description}", markup=False)
-        self._bar = Progress(
-            *columns, console=self._console, transient=True, redirect_stdout=False, refresh_per_second=2
-        )
-        self._task = self._bar.add_task("", total=1.0)
+        self._live = Live(console=self._console, transient=True, redirect_stdout=False, auto_refresh=False)
         self._loss = RecentLoss()
-        self._shown_at = -math.inf
+        self._line = ""  # about the job, while it trains
+        self._share = 0.0
+        self._machines: list[MachineState] = []
+        self._shown_at = time.monotonic()
 
     def say(self, text: str) -> None:
         with suppress(OSError):  # A closed terminal must not keep the launcher from stopping its workers.
@@ -64,16 +69,63 @@ class Screen:
                 sys.stdout.write(f"{line}\n")
                 sys.stdout.flush()
 
-    def progress(self, status: dict[str, Any]) -> None:
-        line = progress_line(status, self._loss.take(status, time.monotonic()))
-        if self._console.is_terminal:
-            self._bar.update(self._task, completed=status.get("progress") or 0.0, description=line)
-            self._bar.start()
+    def progress(self, status: dict[str, Any] | None) -> None:
+        """`status` is the run's, or None once the job no longer trains."""
+        if status is None:
+            self._line = ""
+            return
+        if not self._line:
+            self._shown_at = -math.inf
+        self._line = progress_line(status, self._loss.take(status, time.monotonic()))
+        self._share = status.get("progress") or 0.0
+        self._show()
+
+    def machines(self, states: list[MachineState]) -> None:
+        self._machines = states
+        self._show()
+
+    def _show(self) -> None:
+        if self._console.is_terminal and not self._console.is_dumb_terminal:
+            with suppress(OSError):
+                self._live.start()
+                self._live.update(self._display(), refresh=True)
         elif time.monotonic() - self._shown_at >= SUMMARY_EVERY_S:
             self._shown_at = time.monotonic()
-            self.say(line)
+            # A log needs only the machines that are on their way, since a message has said why any other is out.
+            coming = [one for one in self._machines if one.state not in ("training", "finished", "unused", "failed")]
+            parts = [self._line, *(f"{one.name}: {_described(one)}" for one in coming)]
+            if any(parts):
+                self.say("; ".join(filter(None, parts)))
+
+    def _display(self) -> RenderableType:
+        rows = Table.grid(padding=(0, 2))
+        rows.add_column(no_wrap=True, style="bold")
+        rows.add_column()
+        machines = self._machines
+        if len(machines) > MOST_ROWS:
+            machines = sorted(machines, key=lambda one: one.state == "training")
+        width = max(20, self._console.width - 2 - max((len(one.name) for one in machines), default=0))
+        for machine in machines[:MOST_ROWS]:
+            text = Text(without_passwords(_described(machine)))
+            text.truncate(width, overflow="ellipsis")
+            rows.add_row(Text(machine.name), text)
+        if len(machines) > MOST_ROWS:
+            rows.add_row("", f"and {len(machines) - MOST_ROWS} more")
+        if not self._line:
+            return rows
+        bar = Table.grid(padding=(0, 1))
+        bar.add_row(ProgressBar(1.0, self._share, width=20), Text(self._line))
+        return Group(rows, bar)
 
     def end_progress(self) -> None:
-        if self._console.is_terminal:
-            with suppress(OSError):
-                self._bar.stop()
+        with suppress(OSError):
+            self._live.stop()
+
+
+def _described(machine: MachineState) -> str:
+    if machine.state in ("unused", "failed"):
+        return f"{machine.state}: {machine.detail}"
+    text = f"{machine.state} {machine.detail}".rstrip()
+    if machine.state in ("training", "finished") or machine.seconds < 5:
+        return text
+    return f"{text}, for {duration_text(round(machine.seconds))}"

@@ -7,40 +7,70 @@ import re
 import shlex
 import signal
 import time
-from collections.abc import Callable
-from pathlib import PurePosixPath
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from typing import Literal
 
 from anabranch.commands.fleet.hosting import Hosting
 from anabranch.commands.fleet.machine import DISK_FULL
 from anabranch.commands.fleet.program import HEALTHY_S, RESTARTS, SETTLE_S, Exit, Program, Start
-from anabranch.commands.fleet.remote.folder import PROJECT
 from anabranch.commands.fleet.site import Launch, Site
+from anabranch.commands.fleet.worker_folder import WorkerFolder
 from anabranch.errors import ConnectionLost, MachineFailed, ServerError
-from anabranch.queue.client.url import URL_VARIABLE
+from anabranch.queue.client.url import URL_VARIABLE, RunUrl
+from anabranch.workers.launch import marks
 
 LEAVE_S = 30.0  # for a stopped worker to send its work
 KEY_VARIABLE = "ANABRANCH_KEY"
 
 _FROM_OUTSIDE = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP)
+_FIRST_RANK_PORT = 29500  # torchrun's default
 _LEFT = 75  # An operator has drained the worker or stopped the run.
 
 #: A worker has `failed` if its script has, and is `lost` if its machine cannot be used. An `unfinished` one has
-#: exited with 0, but without its last job's result.
-State = Literal["preparing", "running", "finished", "unfinished", "failed", "lost", "stopped"]
+#: exited with 0, but without its last job's result. A `helper` has finished, but another worker of its machine was
+#: the one to write files. A `cramped` one needs more than its one GPU, and an `unused` one was never started.
+State = Literal[
+    "preparing", "running", "finished", "helper", "unfinished", "failed", "cramped", "lost", "stopped", "unused"
+]
+
+
+@dataclass(frozen=True)
+class Seat:
+    """A worker's share of its machine."""
+
+    name: str
+    gpus: str | None = None  # its CUDA_VISIBLE_DEVICES, unless that stays as it is
+    before: list[str] = field(default_factory=list)  # the machine's workers that come first
+    is_tentative: bool = False  # The launcher has given it one GPU, although the script may need them all.
 
 
 class Worker:
     def __init__(
-        self, launch: Launch, site: Site, hosting: Hosting, gpu: str | None, on_line: Callable[[Worker, str], None]
+        self,
+        launch: Launch,
+        site: Site,
+        hosting: Hosting,
+        seat: Seat,
+        on_line: Callable[[Worker, str], None],
+        may_train: Callable[[Site], Awaitable[bool]],
     ) -> None:
-        self.site, self.name = site, site.name if gpu is None else f"{site.name}.gpu{site.survey.gpus.index(gpu)}"
+        """`may_train` is asked before each start, once the machine has its environment."""
+        self.site = site
+        self.seat = seat
+        self.name = seat.name
         self.state: State = "preparing"
-        self.status, self.problem, self.restarts = 0, "", 0
+        self.status = 0
+        self.problem = ""
+        self.restarts = 0
+        self.has_trained = False  # The script had its last job's result when it ended.
         self.is_tunneled = False
         self.may_run = False  # A script was started, perhaps by another launcher, and its end is not known.
         self.program = Program(launch, site, self.name, lambda line: on_line(self, self._localized(line)))
-        self._launch, self._hosting, self._gpu = launch, hosting, gpu
+        self._launch = launch
+        self._hosting = hosting
+        self._may_train = may_train
+        self._folder = WorkerFolder(launch, site, self.name)
         self._is_stopped = False
 
     @property
@@ -49,7 +79,11 @@ class Worker:
 
     @property
     def folder(self) -> str:
-        return f"{self.site.place(self.name)}/{PROJECT}"
+        return self._folder.project
+
+    @property
+    def has_placeholders(self) -> bool:
+        return self._folder.has_placeholders
 
     def lines(self) -> list[str]:
         """Return the end of the output."""
@@ -95,6 +129,9 @@ class Worker:
         await self.site.ready()
         if self.may_run and self.is_tunneled:  # Its port has ended with the connection.
             self.program.stop()
+        if not self.may_run and not await self._may_train(self.site):
+            self.state = "unused"
+            return ""
         start = None if self.may_run else await self._start()
         if self.site.name not in (plan := self._launch.plan).started:
             plan.started.append(self.site.name)
@@ -107,8 +144,13 @@ class Worker:
     def _judge(self, end: Exit) -> str:
         if (status := end.status) is None:
             return ""
-        if status == 0 and not end.was_stopped:  # A script that handles the signal may exit with 0 too.
-            self.state = "unfinished" if end.has_given_up else "finished"
+        self.has_trained = marks.TRAINED in end.marks
+        if marks.NEEDS_OUTPUTS in end.marks and not self._is_stopped:
+            return self._ask_for_outputs()
+        if marks.NEEDS_ALL_GPUS in end.marks and not self._is_stopped:
+            self.state = "cramped"
+        elif status == 0 and not end.was_stopped:  # A script that handles the signal may exit with 0 too.
+            self.state = _state_after_success(end)
         elif self._is_stopped or (status == _LEFT and not end.was_stopped):
             self.state = "stopped"
         elif end.is_full:
@@ -120,28 +162,59 @@ class Worker:
             self.state = "failed"
         return ""
 
+    def _ask_for_outputs(self) -> str:
+        self._launch.plan.sends_outputs = True
+        self._launch.record.store(self._launch.plan)
+        return "its script needs the earlier outputs"
+
     async def _start(self) -> Start:
-        launch, plan, site = self._launch, self._launch.plan, self.site
-        await site.furnish(self.name)
-        url, self.is_tunneled = await self._hosting.route(site)
+        plan = self._launch.plan
+        await self._folder.prepare()
+        with self.site.activity.doing("waiting", "for the host"):
+            url, self.is_tunneled = await self._hosting.route(self.site)
         if self.is_tunneled and plan.is_detached:
-            site.say("it cannot reach the host directly, so it trains only while a launcher is attached")
-        variables = {"PYTHONUNBUFFERED": "1"} | ({} if plan.url else {KEY_VARIABLE: plan.key}) | launch.variables()
+            self.site.say("it cannot reach the host directly, so it trains only while a launcher is attached")
+        words = [*self._options(url), "--", *map(self._folder.mapped, plan.command)]
+        script = (
+            f"{self._folder.activation()}\n{self.site.installation.command('anabranch')} launch {shlex.join(words)}"
+        )
+        return Start(script, self._variables(url), plan.is_detached and not self.is_tunneled, LEAVE_S)
+
+    def _variables(self, url: RunUrl) -> dict[str, str]:
+        plan = self._launch.plan
+        variables = {"PYTHONUNBUFFERED": "1"}
+        if not plan.url:
+            variables[KEY_VARIABLE] = plan.key
+        if self.seat.before:  # Each worker's torchrun needs a port of its own.
+            variables["PET_MASTER_PORT"] = str(_FIRST_RANK_PORT + len(self.seat.before))
+        variables |= self._folder.variables()
         variables[URL_VARIABLE] = str(url)
-        if self._gpu is not None:
-            variables |= {"CUDA_VISIBLE_DEVICES": self._gpu, "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
-        options = ["--own-folder", site.place(self.name), "--group", plan.id]
-        options += [] if url.invitation else ["--name", self.name]
-        options += ["--alike"] * (not plan.url and plan.packages.is_exact)
-        options += [*["--again"] * (plan.again and not self.restarts), *plan.options]
-        paths = [str(PurePosixPath(self.folder, path)) for path in plan.packages.paths]
-        script = [
-            f"cd {PROJECT} || exit 2",
-            site.installation.activation(),
-            *[f"export PYTHONPATH={shlex.quote(':'.join(paths))}${{PYTHONPATH:+:$PYTHONPATH}}"] * bool(paths),
-            f"{site.installation.command('anabranch')} launch {shlex.join([*options, '--', *plan.command])}",
-        ]
-        return Start("\n".join(script), variables, plan.is_detached and not self.is_tunneled, LEAVE_S)
+        if self.seat.gpus is not None:
+            variables |= {"CUDA_VISIBLE_DEVICES": self.seat.gpus, "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
+        return variables
+
+    def _options(self, url: RunUrl) -> list[str]:
+        """Return the options of the worker's own `anabranch launch`."""
+        plan = self._launch.plan
+        options = ["--own-folder", self._folder.place, "--group", plan.id]
+        if not url.invitation:
+            options += ["--name", self.name]
+        if not plan.url and plan.packages.is_exact and self.site.installation.is_as_asked:
+            options.append("--alike")
+        if plan.again and not self.restarts:
+            options.append("--again")
+        if self.seat.is_tentative:
+            options.append(f"--own-gpu={self.seat.gpus}")
+        if self.has_placeholders:
+            options.append("--placeholders")
+        options += [f"--writer-before={self.site.place(name)}" for name in self.seat.before]
+        return [*options, *plan.options]
+
+
+def _state_after_success(end: Exit) -> State:
+    if marks.JOINED in end.marks and marks.TRAINED not in end.marks:
+        return "unfinished"
+    return "helper" if marks.NOT_THE_WRITER in end.marks else "finished"
 
 
 def _signal_name(status: int) -> str:

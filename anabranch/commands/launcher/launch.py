@@ -18,7 +18,8 @@ from typing import Any
 
 from redis.asyncio import Redis
 
-from anabranch.commands.fleet.remote.keeper import UNFINISHED
+from anabranch.commands.launcher import unattached
+from anabranch.commands.launcher.process_family import Family
 from anabranch.commands.launcher.supervision import supervise
 from anabranch.errors import CommandRefused, ServerUnreachable, UsageError
 from anabranch.queue.client.connection import CONNECT_S, connect, plainly
@@ -31,13 +32,15 @@ from anabranch.queue.protocol.host import Notice
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import no_such_run, read_run
 from anabranch.workers.integrations import ATTACH
-from anabranch.workers.launch.options import LaunchOptions, has_left_its_job
+from anabranch.workers.launch import marks
+from anabranch.workers.launch.options import LaunchOptions
 
 log = logging.getLogger("anabranch.launch")
 
 RUN_S = 10.0  # for a server that has just started to get its run
 _RETRY_S = 0.5
 _LOG_AGAIN_S = 30.0
+_WATCH_S = 0.5
 
 
 async def await_run(url: RunUrl, wait_s: float) -> Notice | None:
@@ -89,6 +92,36 @@ def leave(reason: str) -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
+class _Watch:
+    """Ends a worker of `launch --on` that cannot train in the run. One that was started by hand gets a warning."""
+
+    def __init__(self, started: Path, own_folder: str) -> None:
+        self.problem = ""  # for which the program was killed
+        self.is_halted = False  # It has asked to be started differently.
+        self._started = started
+        self._own_folder = own_folder
+        self._has_warned = False
+        self._look_at = 0.0
+
+    def must_end(self, family: Callable[[], Family]) -> bool:
+        if time.monotonic() >= self._look_at:
+            self._look_at = time.monotonic() + _WATCH_S
+            self._look(family)
+        return self.is_halted or bool(self.problem)
+
+    def _look(self, family: Callable[[], Family]) -> None:
+        if self._own_folder and marks.read(self._own_folder) & marks.HALTING:
+            self.is_halted = True
+        if self._has_warned or self.problem or self._started.exists():
+            return
+        problem = unattached.find(family(), self._started)
+        if self._own_folder:
+            self.problem = problem
+        elif problem:
+            log.warning("%s", problem)
+            self._has_warned = True
+
+
 def launch(url: str, command: Sequence[str], **options: Any) -> int:
     """Return the program's exit status, which is negative if a signal ended it."""
     with tempfile.TemporaryDirectory(prefix="anabranch-launch-") as folder:
@@ -101,14 +134,18 @@ def launch(url: str, command: Sequence[str], **options: Any) -> int:
             except OSError as error:
                 raise UsageError(f"cannot start {command[0]!r}: {error.strerror}") from None
 
-        if (status := supervise(start, started)) == 0 and not started.exists():
+        watch = _Watch(started, options.get("own_folder", ""))
+        status = supervise(start, started, watch.must_end)
+        if watch.problem:
+            raise UsageError(watch.problem)
+        if watch.is_halted:
+            return 2
+        if status == 0 and not started.exists():
             raise UsageError(
                 f"`{shlex.quote(command[0])}` ended without training in the run: it started no Hugging Face or "
                 "Lightning Trainer. A custom loop needs `anabranch.share` (docs/training-loop.md), and "
                 "Python must not ignore PYTHONPATH (-E, -I, -S)"
             )
-        if status == 0 and options.get("own_folder") and has_left_its_job(started):
-            Path(options["own_folder"], UNFINISHED).touch()
         return 0 if Path(f"{started}.shown").exists() else status  # A dry run ends its script with a failure.
 
 

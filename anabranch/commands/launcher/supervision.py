@@ -40,11 +40,14 @@ _OTHERS = ("SIGUSR1", "SIGUSR2")
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 
 
-def supervise(start: Callable[..., subprocess.Popen[bytes]], started: Path) -> int:
+def supervise(
+    start: Callable[..., subprocess.Popen[bytes]], started: Path, must_end: Callable[[Callable[[], Family]], bool]
+) -> int:
     """Run a program to its end, and return its exit status, which is negative for a signal.
 
     `start` takes more arguments for `Popen`. The program's environment names the file `started`, which lists its
-    trainers, and whose folder has a unique name.
+    trainers, and whose folder has a unique name. `must_end` is asked regularly whether to kill the program, and gets
+    a function that lists its processes.
     """
     if os.name != "posix":  # Every process of a console gets Ctrl-C.
         program = start()
@@ -61,7 +64,7 @@ def supervise(start: Callable[..., subprocess.Popen[bytes]], started: Path) -> i
         witnesses = _Witness(outside=False), _Witness(outside=True)
         for witness in witnesses:
             stack.callback(witness.close)
-        status = _Supervisor(program.pid, started, guard, *witnesses).run(received)
+        status = _Supervisor(program.pid, started, guard, *witnesses).run(received, must_end)
     program.returncode = status  # The supervisor has reaped it.
     return status
 
@@ -124,8 +127,12 @@ class _Supervisor:
         self._left_at: float | None = None  # since when only leftovers run
         self._warnings = 0
 
-    def run(self, received: deque[int]) -> int:
+    def run(self, received: deque[int], must_end: Callable[[Callable[[], Family]], bool]) -> int:
         while True:
+            if must_end(self._family):
+                family = self._family()
+                send(family, signal.SIGSTOP)  # Otherwise a shell may start its next command.
+                send(family, signal.SIGKILL)
             self._reap()
             status = self._statuses.get(self._program)
             if status is not None and not self._family():

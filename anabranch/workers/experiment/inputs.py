@@ -15,6 +15,7 @@ from typing import Any
 from anabranch.queue.protocol.host import Input, Role
 from anabranch.workers.experiment.machine import HARDWARE, PATH, is_local, names_the_machine, portable, short_digest
 from anabranch.workers.experiment.source import is_project
+from anabranch.workers.launch.marks import is_placeholder
 from anabranch.workers.launch.options import files_seen, launched
 from anabranch.workers.launch.startup.sitecustomize import SETTINGS
 
@@ -34,7 +35,7 @@ def inputs_of(words: Sequence[str], texts: Collection[str], local: Mapping[str, 
     for name, value in arguments(words).items():
         role: Role = "word" if name.isdecimal() and _WORD.fullmatch(value) else "value"
         found[f"argument {name}"] = _input(name, value, local, role)
-    for name in sorted(os.environ.keys() & texts):
+    for name in sorted(set(os.environ).intersection(texts)):  # A text need not be a valid name.
         if not name.startswith("ANABRANCH_"):
             role = "machine" if names_the_machine(name) else "value"
             found[f"the environment variable {name}"] = _input(name, os.environ[name], local, role)
@@ -79,7 +80,7 @@ def _input(name: str, value: str, local: Mapping[str, Any], role: Role, file: st
 def _content(path: str) -> str:
     """Sample a file such as a checkpoint, whose weights may look like another random initialization."""
     with suppress(OSError, ValueError):
-        if os.path.isfile(path) and not path.lower().endswith((*SETTINGS, ".log")):
+        if os.path.isfile(path) and not path.lower().endswith((*SETTINGS, ".log")) and not is_placeholder(path):
             with open(path, "rb") as file:
                 size, parts = os.path.getsize(path), []
                 for start in range(0, size, max(PART_BYTES, size // PARTS)):

@@ -16,6 +16,7 @@ from typing import Any
 from anabranch.errors import AnabranchError
 from anabranch.workers.common.patching import wrap_class
 from anabranch.workers.integrations.own_seed import note_seed
+from anabranch.workers.launch import guards
 from anabranch.workers.launch.options import launched, note_start
 
 
@@ -47,6 +48,9 @@ def _shorten_tracebacks() -> None:
 def _train(train: partial[Any], trainer: Any) -> Any:
     from anabranch.workers.integrations.huggingface_job import share_training
 
+    options = launched()
+    if options is not None and options.own_gpu:
+        guards.check_device_map(options.own_folder, getattr(trainer.model, "hf_device_map", None) or {})
     _add_callback(trainer.callback_handler.callbacks, "huggingface")
     return share_training(train, trainer)
 

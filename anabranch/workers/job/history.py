@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from anabranch.queue.protocol.host import Outline
+from anabranch.workers.launch import marks
 from anabranch.workers.launch.options import keep_draw, launched
 
 NO_HOST = 0  # the number of the one job of a run without a host
@@ -29,12 +30,16 @@ class History:
         self.joined, self._marks[job] = job, _mark(outline)
         self._note(f"joined {job}")
         keep_draw(is_used_up=False)
+        if own_folder := _own_folder():
+            marks.note_join(own_folder)
 
     def note_finish(self) -> None:
         if self.joined is not None:
             self.finished = self.joined
             self._note(f"finished {self.joined}")
             keep_draw(is_used_up=True)
+            if own_folder := _own_folder():
+                marks.add(own_folder, marks.TRAINED)
 
     def of_launch(self) -> tuple[list[int], list[int]]:
         """Return the jobs that all processes of the launch have joined, and those that they have finished."""
@@ -54,6 +59,11 @@ class History:
 
 def _mark(outline: Outline) -> int:
     return hash(outline.model_dump_json(include={"held", "losses", "trained"}))
+
+
+def _own_folder() -> str:
+    options = launched()
+    return "" if options is None else options.own_folder
 
 
 def _file() -> Path | None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.queue.client.url import URL_VARIABLE
+from anabranch.workers.launch import guards, marks
 from anabranch.workers.launch.startup.sitecustomize import VARIABLE as VARIABLE
 from anabranch.workers.launch.startup.sitecustomize import FilesSeen
 
@@ -39,6 +40,9 @@ class LaunchOptions:
     draw: int = 0  # seeds the program's generators and its hashes, unless it is 0
     dry_run: bool = False
     own_folder: str = ""  # under `launch --on`, which may take the results from any one worker
+    own_gpu: str = ""  # that `launch --on` has chosen, although the script may need all of the machine's
+    has_placeholders: bool = False  # for the outputs of earlier launches
+    writers_before: list[str] = field(default_factory=list)  # own folders of the machine's workers that come first
     are_alike: bool = False  # One launcher has given all workers of the run the same files and packages.
     integration: str = ""  # the module that gives trainers their callback
 
@@ -86,16 +90,24 @@ def member_name(requested: str | None) -> str | None:
 def note_start() -> None:
     """Tell `anabranch launch`, if it started this program, that this process trains and takes the signals."""
     if (options := launched()) is not None and (started := Path(options.started)).parent.is_dir():
+        if options.own_gpu:
+            guards.check_visible_gpus(options.own_folder, options.own_gpu)
         ignored = [int(number) for number in signal.Signals if signal.getsignal(number) == signal.SIG_IGN]
         with started.open("a") as file:
             file.write(" ".join(map(str, [os.getpid(), *ignored])) + "\n")
 
 
-def has_left_its_job(started: Path) -> bool:
-    """Whether the program did not finish the last job that it joined, according to `job/history.py`."""
-    with suppress(FileNotFoundError):
-        return Path(f"{started}.jobs").read_text().split()[-2:-1] == ["joined"]
-    return False
+def writes_for_its_machine(options: LaunchOptions) -> bool:
+    """Under `launch --on`, each machine has one writer: its first worker that runs or has the job's result.
+
+    The workers of a machine share all folders outside the project. The launcher takes the results from a writer.
+    """
+    may_write = {marks.RUNNING, marks.TRAINED}
+    if any(marks.read(folder) & may_write for folder in options.writers_before):
+        marks.add(options.own_folder, marks.NOT_THE_WRITER)
+        return False
+    marks.remove(options.own_folder, marks.NOT_THE_WRITER)
+    return True
 
 
 def started_trainers(started: Path) -> dict[int, list[int]]:

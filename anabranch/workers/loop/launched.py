@@ -18,7 +18,7 @@ from anabranch.workers.disclosure.references import References
 from anabranch.workers.experiment.script import Script
 from anabranch.workers.job.choice import join_job
 from anabranch.workers.job.worker import JobWorker
-from anabranch.workers.launch.options import connected, launched
+from anabranch.workers.launch.options import LaunchOptions, connected, launched, writes_for_its_machine
 from anabranch.workers.loop.accumulation import accelerate_steps, check_accelerate
 from anabranch.workers.loop.data import LoopData
 from anabranch.workers.loop.decisions import Decisions
@@ -120,7 +120,7 @@ class LaunchedLoop(Loop):
     @property
     def is_writer(self) -> bool:
         if (launch := launched()) is not None and launch.own_folder:
-            return True
+            return writes_for_its_machine(launch)
         return self._decisions.is_writer(self._session.name) if self._is_open else self._writes_last
 
     # --- the outer loop -----------------------------------------------------------------------------------
@@ -415,7 +415,8 @@ class LaunchedLoop(Loop):
         self._records.agree_on_state()
         self._records.files.announce()
         self._decisions.move_to("the end")
-        self._writes_last = self.is_writer
+        if not (launched() or LaunchOptions("")).own_folder:
+            self._writes_last = self.is_writer
         self.step = worker.step
         worker.announce_end(self.step)
         self._release()

@@ -1,18 +1,22 @@
-"""The arguments of `launch --on`, the packages that it chooses, and its record."""
+"""The arguments of `launch --on`, and its record."""
 
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
+import tarfile
 
 import pytest
 from typer.testing import CliRunner
 
 from anabranch.cli import app
-from anabranch.commands.fleet import packages, planning, survey
+from anabranch.commands.fleet import local_environment, planning, release, survey, variables
 from anabranch.commands.fleet.machine import Address
 from anabranch.commands.fleet.record import Plan, Record
 from anabranch.commands.fleet.screen import Lines
 from anabranch.errors import MachineFailed, UsageError
+from tests.support.local_environments import environment
 
 
 @pytest.fixture
@@ -57,6 +61,11 @@ def test_every_machine_gets_its_own_name():
         (["--on", "a", "--name", "n"], "--name is for a single worker"),
         (["--on", "a", "--job", "2"], "give that run"),
         (["--on", "a", "--python", "p", "--packages", "r"], "only one of them"),
+        (["--on", "a", "--python", "p", "--conda", "c"], "--python and --conda contradict"),
+        (["--on", "a", "--conda", "c", "--extra", "e"], "--conda and --extra contradict"),
+        (["--on", "a", "--per-gpu", "--per-machine"], "only one of them"),
+        (["--on", "a", "--detach", "--host-on", "local"], "choose one with --host-on"),
+        (["--setup", "x"], "--setup needs --on"),
         (["--on", "a", "--env", "HF_TOKEN=hf_secret"], "^--env HF_TOKEN: give only the name"),
         (["--on", "a", "--env", "NOT_SET_HERE"], "not set here"),
     ],
@@ -68,82 +77,18 @@ def test_bad_arguments_are_refused_before_anything_happens(root, words, problem)
     assert not (root / ".anabranch").exists()
 
 
-# --- packages ---------------------------------------------------------------------------------------------
-
-
-def environment(path=(), **more):
-    found = {"torch": ("2.13.0+cpu", {}), "nvidia_cublas": ("1", {}), "Py_YAML": ("6.0", {})} | more
-    markers = {"sys_platform": "linux"}
-    return packages.Environment(
-        python="/e/bin/python", version=(3, 12), prefix="/e", path=path, packages=found, markers=markers
-    )
-
-
-def chosen(root, wanted="", here=None):
-    return packages.choose(root, here or environment(), wanted, installs=True)
-
-
-def test_the_installed_versions_are_the_last_resort(root):
-    git = {"url": "https://example.org/a.git", "vcs_info": {"vcs": "git", "commit_id": "abc"}}
-    (root / "src").mkdir()
-    found = chosen(root, here=environment(a=("1", git), mine=("1", {"url": root.as_uri(), "dir_info": {}})))
-    assert found.files == {"pins.txt": "a @ git+https://example.org/a.git@abc\npy-yaml==6.0\ntorch==2.13.0\n"}
-    assert (found.version, found.paths, found.is_exact) == ("3.12", ["src"], True)
-    assert not packages.choose(root, environment(), "", installs=False).is_exact
-    assert not [one for one in found.own if one.startswith(("uv>", "pytest", "torch"))]
-
-
-def test_a_package_from_another_local_folder_is_not_replaced_by_the_published_one(root):
-    with pytest.raises(UsageError, match="cannot install trl"):
-        chosen(root, here=environment(trl=("1.20", {"url": root.parent.as_uri(), "dir_info": {}})))
-
-
-def test_a_lock_comes_before_requirements_unless_it_has_a_local_package(root):
-    (root / "requirements.txt").write_bytes("torch\r\n-r more.txt\r\n-c limits.txt\r\n".encode("utf-16"))
-    for name, text in {"more.txt": "trl\n-r more.txt", "limits.txt": "trl<2", "pyproject.toml": ""}.items():
-        (root / name).write_text(text)
-    assert chosen(root).files | {"pins.txt": ""} == {
-        "requirements.txt": "torch\ntrl\n",
-        "limits.txt": "trl<2\n",
-        "pins.txt": "",
-    }
-    (root / "uv.lock").write_text('[[package]]\nsource = { editable = "." }')
-    assert [chosen(root, wanted).source for wanted in ("", "more.txt", "installed")] == [
-        "uv.lock",
-        "more.txt",
-        "/e",
-    ]
-    (root / "uv.lock").write_text('[[package]]\nsource = { directory = "../lib" }')
-    assert (chosen(root).source, chosen(root).is_exact) == ("requirements.txt", False)
-
-
-@pytest.mark.parametrize("line", ["-e .", ".[train]", "./libs/a", "a @ file:///a", "-e libs/a", "-f wheels"])
-def test_requirements_with_a_local_path_are_not_cached(root, line):
-    (root / "requirements.txt").write_text(f"torch\n{line}\n")
-    assert chosen(root).source == "/e"
-    with pytest.raises(UsageError, match="local path"):
-        chosen(root, "requirements.txt")
-
-
-def test_an_environment_lacks_what_is_missing_or_too_old():
-    lacks = environment().lacks
-    assert not lacks(["torch>=2.6", "py-yaml", "missing; sys_platform == 'win32'"])
-    assert lacks(["py-yaml>=7"])
-    assert lacks(["missing"])
-
-
 # --- the record -------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def begin(root, monkeypatch):
-    monkeypatch.setattr(packages, "describe", lambda python: environment())
-    monkeypatch.setattr(packages, "pack_anabranch", lambda to: "release")
+    monkeypatch.setattr(local_environment, "find", lambda *_: environment())
+    monkeypatch.setattr(release, "pack", lambda to: "release")
     records = []
 
     def begin(*, ends_as="", ignored=(), **more):
         plan = Plan(**{"command": ["python", "train.py"], "machines": {"a": "a"}} | more)
-        records.append(record := planning.begin(root, plan, lambda _: None, sent=[], wanted="", ignored=ignored))
+        records.append(record := planning.begin(root, plan, lambda _: None, ignored=ignored))
         if ends_as:
             plan.state = ends_as
             record.store(plan)
@@ -164,6 +109,34 @@ def test_only_the_same_command_and_files_continue_an_interrupted_launch(root, be
     assert begin(command=["python", "train.py", "--lr=1"]) == (5, 1)
 
 
+def test_an_interrupted_launch_of_format_1_is_continued(root, begin):
+    begin(ends_as="training")
+    plan, files = (root / ".anabranch/1" / name for name in ("launch.json", "project.json"))
+    of_format_1 = (
+        "command options machines variables python per_gpu remote_dir url host_on id key release place state"
+    )
+    stored = json.loads(plan.read_text())
+    old = {name: stored[name] for name in of_format_1.split()}
+    plan.write_text(json.dumps(old | {"format": 1, "digest": "d", "packages": {"files": {"pins.txt": "torch==2\n"}}}))
+    files.write_text(
+        json.dumps({name: json.loads(files.read_text())[name] for name in ("files", "folders", "copied")})
+    )
+    assert begin(chooses_host=True) == (1, 1)
+    assert Record.all_in(root)[0].plan().key == stored["key"]
+
+
+@pytest.mark.processes
+def test_attach_hands_a_launch_over_to_the_release_that_began_it(root, begin):
+    begin(ends_as="collecting")
+    (old := root / "old/anabranch").mkdir(parents=True)
+    (old / "__init__.py").touch()
+    (old / "__main__.py").write_text("import sys; print('the old release', *sys.argv[1:])")
+    with tarfile.open(root / ".anabranch/1/snapshot/anabranch.tar", "w") as archive:
+        archive.add(old, "anabranch")
+    said = subprocess.check_output([sys.executable, "-P", "-m", "anabranch", "attach", "--stop"], text=True)
+    assert said == "the old release attach 1 --stop\n"
+
+
 def test_a_launch_takes_no_folder_with_running_workers_or_unfetched_results(begin):
     assert begin() == (1, 1)
     assert begin(ends_as="training", is_detached=True) == (2, 2)
@@ -177,7 +150,7 @@ def test_a_variable_that_the_script_reads_needs_a_decision(root, begin, monkeypa
         begin()
     assert Record.all_in(root) == []
     assert begin(ignored=["MY_RATE"]) == (1, 1)
-    assert begin(variables=planning.variables_for(["MY_RATE"])) == (2, 2)
+    assert begin(variables=variables.named(["MY_RATE"])) == (2, 2)
 
 
 def test_a_secret_is_not_stored(monkeypatch):
@@ -190,11 +163,11 @@ def test_a_secret_is_not_stored(monkeypatch):
     }
     for name, value in values.items():
         monkeypatch.setenv(name, value)
-    stored = planning.variables_for(list(values)[:-1])
+    stored = variables.named(list(values)[:-1])
     assert {name: stored[name] for name in values} == dict.fromkeys(values) | {"MAX_TOKENS": "5"}
 
 
-@pytest.mark.parametrize("text", ["", "[]", '{"command": 1}', json.dumps({"format": 2, "command": ["a"]})])
+@pytest.mark.parametrize("text", ["", "[]", '{"command": 1}', json.dumps({"format": 3, "command": ["a"]})])
 def test_a_damaged_or_later_record_is_named(root, begin, text):
     begin(ends_as="finished")
     (root / ".anabranch/1/launch.json").write_text(text)
@@ -204,22 +177,12 @@ def test_a_damaged_or_later_record_is_named(root, begin, text):
 
 # --- what machines say ------------------------------------------------------------------------------------
 
-SAID = "Welcome!\n@folder /h\n@system Linux x86_64\n@connection \n@addresses \n@free {}\n@visible {}\n{}"
-CARDS = "@gpu 0, 580.1\n@gpu 1, 580.1\n@gpu 2, 580.1\n"
-
-
-@pytest.mark.parametrize(
-    ("visible", "cards", "gpus"),
-    [("all", CARDS, ["0", "1", "2"]), ("2,GPU-ab-1", CARDS, ["2", "GPU-ab-1"]), ("", CARDS, []), ("-1", CARDS, []),
-     ("0", "@gpu NVIDIA-SMI has failed\n", [])],
-)  # fmt: skip
-def test_only_visible_gpus_count(visible, cards, gpus):
-    assert survey.read(SAID.format(10**9, visible, cards)).gpus == gpus
+SAID = "Welcome!\n@folder /h\n@system Linux x86_64\n@connection \n@addresses \n@free {}\n@visible all\n"
 
 
 def test_a_full_disk_is_noticed_at_once():
     with pytest.raises(MachineFailed, match=r"no room: /h has 1\.02 kB free"):
-        survey.read(SAID.format(1, "all", ""))
+        survey.read(SAID.format(1))
 
 
 def test_the_terminal_gets_a_scripts_lines_without_its_progress_bars():

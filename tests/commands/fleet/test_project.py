@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from anabranch.commands.fleet import project, results
-from anabranch.commands.fleet.remote import folder
+from anabranch.commands.fleet import project, results, returned
 from anabranch.errors import UsageError
 
 PRIVATE_KEY = '{"private_key": "-----BEGIN PRIVATE KEY-----\\n' + "A" * 40 + '"}'
@@ -102,7 +102,7 @@ def test_data_outside_the_project_must_be_on_the_machines_unless_its_link_is_sen
     (root / "store").symlink_to(store := root.parent / "store")
     (root / "loop").symlink_to(root)
     found = project.choose(root, ["python", "../store", str(root / "train.py"), "/no/such/output"])
-    assert (found.required, found.linked) == (["../store", str(root / "train.py")], [str(store)])
+    assert (found.required, found.linked) == (["../store"], [str(store)])
     assert found.links == {"store": str(store), "loop": "."}
     assert project.choose(root, ["python", "store/rows.csv"]).required == [str(store)]
     assert sent(root, send=["store", "loop"]) == USUAL | {"store/rows.csv", "loop"}
@@ -144,23 +144,74 @@ def test_the_variables_that_the_project_reads_are_found(root):
     assert set(found.variables_read(root, dict.fromkeys(names, "1"))) == {"LR", "SEED", "EPOCHS", "WIDTH"}
 
 
-# --- on the machine ---------------------------------------------------------------------------------------
+def test_an_absolute_path_into_the_project_names_a_file_to_send(root):
+    assert sent(root, f"--data={root}/data/a.csv") == USUAL | {"data/a.csv"}
 
 
-def test_a_new_launch_starts_from_exactly_the_projects_files(tmp_path):
-    place, there = str(tmp_path), tmp_path / folder.PROJECT
-    files = {name: [1, 1, 1] for name in ("same", "edited here", "overwritten there", "removed")}
-    assert folder.prepare(place, "1", files, ["empty"], [])["needed"] == sorted(files)
-    write(there, *files)
-    folder.seal(place, "1", files)
-    write(there, "overwritten there", "out/checkpoint-5/model", "__pycache__/a.pyc", text="by the script")
-    assert set(folder.written(place)) == {"overwritten there", "out/checkpoint-5/model"}
-    assert folder.prepare(place, "1", files, ["empty"], [])["needed"] == []
-    assert (there / "out/checkpoint-5/model").exists(), "a restarted worker keeps its checkpoints"
-    del files["removed"]
-    found = folder.prepare(place, "2", files | {"edited here": [1, 1, 2]}, ["new"], ["/", "/no/such/data"])
-    assert (found["needed"], found["missing"]) == (["edited here", "overwritten there"], ["/no/such/data"])
-    assert {one.name for one in there.iterdir()} == {*files, "new"}
+def test_outputs_outside_the_project_must_be_writable_but_need_not_exist(root):
+    (root.parent / "runs").mkdir()
+    arguments = ["--output_dir", "../runs", "--to", f"{root.parent}/new/a", "--data", "/no/such/data", "--save=~/x"]
+    found = project.choose(root, ["python", *arguments])
+    assert (found.required, found.outside_outputs) == ([], ["../runs", "~/x", f"{root.parent}/new/a"])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "send", "placeholders"),
+    [
+        (["--output_dir", "data"], [], ["data/checkpoint-5/weights", "model.pt"]),
+        (["--output_dir", "data", "--resume_from_checkpoint", "data/checkpoint-5"], [], ["model.pt"]),
+        (["--output_dir", "data", "--init=model.pt"], ["data"], []),
+        (["--data", "data"], [], ["model.pt"]),
+    ],
+)
+def test_large_outputs_get_placeholders_unless_they_are_named_as_inputs(root, arguments, send, placeholders):
+    large = "x" * (project.COPIED_FILE_BYTES + 1)
+    write(root, "data/checkpoint-5/weights", "model.pt", "rows.bin", "edited.pt", text=large)
+    returned.add(root, ["model.pt", "edited.pt", "train.py"])
+    write(root, "edited.pt", text=f"{large}x")
+    assert project.choose(root, ["python", *arguments], send).placeholders == placeholders
+
+
+# --- git --------------------------------------------------------------------------------------------------
+
+
+def git(folder, *words):
+    identity = ["-c", "user.name=a", "-c", "user.email=a@example.org"]
+    return subprocess.check_output(["git", *identity, *words], cwd=folder, text=True)
+
+
+@pytest.fixture
+def repository(root):
+    write(root, ".env", text="the secret")
+    git(root, "init", "--quiet", "--initial-branch=trial")
+    git(root, "remote", "add", "origin", "https://me:the-token@example.org/a.git")
+    git(root, "add", "--force", "train.py", "data/a.csv", ".env")
+    git(root, "commit", "--quiet", "--message=first")
+    git(root, "tag", "--annotate", "--message=m", "v1")
+    git(root, "commit", "--quiet", "--allow-empty", "--message=second")
+    return root
+
+
+def test_tracked_files_are_sent_but_not_tracked_keys(repository):
+    found = project.choose(repository, ["python"])
+    assert set(found.files) == USUAL | {"data/a.csv"}
+    assert ("data/b.csv" in found.ignored, found.keys) == (True, [".env"])
+
+
+@pytest.mark.parametrize("has_history", [False, True])
+def test_a_script_can_read_its_commit_and_gets_history_only_on_request(repository, tmp_path, has_history):
+    found = project.choose(repository, ["python"])
+    before = found.digest()
+    found.take_snapshot(repository, copy := tmp_path / "copy")
+    found.add_repository(repository, copy, has_history=has_history)
+    assert found.digest() == before
+    for question in (["rev-parse", "--short", "HEAD"], ["branch", "--show-current"], ["log", "-1", "--format=%s"]):
+        assert git(copy, *question) == git(repository, *question)
+    assert git(copy, "status", "--short", "--untracked-files=no") == " D .env\n"
+    assert git(copy, "remote") == ""
+    kinds = git(copy, "cat-file", "--batch-all-objects", "--batch-check=%(objecttype)").split()
+    assert ("blob" in kinds) == has_history
+    assert git(copy, "describe", "--always").startswith("v1-1-") == has_history
 
 
 # --- the results ------------------------------------------------------------------------------------------
@@ -198,3 +249,15 @@ def test_results_replace_no_changed_file_and_lose_none(root, tmp_path):
 )
 def test_a_machine_cannot_name_a_file_outside_the_project(name):
     assert not results.is_wanted(name)
+
+
+def test_a_large_ignored_download_stays_on_the_machine_and_no_environment_comes_back(root):
+    write(root, ".venv/pyvenv.cfg")
+    write(root, ".gitignore", text="data/\nout/\nruns/\nvocabulary/\n")
+    large = 20_000_000
+    early = {"data/images.bin": large, ".cache/a": large, "tracked/a": large, "vocabulary/a": 5, ".venv/bin/x": 5}
+    early |= {"out/tokenizer.json": large, "runs/tokenizer.json": large}
+    written = {name: (size, True) for name, size in early.items()} | {"runs/model": (5, False)}
+    names, downloads = results.select(written, root, project.choose(root, ["python", "--output_dir=out"]))
+    assert downloads == {"data": large, ".cache": large}
+    assert names == ["out/tokenizer.json", "runs/model", "runs/tokenizer.json", "tracked/a", "vocabulary/a"]

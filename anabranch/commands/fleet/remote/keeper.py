@@ -23,8 +23,9 @@ from contextlib import chdir, suppress
 from pathlib import Path
 from typing import Any
 
+from anabranch.workers.launch import marks
+
 ALIVE, STOP = b".", b"s"
-UNFINISHED = "unfinished"  # the file that `launch` leaves if its script has given up a job but exits with 0
 SILENT_S = 60
 ORPHAN_S = 10.0  # from SIGTERM to SIGKILL when the launcher is gone, and probably the host with it
 FULL_BYTES = 1 << 20
@@ -72,8 +73,9 @@ def _start(request: dict[str, Any]) -> tuple[socket.socket | None, int]:
         Path(_LOG).write_bytes(b"")
     _store({"launch": request["launch"]})
     earlier = os.path.getsize(_LOG)
-    for name in (_SOCKET, UNFINISHED):
-        Path(name).unlink(missing_ok=True)
+    Path(_SOCKET).unlink(missing_ok=True)
+    marks.clear(".")
+    marks.add(".", marks.RUNNING)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(_SOCKET)
         listener.listen()
@@ -121,8 +123,9 @@ def _keep(request: dict[str, Any], listener: socket.socket) -> None:
             kill_at = min(kill_at, time.monotonic() + grace_s)
         if time.monotonic() > kill_at:
             child.kill()
+    marks.remove(".", marks.RUNNING)
     end = {"status": status, "was_stopped": kill_at < math.inf, "is_full": shutil.disk_usage(".").free < FULL_BYTES}
-    _store({"launch": request["launch"], "end": end | {"has_given_up": os.path.exists(UNFINISHED)}})
+    _store({"launch": request["launch"], "end": end | {"marks": sorted(marks.read("."))}})
 
 
 def _hear(connection: socket.socket) -> bytes:

@@ -17,9 +17,11 @@ import json
 import os
 import random
 import sys
+from collections.abc import Callable
 from typing import Any
 
 VARIABLE = "ANABRANCH_LAUNCH"
+TORCH_USERS = ".torch"  # ends the name of the file that lists the processes which import torch
 GENERATORS = ("numpy.random", "torch")
 TRAINERS = ("transformers.trainer", "pytorch_lightning.trainer.trainer", "lightning.pytorch.trainer.trainer")
 OPTIMIZERS = "torch.optim.optimizer"
@@ -35,6 +37,7 @@ class FilesSeen:
         self.run: dict[str, bytes] = {}  # modules
         self.read: dict[str, bytes] = {}  # settings
         self.written: set[str] = set()
+        self.check: Callable[[Any, str], None] | None = None  # gets each file that is opened, and its mode
         self._open = open
 
     def watch(self) -> None:
@@ -77,6 +80,8 @@ class _Open:
         self._original, self._files = original, files
 
     def __call__(self, file: Any, mode: str = "r", *args: Any, **named: Any) -> Any:
+        if self._files.check is not None:
+            self._files.check(file, mode)
         self._files.note(file, mode)
         return self._original(file, mode, *args, **named)
 
@@ -84,11 +89,18 @@ class _Open:
         return "open"
 
 
+def _program() -> str:
+    """Return the name of the script or module that this process runs."""
+    words: list[str] = getattr(sys, "orig_argv", [])
+    if sys.argv[0] == "-m" and "-m" in words:
+        return words[words.index("-m") + 1]
+    return os.path.basename(sys.argv[0])
+
+
 def _claim_seed(launch: dict[str, Any]) -> str:
     """Return what seeds this process, or "". Processes that are independent alone must stay so: other programs, other
     ranks, and further starts of the same program within this launch."""
-    words = getattr(sys, "orig_argv", [])
-    program = words[words.index("-m") + 1] if sys.argv[0] == "-m" and "-m" in words else os.path.basename(sys.argv[0])
+    program = _program()
     rank = os.environ.get("RANK", os.environ["LOCAL_RANK"]) if "LOCAL_RANK" in os.environ else "0"
     for start in itertools.count() if launch.get("draw") else ():
         try:
@@ -117,22 +129,38 @@ _seeds: list[str] = []
 class Finder:
     """Finds a module as the other finders do, and seeds it or attaches the callback once it has been executed."""
 
-    def __init__(self, integration: str) -> None:
-        """`integration` names the module whose `attach` gets each trainer's module."""
-        self._integration = integration
+    def __init__(self, launch: dict[str, Any]) -> None:
+        self._launch = launch
+        #: What to do with each module. Only these are intercepted.
+        self.after_import: dict[str, Callable[[Any], None]] = {OPTIMIZERS: self._watch_optimizers}
+        self.after_import.update(dict.fromkeys(GENERATORS, _seed))
+        self.after_import.update(dict.fromkeys(TRAINERS, self._attach))
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
-        if name not in (*TRAINERS, OPTIMIZERS, *GENERATORS):
+        if name not in self.after_import:
             return None
+        if name == "torch":
+            _note_torch(self._launch)
         specs = (one.find_spec(name, path, target) for one in sys.meta_path if one is not self)
         if (spec := next((spec for spec in specs if spec is not None), None)) is not None:
-            spec.loader = _Loader(spec.loader, self._integration)  # type: ignore[assignment]
+            spec.loader = _Loader(spec.loader, self.after_import[name])  # type: ignore[assignment]
         return spec
+
+    def _watch_optimizers(self, module: Any) -> None:
+        if _has_anabranch():
+            importlib.import_module("anabranch.workers.launch.unjoined").watch(module)
+
+    def _attach(self, module: Any) -> None:
+        if not _has_anabranch():
+            raise SystemExit(f"anabranch launch: {sys.executable} cannot import anabranch: install it there")
+        if self._launch.get("integration"):
+            importlib.import_module(self._launch["integration"]).attach(module)
 
 
 class _Loader:
-    def __init__(self, loader: Any, integration: str) -> None:
-        self._loader, self._integration = loader, integration
+    def __init__(self, loader: Any, after_import: Callable[[Any], None]) -> None:
+        self._loader = loader
+        self._after_import = after_import
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
@@ -141,17 +169,31 @@ class _Loader:
         self._loader.exec_module(module)
         if module.__name__ in GENERATORS:
             module.__loader__ = module.__spec__.loader = self._loader
-            _seed(module)
-            return
-        is_installed = importlib.util.find_spec("anabranch") is not None
-        if module.__name__ == OPTIMIZERS:
-            if is_installed:
-                importlib.import_module("anabranch.workers.launch.unjoined").watch(module)
-            return
-        if not is_installed:
-            raise SystemExit(f"anabranch launch: {sys.executable} cannot import anabranch: install it there")
-        if self._integration:
-            importlib.import_module(self._integration).attach(module)
+        self._after_import(module)
+
+
+def _has_anabranch() -> bool:
+    return importlib.util.find_spec("anabranch") is not None
+
+
+def _note_torch(launch: dict[str, Any]) -> None:
+    """The launcher looks for processes that have torch but not this hook, until a trainer has started."""
+    if "started" in launch and not os.path.exists(launch["started"]):
+        with contextlib.suppress(OSError), open(launch["started"] + TORCH_USERS, "a") as file:
+            file.write(f"{os.getpid()}\n")
+
+
+def _install_guards(launch: dict[str, Any], finder: Finder, files: FilesSeen) -> None:
+    if not (launch.get("own_gpu") or launch.get("has_placeholders")):
+        return
+    if sys.version_info[:2] < (3, 11) or not _has_anabranch():
+        return
+    guards = importlib.import_module("anabranch.workers.launch.guards")
+    if launch["own_gpu"]:
+        guards.check_program(launch["own_folder"], _program())
+    if launch["has_placeholders"]:
+        files.check = functools.partial(guards.check_file, launch["own_folder"])
+        finder.after_import["safetensors"] = functools.partial(guards.watch_safetensors, launch["own_folder"])
 
 
 def _run_the_hidden_sitecustomize() -> None:
@@ -175,6 +217,11 @@ if __name__ == "sitecustomize":
     _seeds += filter(None, [_claim_seed(_launch)])
     for loaded in filter(None, map(sys.modules.get, ("random", *GENERATORS))):
         _seed(loaded)
-    sys.meta_path.insert(0, Finder(_launch.get("integration", "")))
+    if "torch" in sys.modules:  # A .pth file has imported it.
+        _note_torch(_launch)
+    _finder = Finder(_launch)
+    _files = FilesSeen()
+    _install_guards(_launch, _finder, _files)
+    sys.meta_path.insert(0, _finder)
     _run_the_hidden_sitecustomize()
-    FilesSeen().watch()
+    _files.watch()

@@ -1,0 +1,75 @@
+"""What the launcher is doing with a machine, for the terminal and the status page."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, field
+
+from anabranch._util.loops import end_tasks
+from anabranch._util.values import size_text
+from anabranch.errors import MachineFailed
+from anabranch.queue.protocol.host import MachineStage
+
+MEASURE_S = 3.0
+NOTE_LENGTH = 60
+
+
+@dataclass
+class Task:
+    stage: MachineStage
+    subject: str
+    note: str = ""  # the latest sign of progress
+    began: float = field(default_factory=time.monotonic)
+
+    @property
+    def detail(self) -> str:
+        return f"{self.subject} ({self.note})" if self.note else self.subject
+
+
+class Activity:
+    def __init__(self, hide_secrets: Callable[[str], str] = str) -> None:
+        self._hide_secrets = hide_secrets
+        self._tasks: list[Task] = []
+
+    @property
+    def current(self) -> Task | None:
+        return self._tasks[-1] if self._tasks else None
+
+    @contextmanager
+    def doing(self, stage: MachineStage, subject: str = "") -> Iterator[Task]:
+        task = Task(stage, subject)
+        self._tasks.append(task)
+        try:
+            yield task
+        finally:
+            self._tasks.remove(task)
+
+    def note(self, line: str) -> None:
+        """Show a line of an installer's output beside the current task."""
+        if self.current is not None and line.strip():
+            text = " ".join(self._hide_secrets(line).split())
+            self.current.note = "".join(filter(str.isprintable, text))[:NOTE_LENGTH]
+
+    @asynccontextmanager
+    async def transferring(
+        self, stage: MachineStage, subject: str, size: int, arrived_bytes: Callable[[], Awaitable[int]]
+    ) -> AsyncIterator[None]:
+        """`arrived_bytes` is called only if the transfer lasts."""
+
+        async def measure() -> None:
+            while True:
+                await asyncio.sleep(MEASURE_S)
+                with suppress(MachineFailed, OSError, ValueError):
+                    arrived = min(size, max(0, await arrived_bytes()))
+                    task.note = f"{size_text(arrived)} of {size_text(size)}"
+
+        with self.doing(stage, subject) as task:
+            task.note = size_text(size)
+            measuring = asyncio.create_task(measure(), name="measure a transfer")
+            try:
+                yield
+            finally:
+                await end_tasks(measuring)

@@ -1,0 +1,63 @@
+"""Finds the GPUs of a machine that are assigned to the user and free, and divides them among its workers."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+QUERY = "index,driver_version,memory.used,memory.total,utilization.gpu,uuid"
+#: A desktop stays below both limits.
+BUSY_MEMORY_SHARE = 0.25
+BUSY_UTILIZATION_PERCENT = 50
+
+
+@dataclass(frozen=True)
+class Gpu:
+    index: str
+    driver: str
+    used_mib: int
+    total_mib: int
+    utilization_percent: int
+    uuid: str
+
+    @classmethod
+    def parse(cls, row: str) -> Gpu | None:
+        """Read a row of `QUERY`. A GPU may lack some figures, and nvidia-smi prints its errors here too."""
+        cells = [cell.strip() for cell in row.split(",")] + [""] * 5
+        if not (cells[0].isdecimal() and cells[1][:1].isdecimal()):
+            return None
+        used, total, utilization = (int(cell) if cell.isdecimal() else 0 for cell in cells[2:5])
+        return cls(cells[0], cells[1], used, total, utilization, cells[5])
+
+    @property
+    def is_busy(self) -> bool:
+        is_filled = self.used_mib > BUSY_MEMORY_SHARE * self.total_mib
+        return is_filled or self.utilization_percent >= BUSY_UTILIZATION_PERCENT
+
+    def has_name(self, name: str) -> bool:
+        return name == self.index or (name.startswith("GPU-") and self.uuid.startswith(name))
+
+    def load(self) -> str:
+        return f"{self.used_mib:,} of {self.total_mib:,} MiB in use, {self.utilization_percent}% utilization"
+
+
+def assigned(installed: Sequence[Gpu], visible: str | None) -> list[str]:
+    """Return the names of the GPUs that CUDA_VISIBLE_DEVICES allows. `visible` is None if that is not set."""
+    if visible in (None, "all") or not installed:
+        return [gpu.index for gpu in installed]
+    return re.findall(r"(?<![\w-])\w[\w/-]*", visible or "")
+
+
+def busy(installed: Sequence[Gpu], names: Sequence[str]) -> dict[str, str]:
+    """Describe the load of those among the named GPUs that somebody is using."""
+    return {name: gpu.load() for name in names for gpu in installed if gpu.has_name(name) and gpu.is_busy}
+
+
+def divide(machine: str, assigned: Sequence[str], free: Sequence[str], *, per_gpu: bool) -> dict[str, str | None]:
+    """Return each worker's CUDA_VISIBLE_DEVICES by its name. None leaves that variable as it is."""
+    if per_gpu and free:
+        return {f"{machine}.gpu{assigned.index(gpu)}": gpu for gpu in free}
+    if list(free) == list(assigned):
+        return {machine: None}
+    return {machine: ",".join(free)}
