@@ -11,6 +11,7 @@ from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 
 _RUN_DIRECTORY = Path("host", "run")  # of a host that runs on this machine
+_COPY = Path("host", "copy")  # of a remote host's latest checkpoint (`host_copy.py`)
 
 
 def newest_launch(project: Path) -> str:
@@ -42,7 +43,7 @@ def host_of(folder: Path) -> str:
         return plan.url
     if has_launcher:
         raise UsageError(f"the host of the launch {folder} is not running at the moment; try again shortly")
-    raise UsageError(f"the launch {folder} {_why_unreachable(plan)}")
+    raise UsageError(f"the launch {folder} {_why_unreachable(plan, folder)}")
 
 
 def _url_in(file: Path) -> RunUrl | None:
@@ -51,7 +52,7 @@ def _url_in(file: Path) -> RunUrl | None:
     return None
 
 
-def _why_unreachable(plan: Plan) -> str:
+def _why_unreachable(plan: Plan, folder: Path) -> str:
     if plan.state == "finished":
         if plan.url:
             return "is finished, and the script's files are in the project. To reach its host, give the run's URL"
@@ -62,4 +63,7 @@ def _why_unreachable(plan: Plan) -> str:
         return "is detached: run `anabranch attach` in another terminal, which connects this machine to its host"
     if plan.url:
         return "is not running. To reach its host, give the run's URL"
-    return "is not running, and its host's files are not on this machine. Repeat its command to continue the job"
+    why = "is not running, and its host was on another machine. Repeat its command to continue the job"
+    if (folder / _COPY).is_dir():
+        return f"{why}, or export its last copied checkpoint: `anabranch export {folder / _COPY} weights`"
+    return why

@@ -4,8 +4,9 @@ import asyncio
 import json
 import math
 import shlex
+import shutil
 import threading
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -138,10 +139,9 @@ def test_the_users_host_learns_no_details_and_does_not_wait_for_a_launcher(tmp_p
 
 @pytest.mark.processes
 @pytest.mark.timeout(600)
-def test_suggested_commands_work_as_they_are_printed(tmp_path, request):
+def test_suggested_commands_work_as_they_are_printed(tmp_path):
     record = launch_record(state="training")
-    stack = SimpleNamespace(callback=request.addfinalizer)
-    with up(tmp_path / "host", *SETTINGS, "--stay") as run:
+    with up(tmp_path / "host", *SETTINGS, "--stay") as run, ExitStack() as stack:
         with launcher(record, run.url):
             until(lambda: fleet(run), "the host has heard of the launch")
             Machine(tmp_path, run.url, "first", [{}], stack).results()
@@ -169,8 +169,12 @@ def test_suggested_commands_work_as_they_are_printed(tmp_path, request):
             as_printed(earlier.replace("weights", "earlier --format safetensors"))
         assert run.end() == 0
     command("export", "afterwards", "--format", "safetensors")
-    models = [Path(folder, "model.safetensors").read_bytes() for folder in ("weights", "afterwards", "earlier")]
-    assert models[0] == models[1] != models[2]
+    (record.path / "host/run").unlink()
+    shutil.copytree(run.directory / "checkpoints", record.path / "host/copy/checkpoints")
+    as_printed(refusal("export", "copied").split("`")[1].replace("weights", "copied --format safetensors"))
+    folders = ("weights", "afterwards", "copied", "earlier")
+    models = [Path(folder, "model.safetensors").read_bytes() for folder in folders]
+    assert models[0] == models[1] == models[2] != models[3]
 
 
 @pytest.mark.parametrize(
