@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import time
 from collections.abc import Mapping
@@ -171,6 +172,7 @@ def launch(
         raise UsageError(f"--host-on {options.host_on}: expected one of the machines, {names}, or local")
     if where:
         plan.url = _checked_url(where, plan.wait_s, several=len(plan.machines) > 1 or plan.per_gpu)
+    _hide_outages()
     screen = Screen()
     wishes = Wishes(options.packages, options.extra, options.dependency_group)
     record = planning.begin(
@@ -183,6 +185,11 @@ def launch(
         sends_logins=options.send_logins,
     )
     return asyncio.run(launcher.run(record, screen))
+
+
+def _hide_outages() -> None:
+    """The launcher reports a lost host itself, so its status polls need not."""
+    logging.getLogger("anabranch.server").setLevel(logging.WARNING)
 
 
 def _check(options: Options, where: str, alone: Mapping[str, object], passed: Mapping[str, object]) -> None:
@@ -248,6 +255,7 @@ def attach(
         release.hand_over(record.archive, ["attach", record.path.name, *options])
     request = launcher.STOP if stop else add and f"{launcher.ADD} {add}"
     if record.lock():
+        _hide_outages()
         raise typer.Exit(asyncio.run(launcher.run(record, Screen(), attaches=True, request=request)))
     if not request:
         raise UsageError(f"another terminal shows {record}. `anabranch attach --add` and --stop work from here too")

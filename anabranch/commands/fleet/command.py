@@ -15,9 +15,11 @@ _ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=(.*)", re.ASCII | re.DOTALL)
 _TRACKERS = re.compile(r"(report.to|log.with|logger)=\w+$")
 #: The last part of an option's name, as in `--output_dir`, `--save-path` or `trainer.default_root_dir=`.
 _OUTPUT_OPTION = re.compile(
-    r"(\w+_)?(o|out|outputs?|outdir|outfile|save|savedir|logdir|dirpath)(_(dir|path|folder|file|root|to))?"
-    r"|(\w+_)?(logs?|logging|results?|work|exp|experiment|run|checkpoints?|ckpt|default_root)_(dir|folder|root)"
+    r"o|out|save|(\w+_)?(outputs?|outdir|outfile|savedir|logdir|dirpath)|(\w+_)?(out|outputs?|save)_(dir|path|folder"
+    r"|file|root|to)|(\w+_)?(logs?|logging|default_root)_(dir|folder|root)"
 )
+#: A script may also read from these. Within the project a placeholder notices that, but outside it nothing would.
+_UNCERTAIN_OPTION = re.compile(r"(\w+_)?(results?|work|exp|experiment|run|checkpoints?|ckpt)_(dir|folder|root)")
 
 
 def split_variables(command: Sequence[str]) -> tuple[dict[str, str], list[str]]:
@@ -53,7 +55,9 @@ def split_outputs(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     others = []
     for option, value, words in _options(arguments):
         name = option.lstrip("-+").rpartition(".")[2].replace("-", "_").lower()
-        if _OUTPUT_OPTION.fullmatch(name) or option.endswith("hydra.run.dir"):
+        is_inside = not value.startswith(("/", "~", ".."))
+        is_output = _OUTPUT_OPTION.fullmatch(name) or option.endswith("hydra.run.dir")
+        if is_output or (is_inside and _UNCERTAIN_OPTION.fullmatch(name)):
             outputs += paths_in([value])[:1]
         else:
             others += words
@@ -90,5 +94,6 @@ def mapped(text: str, names: Sequence[str], folder: str) -> str:
     """Replace the project's absolute path, wherever it begins a path within the text, by `folder`."""
     if not names:
         return text
-    pattern = rf"(?<![\w./~-])({'|'.join(map(re.escape, names))})(?=$|[/,:\]}}\"' ])"
+    start = r"(?<![\w./~-])|(?<=://)|(?<=:///)"  # also in `file://` and `sqlite:///`
+    pattern = rf"(?:{start})({'|'.join(map(re.escape, names))})(?=$|[/,:\]}}\"' ])"
     return re.sub(pattern, lambda _: folder, text)

@@ -33,7 +33,7 @@ ANSWER_S = 10.0
 _ROUTINE = re.compile(
     r"(run directory|status page|join with):"
     r"|step [\d,]+ of|exiting in|waiting (up to|for)|the job has ended|saved a checkpoint|\S+ left: done"
-    r"|held-out loss|best checkpoint|.*: +anabranch (launch|export) run"
+    r"|held-out loss|best checkpoint|.*: +anabranch (launch run|export |attach --add)"
     r"|\S+ declared the job|from now on only checkpoints"
 )
 

@@ -33,7 +33,7 @@ from anabranch.queue.protocol.host import MachineState
 
 STOP, ADD = "stop", "add"  # the requests of `anabranch attach`
 INTERRUPTED, ERROR = 130, 2
-OTHERS_S = 60.0  # for the other workers that have trained, once one has finished
+OTHERS_S = 60.0  # for the other workers that have trained, once one has finished; also for their GPUs' checks
 STATUS_S, LOOK_S = 1.0, 0.05
 
 
@@ -193,12 +193,13 @@ class _Launcher:
         return ""
 
     async def _may_train(self, site: Site) -> bool:
-        """A machine whose GPU torch cannot use trains only if that holds for all, so it waits for their verdicts."""
+        """A machine whose GPU torch cannot use trains only if no other GPU works, so it waits for their checks."""
         await site.check_gpu()
         if not site.gpu_problem:
             return True
+        give_up_at = time.monotonic() + OTHERS_S
         with site.activity.doing("waiting", "for the other machines, because torch cannot use its GPU"):
-            while not self._has_working_gpu() and self._has_open_verdicts():  # noqa: ASYNC110
+            while not self._has_working_gpu() and self._has_open_checks() and time.monotonic() < give_up_at:  # noqa: ASYNC110
                 await asyncio.sleep(LOOK_S)
         trains = not self._has_working_gpu()
         self._reporter.unusable_gpu(site, trains=trains)
@@ -208,7 +209,7 @@ class _Launcher:
         sites = (worker.site for worker in self._workers if worker.is_active or worker.has_trained)
         return any(site.gpu_problem == "" and site.survey.has_gpu for site in sites)
 
-    def _has_open_verdicts(self) -> bool:
+    def _has_open_checks(self) -> bool:
         if not all(task.done() for task in self._machines):
             return True
         return any(worker.site.gpu_problem is None for worker in self._in_state("preparing"))

@@ -121,10 +121,12 @@ class _Choice:
 
     def make(self) -> None:
         named = self._wishes.file
-        lock = self._root / "uv.lock"
+        lock = None
+        if named in ("", "uv.lock") and (self._root / "uv.lock").is_file():
+            lock = Lock(self._root / "uv.lock")
         usual = self._root / "requirements.txt"
-        if named in ("", "uv.lock") and lock.is_file() and Lock(lock).is_portable:
-            self._from_lock(Lock(lock))
+        if lock is not None and lock.is_portable and (named or lock.has_torch):
+            self._from_lock(lock)
         elif named not in ("", INSTALLED):
             self._from_named_file(self._root / named)
         elif self._wishes.extras or self._wishes.groups:

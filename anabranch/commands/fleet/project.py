@@ -159,7 +159,8 @@ def choose(root: Path, command: Sequence[str], sent: Sequence[str] = ()) -> Proj
     walk = _Walk(root, _within(root, [*inputs, *outputs]), _within(root, sent))
     project = walk.project
     project.root_names = root_names
-    project.required = [path for path in inputs if os.path.isabs(path) or not _is_within(root, path)]
+    filled = [path for path in outputs if _has_entries(root / path)]  # The script may resume from them.
+    project.required = [path for path in (*inputs, *filled) if os.path.isabs(path) or not _is_within(root, path)]
     project.outputs = sorted(str(path.relative_to(root)) for path in _within(root, outputs) - {root})
     project.outside_outputs = _outside_outputs(root, outputs, commands.paths_in(others))
     walk.visit(root, _outer_rules(root), is_named=False, is_sent=root in walk.sent)
@@ -177,6 +178,12 @@ def is_ignored(root: Path, name: str, *, is_folder: bool) -> bool:
         rules = rules + _rules_in(parent, parent / ".gitignore")
         if _is_ignored(rules, root / path, is_folder=is_folder or path != name):
             return True
+    return False
+
+
+def _has_entries(folder: Path) -> bool:
+    with suppress(OSError, ValueError):
+        return bool(os.listdir(folder))
     return False
 
 

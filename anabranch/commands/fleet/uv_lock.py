@@ -35,6 +35,11 @@ class Lock:
         sources = [one.get("source", {}) for one in self._packages]
         return all(source.get(kind, ".") == "." for source in sources for kind in ("editable", "directory", "path"))
 
+    @property
+    def has_torch(self) -> bool:
+        """A lock without torch describes only the project's tools or tests."""
+        return any(one.get("name") == "torch" for one in self._packages)
+
     def is_installed_in(self, here: Environment) -> bool:
         return _are_installed(self._project.get("dependencies", ()), here)
 

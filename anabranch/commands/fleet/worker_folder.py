@@ -115,7 +115,8 @@ class WorkerFolder:
             raise survey.no_room(self._site.survey.folder, found["free"], size - found["present"])
         if not names:
             return
-        subject = counted(sum(not name.startswith(".git/") for name in names), "file")
+        count = sum(not name.startswith(".git/") for name in names)
+        subject = counted(count, "file") if count else "the git commit"
         self._say(f"sending {subject} ({size_text(size)})")
 
         async def arrived_bytes() -> int:

@@ -60,14 +60,15 @@ def test_a_command_may_start_its_own_ranks(typed, starts_ranks):
 def test_only_whole_paths_into_the_project_are_mapped(monkeypatch):
     monkeypatch.setenv("HOME", "/home/me")
     names = command.names_of(Path("/home/me/lab"))
-    text = "a=[/home/me/lab/x,~/lab] /home/me/lab2 /mnt/home/me/lab /home/me/lab"
-    assert command.mapped(text, names, r"/r\1") == r"a=[/r\1/x,/r\1] /home/me/lab2 /mnt/home/me/lab /r\1"
+    text = "a=[/home/me/lab/x,~/lab] /home/me/lab2 /mnt/home/me/lab file:///home/me/lab"
+    assert command.mapped(text, names, r"/r\1") == r"a=[/r\1/x,/r\1] /home/me/lab2 /mnt/home/me/lab file:///r\1"
 
 
 def test_outputs_are_known_by_their_options():
-    words = "--output_dir a --save-path=b trainer.default_root_dir=c -o d --data_dir e --save_steps 5 --resume f"
-    outputs, others = command.split_outputs(words.split())
-    assert (outputs, " ".join(others)) == (["a", "b", "c", "d"], "--data_dir e --save_steps 5 --resume f")
+    words = "--output_dir a --save-path=b trainer.default_root_dir=c -o d --ckpt_dir e"
+    inputs = "--data_dir f --save_steps 5 --resume g --held_out h --ckpt_dir /i"
+    outputs, others = command.split_outputs(f"{words} {inputs}".split())
+    assert (outputs, " ".join(others)) == (["a", "b", "c", "d", "e"], inputs)
 
 
 @pytest.mark.parametrize(

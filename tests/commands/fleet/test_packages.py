@@ -28,6 +28,8 @@ LOCK = """
 requires-python = "==3.13.*"
 conflicts = [[{ package = "lab", extra = "cpu" }, { package = "lab", extra = "gpu" }]]
 [[package]]
+name = "torch"
+[[package]]
 name = "lab"
 source = { editable = "." }
 dependencies = [{ name = "rows" }, { name = "kernels", marker = "sys_platform == 'linux'" }]
@@ -118,6 +120,7 @@ def test_a_lock_gets_the_extras_and_groups_that_are_installed_here(chosen):
     assert found.lock_options == ["--no-default-groups", "--extra=cpu", "--group=plots"]
     assert chosen(here, extras=["gpu"]).lock_options == ["--no-default-groups", "--extra=gpu", "--group=plots"]
     assert chosen(here, {"uv.lock": f'{LOCK}[[package]]\nsource = {{ directory = "../lib" }}'}).source == "/e"
+    assert chosen(here, {"uv.lock": LOCK.replace("torch", "other")}).source == "/e"
 
 
 def test_a_lock_that_is_not_installed_here_needs_the_extra_with_torch(chosen):

@@ -153,6 +153,8 @@ def test_outputs_outside_the_project_must_be_writable_but_need_not_exist(root):
     arguments = ["--output_dir", "../runs", "--to", f"{root.parent}/new/a", "--data", "/no/such/data", "--save=~/x"]
     found = project.choose(root, ["python", *arguments])
     assert (found.required, found.outside_outputs) == ([], ["../runs", "~/x", f"{root.parent}/new/a"])
+    write(root.parent, "runs/checkpoint-5/weights")
+    assert project.choose(root, ["python", *arguments]).required == ["../runs"], "the script may resume from it"
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,8 @@ _LIST = """
 import importlib.metadata, json
 print(json.dumps([(one.name or "", one.version or "") for one in importlib.metadata.distributions()]))
 """
+# uv compiles all modules in parallel. With few cores, Python is sooner done with only those that the script imports.
+_COMPILE = ["--compile-bytecode"] if (os.cpu_count() or 1) >= 8 else []
 _MAIN_INDEX = ("-i", "--index-url")
 
 
@@ -123,7 +125,7 @@ class Environment:
         for name in ("uv.lock", "pyproject.toml"):
             Path("lock", name).write_text(self._request["files"][name], encoding="utf-8")
         options = ["--project", "lock", "--frozen", "--python", sys.executable, *self._request["lock_options"]]
-        sync = ["sync", *options, "--no-install-workspace", "--compile-bytecode"]
+        sync = ["sync", *options, "--no-install-workspace", *_COMPILE]
         if self._uv.run(*sync, UV_PROJECT_ENVIRONMENT=sys.prefix):
             return self._beyond_lock(pins)
         if pins:
@@ -192,7 +194,7 @@ class Environment:
             if not self._uv.pip("compile", lines, *options, "--no-annotate", "-o", resolved, shows=True, **variables):
                 return False
             options += ["-c", resolved]
-        return self._uv.pip("install", lines, *options, "--compile-bytecode", shows=True, **variables)
+        return self._uv.pip("install", lines, *options, *_COMPILE, shows=True, **variables)
 
     def _install_in_stages(self, wanted: list[str]) -> None:
         others = self._without_wheels(wanted)
@@ -236,7 +238,7 @@ def add_beside(uv: Uv, requirements: list[str]) -> None:
         raise Failure(uv.errors)
     Path("replaced").write_text("\n".join(re.findall(r"^ - (\S+)", uv.errors, re.MULTILINE)))
     new = re.findall(r"^ \+ (.+)", uv.errors, re.MULTILINE)
-    if not uv.pip("install", new, "--compile-bytecode", "--no-deps", "--target", "site-packages"):
+    if not uv.pip("install", new, *_COMPILE, "--no-deps", "--target", "site-packages"):
         raise Failure(uv.errors)
 
 
