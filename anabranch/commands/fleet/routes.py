@@ -61,7 +61,7 @@ async def choose(sites: Mapping[str, Site], prepare: Prepare, measured: asyncio.
     """`measured` is set once the machines that have answered so far are measured."""
     links = await _measure_links(list(sites.values()), measured)
     measured.set()
-    checked = [site for site in sites.values() if site.connections]
+    checked = [site for site in sites.values() if site.connections and not _is_busy(site)]
     workers = [site for site in checked if site.survey.has_gpu] or checked
     links = {site.name: links[site.name] for site in workers if site.name in links}
     if placement.is_fast(links):
@@ -83,6 +83,11 @@ async def choose(sites: Mapping[str, Site], prepare: Prepare, measured: asyncio.
             if placement.decide(links, candidates, trains_here=trains_here).machine:
                 break
     return placement.decide(links, candidates, trains_here=trains_here)
+
+
+def _is_busy(site: Site) -> bool:
+    """Such a machine gets no worker, and should get no installation either."""
+    return bool(site.survey.gpus) and not site.survey.free_gpus
 
 
 async def _measure_links(sites: Sequence[Site], measured: asyncio.Event) -> dict[str, Link]:
