@@ -183,7 +183,7 @@ class HostProgram:
         said = await self.site.machine.run(
             f"""run={shlex.quote(self.directory)}
             until [ -s "$run/{local_socket.NAME}" ]; do sleep 0.05 2>/dev/null || sleep 1; done
-            cat "$run/url" "$run/page-port" """
+            echo; cat "$run/url" "$run/page-port" """
         )
         url, page = said.split()[-2:]
         self.own = RunUrl.parse(url)
