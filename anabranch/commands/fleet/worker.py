@@ -146,6 +146,8 @@ class Worker:
             return ""
         self.has_trained = marks.TRAINED in end.marks
         if marks.NEEDS_OUTPUTS in end.marks and not self._is_stopped:
+            if marks.JOINED in end.marks:  # Its next start must get that job, even with --again.
+                self.restarts += 1
             return self._ask_for_outputs()
         if marks.NEEDS_ALL_GPUS in end.marks and not self._is_stopped:
             self.state = "cramped"
