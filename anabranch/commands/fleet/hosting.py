@@ -116,12 +116,14 @@ class OwnHosting(Hosting):
         self._host = HostProgram(launch, sites.get(self._plan.host_on), may_run=attaches)
         self._chooses = self._plan.chooses_host and self._plan.state == "starting" and not attaches
         self._measured = asyncio.Event()
+        self._has_left_here = False  # This launcher has given the host to a machine.
         self._is_settled = False  # Workers may be sent to the host.
         self._task: asyncio.Task[None] | None = None
         self._others: list[asyncio.Task[Any]] = []
         self._retiring: asyncio.Task[None] | None = None  # ends the host here that has given way
         self._routed: dict[str, Site] = {}  # the machines that have the host's URL
         self._recalls: dict[str, asyncio.Task[None]] = {}  # Each ends a machine's workers of the former host.
+        self._compiling: set[str] = set()  # the machines that were asked to
         self._said: set[str] = set()
         self._is_ending = False
 
@@ -168,6 +170,9 @@ class OwnHosting(Hosting):
             self._launch.screen.say(text)
 
     async def route(self, site: Site) -> tuple[RunUrl, bool]:
+        if self._has_left_here and site.name not in self._compiling:
+            self._compiling.add(site.name)
+            self._spawn(_compile_kernels(site), f"compile the kernels on {site.name}")
         while True:
             await self.url()
             host = self._host
@@ -270,6 +275,7 @@ class OwnHosting(Hosting):
         )
         self._place_on(chosen.machine)
         self._host = HostProgram(self._launch, self._sites[chosen.machine])
+        self._has_left_here = True
         return True
 
     def _prepare(self, site: Site) -> asyncio.Task[bool]:
@@ -431,6 +437,12 @@ async def _is_ready(site: Site) -> bool:
         await site.ready()
         return True
     return False
+
+
+async def _compile_kernels(site: Site) -> None:
+    """Fill numba's cache while the scripts load. A new installation would otherwise hold up the first merge."""
+    with suppress(MachineFailed):  # The host and the workers compile whatever is missing.
+        await site.machine.run(site.installation.command("anabranch.merge.kernels.compiled"))
 
 
 async def _retire(host: HostProgram, running: asyncio.Task[None]) -> None:
