@@ -45,7 +45,7 @@ print("\n" + json.dumps(dict(python=sys.executable, version=sys.version_info[:2]
 _PYTHON = re.compile(r"python[\d.]*")
 _USUAL_ENVIRONMENTS = (".venv", "venv", "env", ".env")
 _ACTIVATES = re.compile(r"(?:conda|mamba|source)\s+activate\s+([\w./-]+)")
-_SOURCES = re.compile(r"([\w./-]+)/bin/(?:activate|python)")
+_SOURCES = re.compile(r"((?:~|\$\{?\w+\}?)?[\w./-]*)/bin/(?:activate|python)")
 _RUNS = re.compile(rf"\b(?:{'|'.join(runners.TOOLS)})\s+run\b[^\n;&|$]*")
 _WRAPPER_BYTES = 1 << 18
 
@@ -143,6 +143,15 @@ def wrapper_text(root: Path, command: Sequence[str]) -> str:
     return "\n".join(texts)
 
 
+def environments_in(root: Path, text: str) -> list[Path]:
+    """Return the existing environments whose paths a wrapper names. Its own variables are taken to mean the project."""
+    folders = []
+    for written in _SOURCES.findall(text):
+        path = re.sub(r"^\$\{?\w+\}?", ".", re.sub(r"^\$\{?HOME\b\}?", "~", written))
+        folders.append(Path(os.path.normpath(root / os.path.expanduser(path))))
+    return [folder for folder in dict.fromkeys(folders) if is_environment(folder)]
+
+
 def _python_beside(program: str) -> str:
     """Return the interpreter if the program is one, or belongs to an environment. Otherwise return ""."""
     found = Path(shutil.which(program) or program).absolute()
@@ -169,8 +178,8 @@ def _named_by_wrapper(root: Path, command: Sequence[str]) -> list[list[str]]:
     """Return commands for the interpreters that a wrapper may activate, the most likely first."""
     text = wrapper_text(root, command)
     candidates = []
-    for folder in _SOURCES.findall(text):
-        candidates += [[str(root / folder / "bin/python")], [str(root / folder.lstrip("/") / "bin/python")]]
+    for folder in environments_in(root, text):
+        candidates.append([str(folder / "bin/python")])
     for line in _RUNS.findall(text):
         run = runners.split([*line.split(), "python"])
         if run is not None and not run.option("--env-file"):

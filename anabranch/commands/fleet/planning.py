@@ -118,6 +118,12 @@ def _notes(record: Record, plan: Plan) -> list[str]:
             "script uses it, make it relative"
         )
     wrapper = local_environment.wrapper_text(record.root, plan.command)
+    environments = local_environment.environments_in(record.root, wrapper)
+    if outside := [folder for folder in environments if not folder.is_relative_to(record.root)]:
+        notes.append(
+            f"the command uses the environment {outside[0]}, which the machines may lack. There, plain `python` has "
+            "its packages, so activate it only if it exists"
+        )
     configuration = variables.hub_folder() / "accelerate" / "default_config.yaml"
     if re.search("accelerate[ -]launch", wrapper) and "config_file" not in wrapper and configuration.exists():
         notes.append(f"{configuration} stays here. If you need it, copy it into the project, and pass --config_file")

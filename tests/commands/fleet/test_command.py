@@ -76,17 +76,21 @@ def test_outputs_are_known_by_their_options():
     [
         ("source .venv/bin/activate\npython a.py", "{root}/.venv/bin/python"),
         ('. "$HERE/.venv/bin/activate"', "{root}/.venv/bin/python"),
+        ("source ~/envs/lab/bin/activate", "{root}/envs/lab/bin/python"),
+        ("${HOME}/envs/lab/bin/python a.py", "{root}/envs/lab/bin/python"),
         ("cd src && uv run --extra gpu a.py $ARGS", "uv run --extra gpu python"),
         ("conda activate lab\npython a.py", "conda run -n lab python"),
         ("# source .venv/bin/activate\npython a.py", "{root}/bin/python"),
     ],
 )
 def test_the_environment_that_a_wrapper_activates_is_found(tmp_path, monkeypatch, wrapper, asked):
-    for name in ("bin/uv", "bin/conda", "bin/python", ".venv/bin/python"):
+    for name in ("bin/uv", "bin/conda", "bin/python", ".venv/bin/python", "envs/lab/bin/python"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch(0o755)
+    for name in (".venv", "envs/lab"):
+        (tmp_path / name / "pyvenv.cfg").touch()
     (tmp_path / "run.sh").write_text(wrapper)
-    monkeypatch.setattr(os, "environ", {"PATH": str(tmp_path / "bin")})
+    monkeypatch.setattr(os, "environ", {"PATH": str(tmp_path / "bin"), "HOME": str(tmp_path)})
     described = []
     monkeypatch.setattr(local_environment, "describe", lambda words, _: described.append(words) or environment())
     local_environment.find(tmp_path, ["bash", "run.sh"], {})
