@@ -2,7 +2,8 @@
 
 It holds `launch.json` (a `Plan`), `project.json`, `logs/`, the `host/` if that runs here, and `results/` and
 `replaced/` for files that could not stay in the project. Until the launch is finished, `snapshot/` has the code that
-it runs. A launcher holds the `lock`, and reads the files in `requests/` that `anabranch attach` leaves for it.
+it runs. A launcher holds the `lock`, keeps `host-url` current, and reads the files in `requests/` that
+`anabranch attach` leaves for it.
 """
 
 from __future__ import annotations
