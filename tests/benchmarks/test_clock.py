@@ -59,7 +59,9 @@ def test_the_manual_shows_the_present_advice_and_the_recorded_paced_jobs():
 def test_the_manual_shows_a_whole_recorded_benchmark():
     rows = json.loads(clock.RESULTS.read_text())["rows"]
     assert tables.complete(rows) in (clock.ROOT / "docs/speed.md").read_text()
-    assert tables.headline(rows) in (clock.ROOT / "README.md").read_text()
+    from_laptop = json.loads(clock.LAPTOP_RESULTS.read_text())["rows"]
+    assert tables.headline(rows, from_laptop) in (clock.ROOT / "README.md").read_text()
+    assert tables.from_laptop(from_laptop) in (clock.ROOT / "docs/speed.md").read_text()
     assert tables.account(rows) in (clock.ROOT / "docs/speed.md").read_text()
     (earlier,) = {one["release"] for one in rows} - {""}
     planned = [run for run in plan.whole(earlier, clock.REPETITIONS) for _ in range(run.copies)]
