@@ -144,7 +144,7 @@ def wrapper_text(root: Path, command: Sequence[str]) -> str:
 
 
 def environments_in(root: Path, text: str) -> list[Path]:
-    """Return the existing environments whose paths a wrapper names. Its own variables are taken to mean the project."""
+    """Return the existing environments that a wrapper names. Its own variables are taken to mean the project."""
     folders = []
     for written in _SOURCES.findall(text):
         path = re.sub(r"^\$\{?\w+\}?", ".", re.sub(r"^\$\{?HOME\b\}?", "~", written))
