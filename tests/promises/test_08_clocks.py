@@ -44,7 +44,9 @@ REMARKS = {
     ("cli/studies.py", "chaos"),  # the same
     ("cli/studies.py", "show"),  # an event's own time, as people read it
     ("commands/host/summary.py", "follow"),  # when a job began and how long it took, for people
-    ("commands/fleet/remote/folder.py", "stamp"),  # whether a file has changed; compared on its own machine only
+    ("workers/launch/file_stamps.py", "stamp"),  # whether a file has changed; compared on its own machine only
+    ("commands/fleet/host_copy.py", "_has"),  # likewise
+    ("commands/fleet/remote/host_files.py", "send"),  # likewise
     ("commands/doctor.py", "_clock"),  # how far the server's is from it
     ("queue/client/url.py", "ends"),  # when an invitation ends, as people read it; the server's clock ends it
     ("serving/observer.py", "read"),  # whether a file was written again; compared with itself only

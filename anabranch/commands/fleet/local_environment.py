@@ -21,8 +21,8 @@ from packaging.version import InvalidVersion
 from pydantic import BaseModel
 
 from anabranch.commands.fleet.remote import runners
-from anabranch.commands.fleet.remote.folder import is_environment
 from anabranch.errors import UsageError
+from anabranch.workers.launch.file_stamps import is_environment
 
 #: Describes an environment. It reads the names of the metadata folders, which takes a twentieth of parsing them.
 PROBE = r"""

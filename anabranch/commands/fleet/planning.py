@@ -15,9 +15,9 @@ from anabranch.commands.fleet import command, git_files, local_environment, pack
 from anabranch.commands.fleet.local_environment import Environment
 from anabranch.commands.fleet.machine import LOCAL, Address
 from anabranch.commands.fleet.record import Plan, Record
-from anabranch.commands.fleet.remote.folder import stamp
 from anabranch.commands.run_setup.run_directory import RunDirectory
 from anabranch.errors import UsageError
+from anabranch.workers.launch.file_stamps import stamp
 
 #: An interrupted launch is continued only if these are the same.
 _DEFINING = ("command", "options", "python", "conda", "setup", "remote_dir")

@@ -19,10 +19,11 @@ from pydantic import BaseModel
 from anabranch._util.values import size_text
 from anabranch.commands.fleet import command as commands
 from anabranch.commands.fleet import git_files, returned
-from anabranch.commands.fleet.remote.folder import ancestry, is_environment, stamp
+from anabranch.commands.fleet.remote.folder import ancestry
 from anabranch.commands.fleet.returned import OURS as OURS
 from anabranch.errors import UsageError
 from anabranch.workers.experiment.machine import is_local, names_the_machine, plain_name
+from anabranch.workers.launch.file_stamps import is_environment, stamp
 from anabranch.workers.launch.startup.sitecustomize import SETTINGS
 
 COPIED_FILE_BYTES, COPIED_BYTES, COPIED_FILES = 1 << 20, 64 << 20, 4000

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections import deque
+from pathlib import PurePosixPath
 
 from anabranch.commands.fleet.environment import OTHER_WAYS
 from anabranch.commands.fleet.program import RECENT_LINES
@@ -56,18 +58,21 @@ class Reporter:
             log = worker.program.log.relative_to(self._launch.record.root)
             self._screen.say(f"{worker.name}: the script has failed with exit status {worker.status}; see {log}")
             if is_first:
-                for hint in self._hints(worker, _exception_in(error)):
+                for hint in self._hints(worker, error):
                     self._screen.say(hint)
 
-    def _hints(self, worker: Worker, exception: str) -> list[str]:
+    def _hints(self, worker: Worker, error: list[str]) -> list[str]:
         """Name what the script has here but not on the machine, since any of it may explain the failure."""
         project = self._launch.project
         plan = self._launch.plan
         hints = []
-        if name := next((name for name in (*project.ignored, *project.keys) if name.rstrip("/") in exception), ""):
+        left_out = [*project.ignored, *project.keys]
+        if name := mentioned(left_out, error):
             hints.append(f"{name} was not sent to the machines. --send {shlex.quote(name)} sends it")
         if worker.has_trained:
             return hints
+        if left_out and not name:
+            hints.append(f"if the script needs something that was not sent ({some(left_out)}), add --send PATH")
         if plan.withheld_logins:
             hints.append(f"if the script needs your login ({some(plan.withheld_logins)}), add --send-logins")
         if worker.has_placeholders:
@@ -101,6 +106,15 @@ class Reporter:
             for line in worker.lines()[-TAIL_LINES:]:
                 if line.startswith("anabranch: ") and "files" in line:
                     self._screen.say(f"{worker.name}: {line.removeprefix('anabranch: ')}")
+
+
+def mentioned(paths: list[str], error: list[str]) -> str:
+    """Return the path that an error names, or "". A library may give only its last part, as in "hydra/default"."""
+    exception = _exception_in(error)
+    if whole := next((path for path in paths if path.rstrip("/") in exception), ""):
+        return whole
+    words = set(re.findall(r"[\w.-]+", " ".join(line for line in error if not line[:1].isspace())))
+    return next((path for path in paths if PurePosixPath(path).name in words), "")
 
 
 def _exception_in(lines: list[str]) -> str:

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
 from anabranch.commands.fleet.project import OURS, Project, is_ignored
-from anabranch.commands.fleet.remote.folder import LARGE_DOWNLOAD_BYTES, by_top, overlaps, stamp
+from anabranch.commands.fleet.remote.folder import LARGE_DOWNLOAD_BYTES, by_top, overlaps
+from anabranch.workers.launch.file_stamps import stamp
 
 
 @dataclass

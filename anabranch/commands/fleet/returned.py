@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from anabranch._util import locks
-from anabranch.commands.fleet.remote.folder import stamp
 from anabranch.commands.run_setup.run_directory import RunDirectory
+from anabranch.workers.launch.file_stamps import stamp
 
 OURS = ".anabranch"
 FILE = "returned.json"

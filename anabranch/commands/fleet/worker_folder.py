@@ -8,10 +8,10 @@ from typing import Any
 from anabranch._util.values import size_text
 from anabranch.commands.fleet import command, survey, variables
 from anabranch.commands.fleet.project import counted, some
-from anabranch.commands.fleet.remote.folder import PROJECT
 from anabranch.commands.fleet.remote.overlay import ENVIRONMENT
 from anabranch.commands.fleet.site import Launch, Site
 from anabranch.errors import ConnectionLost, MachineFailed
+from anabranch.workers.launch.file_stamps import PROJECT
 
 _KNOWN_THERE = {"files", "folders", "links", "required", "linked", "outputs", "outside_outputs", "unsent"}
 

@@ -6,10 +6,13 @@ This module needs only the standard library.
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from contextlib import suppress
 from pathlib import Path
+
+from anabranch.workers.launch.file_stamps import PROJECT, files_in, stamp
 
 RUNNING = "running"  # The keeper's command has not ended.
 JOINED = "joined"  # The script has joined a job.
@@ -20,7 +23,7 @@ NEEDS_OUTPUTS = "needs-outputs"  # It has tried to read a placeholder.
 #: The script cannot go on as it was started.
 HALTING = frozenset({NEEDS_ALL_GPUS, NEEDS_OUTPUTS})
 
-#: This file outlasts restarts. Its time separates the script's downloads from its outputs.
+#: This file outlasts restarts. It has the stamps of the project's files, and so separates downloads from outputs.
 FIRST_JOIN = "first-join"
 #: The content of a file that stands in for an earlier output. No format accepts it.
 PLACEHOLDER = b"\0\xffAnabranch has not uploaded this output of an earlier launch. --send PATH does.\n"
@@ -56,8 +59,18 @@ def note_join(own_folder: str) -> None:
 
 
 def note_first_join(own_folder: str) -> None:
-    with suppress(OSError):
-        Path(own_folder, FIRST_JOIN).touch(exist_ok=False)
+    with suppress(OSError), Path(own_folder, FIRST_JOIN).open("x") as file:
+        json.dump({name: stamp(status) for name, status in files_in(Path(own_folder, PROJECT))}, file)
+
+
+def stamps_at_first_join(own_folder: str) -> dict[str, list[int]] | None:
+    """Return None if no script has joined. After a failed write, no file counts as earlier than the training."""
+    try:
+        return dict(json.loads(Path(own_folder, FIRST_JOIN).read_bytes()))
+    except FileNotFoundError:
+        return None
+    except ValueError:
+        return {}
 
 
 def is_placeholder(path: str | bytes | os.PathLike[str]) -> bool:

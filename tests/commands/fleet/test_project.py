@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.commands.fleet import project, results, returned
+from anabranch.commands.fleet import project, reporting, results, returned
 from anabranch.errors import UsageError
 
 PRIVATE_KEY = '{"private_key": "-----BEGIN PRIVATE KEY-----\\n' + "A" * 40 + '"}'
@@ -172,6 +172,18 @@ def test_large_outputs_get_placeholders_unless_they_are_named_as_inputs(root, ar
     returned.add(root, ["model.pt", "edited.pt", "train.py"])
     write(root, "edited.pt", text=f"{large}x")
     assert project.choose(root, ["python", *arguments], send).placeholders == placeholders
+
+
+@pytest.mark.parametrize(
+    ("error", "path"),
+    [
+        (["Traceback (most recent call last):", '  File "out/a.py"', "FileNotFoundError: data/rows.csv"], "data/"),
+        (["Could not find 'hydra/default'", "Set the variable for a complete stack trace."], "configs/hydra/"),
+        (["Traceback (most recent call last):", '  File "out/a.py"', "ValueError: no rows"], ""),
+    ],
+)
+def test_an_error_that_names_an_unsent_path_is_recognized(error, path):
+    assert reporting.mentioned(["out/", "configs/hydra/", "data/"], error) == path
 
 
 # --- git --------------------------------------------------------------------------------------------------

@@ -41,12 +41,7 @@ class Worker:
         return self.found["needed"]
 
     def join(self):
-        """The clock of a file system is coarse, so the mark is made until it is later than all files."""
-        newest = max(path.lstat().st_ctime_ns for path in self.project.rglob("*"))
-        mark = self.project.parent / marks.FIRST_JOIN
         marks.note_join(self.place)
-        while mark.stat().st_ctime_ns <= newest:
-            mark.touch()
 
     def files(self):
         return {str(path.relative_to(self.project)) for path in self.project.rglob("*") if path.is_file()}

@@ -40,12 +40,12 @@ def test_advice_names_the_run_as_it_is_typed_where_it_is_led(tmp_path, monkeypat
     monkeypatch.chdir(tmp_path)
     url = RunUrl.parse("redis://:secret@127.0.0.1:0/0?run=mine")
     for folder, typed in ((Path("my runs/a"), "'my runs/a'"), (Path("/srv/run"), "/srv/run"), (None, "URL")):
-        assert answers.address(SimpleNamespace(directory=folder, url=url)) == typed
+        assert answers.address(SimpleNamespace(directory=folder, url=url, host=None)) == typed
     gone = tmp_path / "gone"
     gone.mkdir()
     monkeypatch.chdir(gone)
     gone.rmdir()
-    assert answers.address(SimpleNamespace(directory=Path("/srv/run"), url=url)) == "/srv/run"
+    assert answers.address(SimpleNamespace(directory=Path("/srv/run"), url=url, host=None)) == "/srv/run"
 
 
 async def test_events_are_asked_for_page_by_page(run_url):

@@ -20,7 +20,7 @@ import socket
 import ssl
 import sys
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -29,22 +29,13 @@ from typing import Any
 from anabranch.commands.fleet.remote import overlay
 from anabranch.commands.fleet.remote.keeper import end_previous
 from anabranch.workers.launch import marks
+from anabranch.workers.launch.file_stamps import PROJECT, files_in, stamp
 
-PROJECT, SENT = "project", "sent.json"
+SENT = "sent.json"
 PROBE_S = 1.0
 #: A download of this size stays on its machine. A smaller one comes back, since it may be a tokenizer or a
 #: vocabulary.
 LARGE_DOWNLOAD_BYTES = 16e6
-ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
-
-
-def stamp(status: os.stat_result) -> list[int]:
-    """The time of the inode's change also shows an edit that has restored the time of modification."""
-    return [status.st_size, status.st_mtime_ns, status.st_ctime_ns]
-
-
-def is_environment(folder: str | Path) -> bool:
-    return any(os.path.exists(os.path.join(folder, mark)) for mark in ENVIRONMENT_MARKS)
 
 
 def ancestry(name: str) -> list[str]:
@@ -67,15 +58,6 @@ def overlaps(path: str, other: str) -> bool:
     return f"{path}/".startswith(f"{other}/") or other.startswith(f"{path}/")
 
 
-def _files(root: Path) -> Iterator[tuple[str, os.stat_result]]:
-    """Environments and compiled modules are left out."""
-    for folder, folders, files in os.walk(root):
-        folders[:] = [name for name in folders if name != "__pycache__" and not is_environment(Path(folder, name))]
-        for path in (Path(folder, name) for name in (*folders, *files)):
-            if path.is_symlink() or path.is_file():
-                yield str(path.relative_to(root)), path.lstat()
-
-
 def _record(folder: Path) -> dict[str, Any]:
     empty: dict[str, Any] = {"launch": "", "files": {}, "baseline": {}, "unsent": None}
     with suppress(OSError, ValueError):
@@ -83,12 +65,6 @@ def _record(folder: Path) -> dict[str, Any]:
         empty["baseline"] = {name: arrived for name, (_, arrived) in stored["files"].items()}  # for release 0.12
         return empty | dict(stored)
     return empty
-
-
-def _first_join_ns(folder: Path) -> int | None:
-    with suppress(FileNotFoundError):
-        return (folder / marks.FIRST_JOIN).stat().st_ctime_ns
-    return None
 
 
 # --- before the job ---------------------------------------------------------------------------------------
@@ -107,7 +83,7 @@ def prepare(place: str, launch: str, project: dict[str, Any], *, keeps_downloads
         end_previous(place)
         marks.clear(place)
         shutil.rmtree(folder / overlay.ENVIRONMENT, ignore_errors=True)
-        present = dict(_files(root))
+        present = dict(files_in(root))
         downloads = _downloads(folder, record, present, project) if keeps_downloads else {}
         _clean(root, present, project, {name for names in downloads.values() for name in names})
         kept = {top: sum(present[name].st_size for name in names) for top, names in downloads.items()}
@@ -149,11 +125,11 @@ def _downloads(
     """
     if record["unsent"] is None:
         return {}
-    joined_ns = _first_join_ns(folder)
+    early = marks.stamps_at_first_join(str(folder))
     leftovers = present.keys() - record["files"].keys() - project["files"].keys()
     downloads = {}
     for top, names in by_top(leftovers, project["files"]).items():
-        if joined_ns is not None and any(present[name].st_ctime_ns >= joined_ns for name in names):
+        if early is not None and any(early.get(name) != stamp(present[name]) for name in names):
             continue
         if top == ".git" or any(overlaps(top, output) for output in project["outputs"]):
             continue
@@ -221,7 +197,7 @@ def receive(place: str, project: dict[str, Any], environment: dict[str, Any]) ->
         (root / name).unlink(missing_ok=True)
         (root / name).write_bytes(marks.PLACEHOLDER)
     sent = project["files"] | dict.fromkeys(project["placeholders"])
-    files = {name: [sent[name], stamp(status)] for name, status in _files(root) if name in sent}
+    files = {name: [sent[name], stamp(status)] for name, status in files_in(root) if name in sent}
     _store(folder, _record(folder) | {"files": files})
     overlay.create(place, str(root), environment)
 
@@ -229,7 +205,7 @@ def receive(place: str, project: dict[str, Any], environment: dict[str, Any]) ->
 def seal(place: str, launch: str) -> None:
     """Whatever changes from now on counts as written by the script."""
     folder = Path(place)
-    baseline = {name: stamp(status) for name, status in _files(folder / PROJECT)}
+    baseline = {name: stamp(status) for name, status in files_in(folder / PROJECT)}
     _store(folder, _record(folder) | {"launch": launch, "baseline": baseline})
 
 
@@ -257,11 +233,11 @@ def written(place: str) -> dict[str, tuple[int, bool]]:
     """Return the size of each new or changed file, and whether the script wrote it before its training."""
     folder = Path(place)
     baseline = _record(folder)["baseline"]
-    joined_ns = _first_join_ns(folder) or 0
+    early = marks.stamps_at_first_join(place) or {}
     found = {}
-    for name, status in _files(folder / PROJECT):
+    for name, status in files_in(folder / PROJECT):
         if baseline.get(name) != stamp(status) and not marks.is_placeholder(folder / PROJECT / name):
-            found[name] = (status.st_size, status.st_ctime_ns < joined_ns)
+            found[name] = (status.st_size, early.get(name) == stamp(status))
     return found
 
 
