@@ -34,7 +34,6 @@ import sys
 import tempfile
 import threading
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from anabranch.queue.server._watchdog import _die_with_parent
@@ -343,10 +342,9 @@ def _customize() -> None:
         return
     sys.modules["sitecustomize"] = hook = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(hook)
-    loader = hook._Loader(SimpleNamespace(exec_module=lambda _: None), hook._launch.get("integration", ""))
     for name in (hook.OPTIMIZERS, *hook.TRAINERS):
         if name in sys.modules:
-            loader.exec_module(sys.modules[name])
+            hook._finder.after_import[name](sys.modules[name])
 
 
 def _given_paths() -> list[str]:

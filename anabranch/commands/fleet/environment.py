@@ -16,7 +16,7 @@ import re
 import sys
 import tempfile
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib import metadata
 from pathlib import Path
 from shlex import quote
@@ -43,6 +43,7 @@ class Installation:
     paths: tuple[str, ...] = ()  # with Anabranch, and the packages that the environment lacks for it
     uv: str = ""  # that has built the environment, unless it is the user's
     left_out: tuple[str, ...] = ()  # packages that could not be installed
+    replaced: tuple[str, ...] = ()  # packages of which Anabranch needs other versions
     is_as_asked: bool = True  # It has no other versions than those that the launcher has asked for.
 
     def command(self, module: str) -> str:
@@ -77,12 +78,12 @@ class Installer:
         )
         if python:
             found = await self._describe(expanded(python) if "/" in python else quote(python), python)
-            return Installation(found.python, await self._paths_for(found))
+            return await self._with_additions(found)
         folder = await self._built()
         found = await self._describe(f'"$(cd -P {quote(folder)} && pwd)/env/bin/python"', "")
         left_out, changed = self._report(found, folder)
-        paths = await self._paths_for(found)
-        return Installation(found.python, paths, await self._uv(), left_out, not (left_out or changed))
+        installation = await self._with_additions(found)
+        return replace(installation, uv=await self._uv(), left_out=left_out, is_as_asked=not (left_out or changed))
 
     async def gpu_problem(self, installation: Installation) -> str:
         """Say why torch cannot use the machine's free NVIDIA GPUs, or return "". A success is remembered."""
@@ -210,17 +211,18 @@ class Installer:
                 env/bin/python -c {quote(_HAS_HEADERS)} || {create} {quote(packages.version)} --managed-python || :"""
         return await self._with_uv(name, f"the packages of {packages.source}", request, "env/bin/python", before)
 
-    async def _paths_for(self, found: Environment) -> tuple[str, ...]:
+    async def _with_additions(self, found: Environment) -> Installation:
         """Install beside an environment what uv would add to it for Anabranch."""
         if not found.lacks(self.packages.own):
-            return (self._anabranch,)
+            return Installation(found.python, (self._anabranch,))
         name = f"additions-{_digest(found.prefix, found.packages, self.packages.own, self.survey.system, 2)}"
         request = {"beside": self.packages.own}
         folder = await self._with_uv(name, "the packages that Anabranch needs", request, quote(found.python))
-        if older := (await self.machine.run(f"sed 's/^/@/' {quote(folder)}/replaced")).split("@")[1:]:
-            names = [one.strip() for one in older]
-            self.say(f"Anabranch cannot use {some(names)}, so a launched script gets other versions of them too")
-        return self._anabranch, f"{folder}/site-packages"
+        listed = await self.machine.run(f"sed 's/^/@/' {quote(folder)}/replaced")  # A login may print something too.
+        replaced = [one.strip() for one in listed.split("@")[1:]]
+        if replaced:
+            self.say(f"Anabranch cannot use {some(replaced)}, so a launched script gets other versions of them too")
+        return Installation(found.python, (self._anabranch, f"{folder}/site-packages"), replaced=tuple(replaced))
 
 
 def _reason(error: MachineFailed) -> str:

@@ -73,6 +73,11 @@ class Reporter:
             return hints
         if left_out and not name:
             hints.append(f"if the script needs something that was not sent ({some(left_out)}), add --send PATH")
+        if replaced := worker.site.installation.replaced:
+            hints.append(
+                f"the script got newer versions than {some(replaced)}, because Anabranch needs them. If it fails "
+                "for that reason, upgrade those packages and the ones that are built on them in your environment"
+            )
         if plan.withheld_logins:
             hints.append(f"if the script needs your login ({some(plan.withheld_logins)}), add --send-logins")
         if worker.has_placeholders:

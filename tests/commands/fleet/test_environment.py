@@ -169,6 +169,7 @@ def test_no_wrapper_loses_the_hook_and_a_named_environment_stays_as_it_is(shared
     before = sorted(path for path in tmp_path.glob("env/**/*") if "__pycache__" not in path.parts)
     found = Installed(shared, tmp_path, bare(), str(tmp_path / "env/bin/python3"))
     assert "Anabranch cannot use helper==1.0" in found.said[-1]
+    assert found.installation.replaced == ("helper==1.0",)
     commands = [
         "python -I -c 'import tool; tool.main()'",
         "tool",

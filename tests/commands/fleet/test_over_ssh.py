@@ -201,8 +201,8 @@ def test_a_failing_installation_is_named_and_leaves_nothing(laptop):
     said = laptop.anabranch("launch", "--on", "gpu1", *passed, "python", "train.py").ends(2)
     [line] = [line for line in said.splitlines() if "cannot be used" in line]
     assert "installing the packages of requirements.txt has failed" in line
-    assert "no-such-package" in line
-    assert "no-such-package" in laptop.log("gpu1.install")
+    assert "torch was not found" in line, "the machine has no index, which shows at the first package"
+    assert "torch was not found" in laptop.log("gpu1.install")
     assert not list(laptop.machines.home("gpu1").glob(".anabranch/installed/environment-*"))
     laptop.no_process_is_left()
 
