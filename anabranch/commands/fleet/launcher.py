@@ -69,6 +69,7 @@ class _Launcher:
         self._others: list[asyncio.Task[Any]] = []
         self._showing: asyncio.Task[None] | None = None
         self._work: dict[str, float] = {}  # the merged tokens of each worker that has joined
+        self._live: set[str] = set()  # the workers that are in the run now
         self._stops = self._is_trained = False
         self._states = machine_states.Board()
         self._has_files_left = False  # A machine has files that could not be fetched.
@@ -225,7 +226,7 @@ class _Launcher:
             self._reporter.ended(worker)
 
     def _machine_states(self) -> list[MachineState]:
-        return self._states.describe(self._sites.values(), self._workers, self._work)
+        return self._states.describe(self._sites.values(), self._workers, self._live)
 
     async def _show_machines(self) -> None:
         while True:
@@ -252,6 +253,7 @@ class _Launcher:
         may_be_invited = live and len(ours) == 1  # It then has the invitation's name.
         if self._plan.url and live.isdisjoint(ours) and not may_be_invited:
             return  # The user's host may still show an earlier job.
+        self._live = ours if self._plan.url and may_be_invited else live
         merged = {row["name"]: row["applied"] for row in status.get("ledger", ())}
         self._work |= {name: merged.get(name, 0) for name in ours & {*live, *merged}}
         if progress := status.get("progress"):

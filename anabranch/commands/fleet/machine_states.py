@@ -22,7 +22,7 @@ class Board:
     def describe(
         self, sites: Iterable[Site], workers: Collection[Worker], joined: Collection[str]
     ) -> list[MachineState]:
-        """`joined` names the workers that the host has seen."""
+        """`joined` names the workers that are in the run."""
         now = time.monotonic()
         states = []
         for site in sites:
