@@ -49,6 +49,12 @@ def nearby(line: str) -> str:
     return f"{found[1]}=={found[2]}.*" if found else line
 
 
+def _installed() -> dict[str, str]:
+    """Return the versions by name. Only a new process reads the .pth files that have been installed."""
+    listed = subprocess.check_output([sys.executable, "-I", "-c", _LIST])
+    return {name_of(name): version.partition("+")[0] for name, version in json.loads(listed)}
+
+
 class Uv:
     def __init__(self, program: str) -> None:
         self.errors = ""  # of the last command
@@ -139,8 +145,7 @@ class Environment:
         """A version that the lock has for another platform is not forced on this one."""
         packages = tomllib.loads(self._request["files"]["uv.lock"]).get("package", [])
         locked = {f"{one['name']}=={one.get('version', '').partition('+')[0]}" for one in packages}
-        listed = subprocess.check_output([sys.executable, "-I", "-c", _LIST])  # It also reads the new .pth files.
-        installed = {name_of(name): version.partition("+")[0] for name, version in json.loads(listed)}
+        installed = _installed()
         acceptable = locked | {f"{name}=={version}" for name, version in installed.items()}
         remaining = []
         for line in pins:
@@ -197,6 +202,10 @@ class Environment:
         return self._uv.pip("install", lines, *options, *_COMPILE, shows=True, **variables)
 
     def _install_in_stages(self, wanted: list[str]) -> None:
+        torch = [line for line in wanted if name_of(line) == "torch"]
+        if self._request["follows_local"] and torch and self._install(torch):  # What it brings needs no search.
+            present = {f"{name}=={version}" for name, version in _installed().items()}
+            wanted = [line for line in wanted if line not in present]
         others = self._without_wheels(wanted)
         with_wheels = [line for line in wanted if line not in others]
         pending = [name_of(line) for line in others]
