@@ -4,6 +4,7 @@ Installing is best effort: as root on a Debian-like system it asks apt-get, else
 Debian may not have comes from conda-forge, if micromamba is there, into a folder of the virtual environment. A test
 that needs a missing program is skipped. With ANABRANCH_REQUIRE_TOOLS=1 it fails instead, and so does `--install`.
 The oldest supported trainers, Ray and Jupyter count as such tools: pip puts each into a folder for `PYTHONPATH`.
+So does the one pretrained model that tests load, because they run in Hugging Face's offline mode.
 """
 
 from __future__ import annotations
@@ -35,6 +36,14 @@ APART = {
     "ray": "--no-deps ray==2.61.0",
     "jupyter": "ipykernel==7.4.0 nbclient==0.11.0",
 }
+PRETRAINED_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+_MODEL_FILES = (
+    "config.json",
+    "generation_config.json",
+    "model.safetensors",
+    "tokenizer.json",
+    "tokenizer_config.json",
+)
 _POLICY = Path("/usr/sbin/policy-rc.d")
 _BROWSERS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 _PLAYWRIGHT_BROWSERS = (
@@ -95,6 +104,14 @@ def packages_path(name: str) -> str | None:
     return str(pins.parent) if pins.exists() and pins.read_text() == APART[name] else None
 
 
+def pretrained_model_path() -> str | None:
+    """The folder of `PRETRAINED_MODEL` in Hugging Face's cache."""
+    from huggingface_hub import try_to_load_from_cache
+
+    paths = [try_to_load_from_cache(PRETRAINED_MODEL, name) for name in _MODEL_FILES]
+    return str(Path(str(paths[0])).parent) if all(isinstance(path, str) for path in paths) else None
+
+
 def system_path(name: str) -> str | None:
     return shutil.which(name) or shutil.which(name, path="/usr/sbin")
 
@@ -133,6 +150,7 @@ TOOLS: dict[str, Callable[[], str | None]] = {
     "slurm-wlm": partial(system_path, "slurmctld"),
     "munge": partial(system_path, "munged"),
     **{name: partial(packages_path, name) for name in APART},
+    PRETRAINED_MODEL: pretrained_model_path,
 }
 # Its packages: the program in each.
 CONDA_FORGE = {
@@ -143,6 +161,7 @@ CONDA_FORGE = {
 }
 # Only slow tests need these, and they take over 2 GB of the disk.
 SLOW = ("llama.cpp", "kubernetes-server", "etcd", "openssh-server", "rsync", "iproute2", "slurm-wlm", "munge", *APART)
+SLOW += (PRETRAINED_MODEL,)
 
 
 @contextmanager
@@ -221,6 +240,16 @@ def _pip_install(name: str) -> None:
     (folder / "pins.txt").write_text(APART[name])
 
 
+def _download_model() -> None:
+    from huggingface_hub import hf_hub_download
+
+    try:
+        for name in _MODEL_FILES:
+            hf_hub_download(PRETRAINED_MODEL, name)
+    except Exception as error:  # The client raises many kinds, and `install` reports what is still missing.
+        _say(f"downloading {PRETRAINED_MODEL} failed: {error!r}")
+
+
 def _say(line: str) -> None:
     sys.stderr.write(f"tests.support.tools: {line}\n")
 
@@ -239,6 +268,10 @@ def install(*, slow: bool) -> bool:
         packages.remove(name)
         _say(f"installing {name} with pip")
         _pip_install(name)
+    if PRETRAINED_MODEL in packages:
+        packages.remove(PRETRAINED_MODEL)
+        _say(f"downloading {PRETRAINED_MODEL}")
+        _download_model()
     if debian := [name for name in packages if name not in CONDA_FORGE]:
         if shutil.which("apt-get") is None or os.geteuid() != 0:
             _say(f"please install {', '.join(debian)} (Debian: sudo apt-get install {' '.join(debian)})")

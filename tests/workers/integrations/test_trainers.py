@@ -11,11 +11,12 @@ import transformers
 
 import anabranch
 from anabranch.workers.export.model_folder import export_checkpoint
+from tests.support import tools
 from tests.support.harness import bench, make_spec
 from tests.support.training.snippets import snippet
 from tests.support.wait import wait_until
 
-MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MODEL = tools.PRETRAINED_MODEL
 STEPS = 3
 LORA = {"r": 4, "target_modules": ["q_proj", "v_proj"], "task_type": "CAUSAL_LM"}
 QUESTIONS = ["Where does the river go?", "What is an anabranch?"]
@@ -120,6 +121,7 @@ def of_accelerate(where):
 
 @pytest.mark.parametrize("trainer", [of_transformers, of_trl, of_lightning, of_accelerate])
 async def test_it_takes_part_as_the_page_says(run_url, run_name, tmp_path, trainer, monkeypatch):
+    tools.require(tools.pretrained_model_path(), MODEL)
     monkeypatch.setenv("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # Lightning sets it, for good
     (tmp_path / "run").mkdir()
     words, names = await asyncio.to_thread(trainer, tmp_path / "trainer")
