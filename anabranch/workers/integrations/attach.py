@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from importlib import import_module
 from types import ModuleType, TracebackType
 from typing import Any
 
 from anabranch.errors import AnabranchError
-from anabranch.workers.common.patching import wrap_class
+from anabranch.workers.common.patching import replace, wrap_class
 from anabranch.workers.integrations.own_seed import note_seed
 from anabranch.workers.launch import guards
 from anabranch.workers.launch.options import launched, note_start
@@ -51,23 +52,36 @@ def _train(train: partial[Any], trainer: Any) -> Any:
     options = launched()
     if options is not None and options.own_gpu:
         guards.check_device_map(options.own_folder, getattr(trainer.model, "hf_device_map", None) or {})
-    _add_callback(trainer.callback_handler.callbacks, "huggingface")
-    return share_training(train, trainer)
+    with _callback_in(trainer.callback_handler, "huggingface"):
+        return share_training(train, trainer)
 
 
 def _fit(fit: Callable[[], Any], trainer: Any) -> Any:
-    with _add_callback(trainer.callbacks, "lightning"):
+    with _callback_in(trainer, "lightning") as callback, callback:
         return fit()
 
 
-def _add_callback(callbacks: list[Any], integration: str) -> Any:
-    """Return the callback. One that the script has already keeps its arguments, so that the worker joins once."""
+@contextmanager
+def _callback_in(owner: Any, integration: str) -> Iterator[Any]:
+    """Keep the callback among `owner.callbacks` only during the block, since libraries pickle their trainers.
+
+    One that the script has already keeps its arguments, so that the worker joins once.
+    """
     from anabranch.workers.integrations.membership import Membership
 
     note_start()
-    callback = next((one for one in callbacks if isinstance(one, Membership)), None)
-    if callback is None:
-        callback = import_module(f"anabranch.workers.integrations.{integration}").AnabranchCallback(None)
-        callbacks.insert(0, callback)
-    callback.url, callback.share_job = None, True
-    return callback
+    callback = next((one for one in owner.callbacks if isinstance(one, Membership)), None)
+    with ExitStack() as stack:
+        if callback is None:
+            callback = import_module(f"anabranch.workers.integrations.{integration}").AnabranchCallback(None)
+            owner.callbacks.insert(0, callback)
+            stack.callback(_remove_callback, callback, owner, owner.callbacks)
+        replace(stack, callback, "url", None)
+        replace(stack, callback, "share_job", True)
+        yield callback
+
+
+def _remove_callback(callback: Any, owner: Any, first_list: list[Any]) -> None:
+    """The trainer may have made a new list by now, while the script still holds the first one."""
+    for callbacks in (first_list, owner.callbacks):
+        callbacks[:] = [one for one in callbacks if one is not callback]

@@ -22,6 +22,7 @@ from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.predictions import Count, is_countable_on_host, predictions
 from anabranch.workers.model.selection import AlsoSync, declared_names, trained_child
 from anabranch.workers.model.tensors import plain_name
+from anabranch.workers.session.participation import Participation
 
 _SHARDED = ("fsdp", "deepspeed", "model_parallel", "modelparallel")
 
@@ -90,7 +91,8 @@ class AnabranchCallback(Membership, Callback):
         if self._join(model, trainer.optimizers, processors, script, also_sync=later).stopped and script is None:
             self._stop(trainer)
         # This callback must leave the run before another one copies a moving average into the model.
-        trainer.callbacks = [self, *(callback for callback in trainer.callbacks if callback is not self)]
+        if trainer.callbacks[0] is not self:
+            trainer.callbacks = [self, *(callback for callback in trainer.callbacks if callback is not self)]
         self._prepare_loaders(trainer.fit_loop, data_order.reseed)
         if script is not None:
             replace(self._heeding, self, "loop", SharedLoop(trainer, self, script, self._heeding))
@@ -156,6 +158,12 @@ class AnabranchCallback(Membership, Callback):
                 self.leave_job(self.loop.worker)
             except SystemExit as leaving:
                 cast("SystemExit", exception).code = leaving.code
+
+    def _let_go(self) -> Participation | None:
+        """Forget the model and the loaders, so that a script can pickle its own instance of this callback."""
+        self._count = len
+        self._loaders = None
+        return super()._let_go()
 
 
 def _unfrozen_later(trainer: Any, module: Any, also_sync: AlsoSync | None) -> list[torch.nn.Parameter]:

@@ -138,7 +138,7 @@ class SharedLoop:
             worker.stop(self._step, "a callback asked for it")
         self._leave_if_necessary()
         if worker.finished and self._step < worker.total_steps:
-            trainer.should_stop, trainer.fit_loop.min_epochs, self._loop.min_steps = True, None, None
+            self._callback._stop(trainer)
         return bool(asks or worker.finished)
 
     def _own_reason_to_stop(self) -> str | None:
