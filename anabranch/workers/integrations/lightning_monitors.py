@@ -7,7 +7,6 @@ later validates only a few batches, as in the sanity check, so that the module's
 from __future__ import annotations
 
 import logging
-import os
 import re
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -20,6 +19,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from anabranch.workers.common.patching import replace, wrap, wrap_class
 from anabranch.workers.disclosure.schema import is_needed_metric
+from anabranch.workers.integrations.lightning_checkpoints import progress_of, read_checkpoint
 from anabranch.workers.integrations.lightning_checks import callbacks_of_kind
 from anabranch.workers.integrations.lightning_validation import divide_validation
 from anabranch.workers.job.metrics import shareable
@@ -53,6 +53,7 @@ class Monitors:
         self._saved_at = -1  # the step at which the last checkpoint was due
         self._saved: dict[str, int] = {}  # the step of each checkpoint, by path
         self._provisional: set[str] = set()  # the checkpoints that were saved without the final model
+        self._unsaved: dict[Any, tuple[str, dict[str, Any]]] = {}  # each saver's best path and its progress
         self._savers = callbacks_of_kind(trainer, "ModelCheckpoint")
         monitors = [one for one in (*callbacks_of_kind(trainer, "EarlyStopping"), *self._savers) if one.monitor]
         self._monitored = [one.monitor for one in monitors]
@@ -185,10 +186,18 @@ class Monitors:
         folders = tuple(str(saver.dirpath) for saver in self._savers)
         self._saved[str(path)] = step
         (self._provisional.discard if worker.finished else self._provisional.add)(str(path))
-        if step == self._saved_at or not str(path).startswith(folders) or worker.must_leave:
+        is_due = step == self._saved_at or not str(path).startswith(folders) or worker.must_leave
+        is_best_of = [saver for saver in self._savers if saver.monitor and saver.best_model_path == str(path)]
+        # The best checkpoint gets the run's weights at the end, when this step's optimizer state is gone.
+        if is_due or (is_best_of and worker.has_trained):
+            for saver in is_best_of:
+                self._unsaved.pop(saver, None)
             worker.note_checkpoint(step)
             with worker.paused():
                 original(path, *args, **named)
+        else:
+            for saver in is_best_of:
+                self._unsaved[saver] = str(path), progress_of(self._trainer, saver)
 
     def settle_checkpoints(self) -> None:
         """Give the last checkpoints the final weights, and the best one those of the run's best checkpoint."""
@@ -224,13 +233,21 @@ class Monitors:
             worker.reload_final()
 
     def _write_weights(self, saver: Any, path: str) -> None:
-        """Save the current weights, and keep the step and the optimizer state of an existing file."""
+        """Save the current weights, with the counters and the optimizer state of the checkpoint's own step."""
         trainer, strategy = self._trainer, self._trainer.strategy
         checkpoint = trainer._checkpoint_connector.dump_checkpoint(saver.save_weights_only)
-        if trainer.is_global_zero and os.path.isfile(path):
+        unsaved_path, progress = self._unsaved.get(saver, ("", {}))
+        is_readable = True
+        if unsaved_path == path:
+            checkpoint |= progress
+        elif saver.file_exists(path, trainer) and trainer.is_global_zero:
             try:
-                checkpoint = strategy.checkpoint_io.load_checkpoint(path) | {"state_dict": checkpoint["state_dict"]}
-            except Exception as error:  # It may hold objects that torch does not load by default.
-                log.info("%s gets the last step's counters, because it cannot be read: %r", path, error)
-        strategy.save_checkpoint(checkpoint, path)
+                checkpoint = read_checkpoint(trainer, path) | {"state_dict": checkpoint["state_dict"]}
+            except Exception as error:  # Another worker may be replacing it, and a plugin may raise anything.
+                is_readable = False
+                log.warning("%s cannot be read: %r", path, error)
+        if is_readable or self._saved.get(path) == self._step():
+            strategy.save_checkpoint(checkpoint, path)
+        else:
+            log.warning("%s keeps this worker's own weights of its step, instead of the run's", path)
         strategy.barrier()
