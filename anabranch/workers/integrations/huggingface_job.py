@@ -33,7 +33,7 @@ from anabranch.workers.integrations.huggingface_evaluation import Evaluations
 from anabranch.workers.integrations.huggingface_script import script_of
 from anabranch.workers.integrations.huggingface_totals import Totals
 from anabranch.workers.integrations.membership import Membership
-from anabranch.workers.integrations.supported import check_version, refuse_deepspeed
+from anabranch.workers.integrations.supported import check_library, refuse_deepspeed
 from anabranch.workers.integrations.trl_generation import Generations, check_trainer
 from anabranch.workers.job.worker import JobWorker
 
@@ -61,7 +61,7 @@ def share_training(train: partial[Any], trainer: Any) -> Any:
     )
     if callback is None or callback.loop is not None:  # Both `launch` and the script may have asked.
         return train()
-    check_version("transformers", transformers.__version__)
+    check_library("transformers", transformers.__version__, trainer)
     _check(trainer.args)
     check_trainer(trainer)
     save_in_turn(trainer)

@@ -7,7 +7,7 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.workers.common.library_types import is_a
-from anabranch.workers.integrations.supported import check_version
+from anabranch.workers.integrations.supported import check_library
 
 _REFUSED_CALLBACKS = {
     "GradientAccumulationScheduler": "changes the batch, but a job has one batch size: set accumulate_grad_batches",
@@ -21,7 +21,7 @@ def callbacks_of_kind(trainer: Any, name: str) -> list[Any]:
 
 def check_trainer(trainer: Any) -> None:
     fit_loop = trainer.fit_loop
-    check_version("lightning", sys.modules[type(fit_loop).__module__.partition(".")[0]].__version__)
+    check_library("lightning", sys.modules[type(fit_loop).__module__.partition(".")[0]].__version__, trainer)
     if len(fit_loop._combined_loader.flattened) != 1 or trainer.reload_dataloaders_every_n_epochs:
         raise UsageError(
             "a shared job needs one training DataLoader for all epochs: combine the datasets and set "

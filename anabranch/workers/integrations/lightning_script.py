@@ -34,8 +34,8 @@ def optimizer_steps(trainer: Any) -> int:
 
 
 def script_of(trainer: Any, own_data: bool) -> Script:
-    batches, limits, loader = trainer.fit_loop.max_batches, [], trainer.fit_loop._combined_loader.flattened[0]
     check_trainer(trainer)
+    batches, limits, loader = trainer.fit_loop.max_batches, [], trainer.fit_loop._combined_loader.flattened[0]
     if trainer.max_steps > 0:
         limits.append(math.ceil(trainer.max_steps / optimizer_steps(trainer)))
     if trainer.max_epochs > 0 and not math.isinf(batches):

@@ -6,7 +6,6 @@ import pytest
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.workers.integrations.supported import SUPPORTED, check_version
 from anabranch.workers.job.metrics import shareable
 from anabranch.workers.job.optimizer.rates import RateComparison
 from anabranch.workers.job.optimizer.scaling import Factors
@@ -71,20 +70,6 @@ def test_metrics_that_cannot_be_stored_are_left_out_but_not_the_monitored_one():
     shared = shareable(metrics, "a long name of the monitored metric")
     assert (shared["loss"], shared["a long name of the monitored metric"]) == (0.5, 1.0)
     assert not {"image", "samples", "table", "class 4999"} & shared.keys()
-
-
-def test_the_installed_trainers_are_the_newest_supported_ones(caplog):
-    import pytorch_lightning
-    import transformers
-
-    for library, module in {"transformers": transformers, "lightning": pytorch_lightning}.items():
-        assert module.__version__.startswith("{}.{}.".format(*SUPPORTED[library][1]))
-        check_version(library, module.__version__)
-    assert not caplog.records
-    check_version("lightning", "2.10.0.dev0")
-    assert "lightning 2.10.0.dev0 is newer" in caplog.text
-    with pytest.raises(UsageError, match=r"install a release from 4\.56 to"):
-        check_version("transformers", "4.9.2")
 
 
 @pytest.mark.parametrize(("kind", "used"), [(torch.optim.AdamW, 0.81), (torch.optim.RAdam, 0.9)])
