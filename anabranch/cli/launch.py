@@ -184,13 +184,16 @@ def launch(
         watch(spot, program.leave)
     notice, launch_id = run_async(program.await_run(url, wait_s)), secrets.token_hex(8)
     draws = notice or Notice(first_job=0, salt=url.run)
+    group = group or scheduler_group(os.environ)
+    draw = draw_for(command, draws, again=again, job=job or 0, ignore=ignore or [], name=shown_as, group=group)
     options = {"own_data": own_data, "warm_start": warm_start, "offload_base": offload_base, "wait_s": wait_s}
     for_host: dict[str, Any] = {
         "again": again,
         "id": launch_id,
         "first_job": notice and notice.first_job,
-        "group": group or scheduler_group(os.environ),
-        "draw": draw_for(command, draws, again=again, job=job or 0, ignore=ignore or [], name=shown_as),
+        "group": group,
+        "draw": draw.seed,
+        "draw_group": draw.group,
         "prefix": "" if is_named else shown_as,
     }
     for_host |= {"job": job or 0, "ignore": ignore or [], "own_folder": own_folder, "are_alike": alike}

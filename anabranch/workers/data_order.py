@@ -66,38 +66,14 @@ def reseed_globals(data_seed: int) -> None:
     torch.manual_seed(torch.initial_seed())  # This passes the seed on to the accelerators.
 
 
-def reseed_unseeded(data_seed: int) -> None:
-    """Reseed the generators that `launch` has made alike, and that the script has not seeded itself."""
-    # Torch's seed has 64 bits unless a script sets it, and `numpy.random.seed` drops the seed sequence.
-    is_torch_unseeded = torch.initial_seed() >= 2**32
-    is_numpy_unseeded = np.random.get_bit_generator().seed_seq is not None  # type: ignore[attr-defined]
-    if is_torch_unseeded:
-        torch.manual_seed(2**32 + _next_seed(torch.default_generator, data_seed))
-    if is_numpy_unseeded:
-        np.random.set_state(np.random.RandomState(derive_seed(np.random.random(), data_seed)).get_state())
-    if is_torch_unseeded and is_numpy_unseeded:
-        random.seed(derive_seed(random.random(), data_seed))
-
-
-@contextmanager
-def own_seeds(data_seed: int) -> Iterator[None]:
-    """Reseed the global generators during the block. Afterwards all workers draw the same numbers again, as a
-    script's next stage needs for its split and its new model."""
-    states = random.getstate(), np.random.get_state(), torch.get_rng_state()
-    of_gpus = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
-    reseed_globals(data_seed)
-    try:
-        yield
-    finally:
-        random.setstate(states[0])
-        np.random.set_state(states[1])
-        torch.set_rng_state(states[2])
-        torch.cuda.set_rng_state_all(of_gpus)
-
-
 def _reseed_host(data_seed: int) -> None:
-    random.seed(derive_seed(random.random(), data_seed))
-    np.random.seed(derive_seed(np.random.random(), data_seed))
+    # Calling `seed` would make these two count as seeded by the script.
+    random.setstate(random.Random(derive_seed(random.random(), data_seed)).getstate())
+    numpy_seed = derive_seed(np.random.random(), data_seed)
+    if isinstance(np.random.get_bit_generator(), np.random.MT19937):
+        np.random.set_state(np.random.RandomState(numpy_seed).get_state())
+    else:
+        np.random.seed(numpy_seed)
     torch.default_generator.manual_seed(_next_seed(torch.default_generator, data_seed))
 
 

@@ -12,13 +12,13 @@ import torch.distributed as dist
 from anabranch.queue.client.url import RunUrl
 from anabranch.serving.readings import Hook, Source
 from anabranch.workers.common.arguments import whole
-from anabranch.workers.data_order import reseed_unseeded
 from anabranch.workers.distributed.island import Island
 from anabranch.workers.launch import marks
 from anabranch.workers.launch.options import launched, member_name, note_start, with_launch_options
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
 from anabranch.workers.model.selection import AlsoSync
 from anabranch.workers.session import Session as Session
+from anabranch.workers.session.generators import reseed_unseeded
 from anabranch.workers.session.participation import Participation
 
 

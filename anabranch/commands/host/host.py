@@ -8,7 +8,7 @@ import logging
 import math
 import time
 from bisect import bisect_left
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,6 +20,7 @@ from anabranch.commands.allocator import release_freed_memory
 from anabranch.commands.host import averages, records, succession, summary
 from anabranch.commands.host.announcements import Announcements
 from anabranch.commands.host.assignment import Comparisons, Decision, Phase, Situation, decide
+from anabranch.commands.host.draws import Draws, repeated_draw
 from anabranch.commands.host.earlier import EarlierJob
 from anabranch.commands.host.records import JobRecord
 from anabranch.commands.host.visitors import JOIN_S, Visitor, Visitors
@@ -53,7 +54,6 @@ NEXT_LAUNCH_S = 15.0  # for the next command of a shell loop to reach the host
 KEEP_SERVED_S = 5.0  # for which an earlier job without workers stays on the server
 KEEP_WEIGHTS_S = 600.0  # between two renewals of a finished job's best model
 MACHINES_SHOWN = 50
-DRAWS_SHOWN = 1000
 
 
 @dataclass
@@ -90,6 +90,7 @@ class Host:
         self._followed_at = self._written_at = 0.0
         self._kept_at = -math.inf
         self._notice: Notice | None = None
+        self._draws = Draws()
         self._revision, self._said = 0, ""
         self._posted_jobs: tuple[int, float] | None = None  # the current job, and when its summary was written
 
@@ -179,7 +180,7 @@ class Host:
         self._follow()
         self._follow_tickets()
         self._follow_launchers()
-        await self._post_notice(has_workers=now.busy)
+        await self._post_notice(set(self._visitors.launchers), has_workers=now.busy)
         await self._post_jobs()
         for visitor in [one for one in self._visitors.all.values() if one.is_asking]:
             request = visitor.visit.request
@@ -281,12 +282,8 @@ class Host:
             elif launcher.state != "loading":
                 launcher.enter("between")
 
-    async def _post_notice(self, *, has_workers: bool = False) -> None:
-        job = self._jobs[-1]
-        draws = {one.number: one.outlines[0].draw for one in self._jobs[-DRAWS_SHOWN:] if one.outlines}
-        running = draws.get(job.number, 0) if has_workers and job.state == "training" else 0
-        first_job = job.number + (job.state != "training")
-        notice = Notice(first_job=first_job, salt=self._salt, draws=draws, running_draw=running)
+    async def _post_notice(self, launches: Collection[str] = (), *, has_workers: bool = False) -> None:
+        notice = self._draws.notice(self._jobs, launches, self._salt, has_workers=has_workers)
         if notice != self._notice:
             await self._redis.set(self._keys.host, notice.model_dump_json())
             self._notice = notice
@@ -387,6 +384,7 @@ class Host:
             unproven = request.outline.model_copy(update={"forced": decision.forced})
         launch = visitor.visit.launch if visitor.visit.launch in self._visitors.launchers else ""
         self._tickets.append(_Ticket(job.number, request.member, launch, time.monotonic() + JOIN_S, unproven))
+        self._draws.note_join(request.outline.draw, job.number, launch)
         self._over_at = math.inf
         answer = Answer(verdict="join", job=job.number, run=run, says=decision.says, warns=decision.warns)
         return answer.model_copy(update={"has_compared": bool(job.outlines)})
@@ -433,7 +431,10 @@ class Host:
         says = f"starting job {following.number}: {why}"
         if closed.interrupted:
             says += f". Job {job.number} had no workers; its script or `launch --job {job.number}` continues it"
-        return await self._admit(visitor, Decision("join", following.number, says))
+        warning = "" if continues else repeated_draw(visitor.visit.request, self._jobs[:-1])
+        if warning:
+            says += f". {warning}"
+        return await self._admit(visitor, Decision("join", following.number, says, warns=bool(warning)))
 
 
 def _names(visitors: list[Visitor]) -> str:

@@ -66,6 +66,8 @@ class Notice(_Model):
     salt: Text = ""  # of the host's random draws (`commands/launcher/draws.py`)
     draws: dict[int, Count] = {}  # of the latest jobs, by number
     running_draw: Count = 0  # of the job that has workers now
+    spent_draws: list[Count] = []  # that no further launch gets. Before release 0.13, a host lists none.
+    group_draws: dict[Text, Count] = {}  # by `Outline.draw_group`
 
 
 #: A `word` is a positional argument that may only name the machine. Anything unexplained is a `value`.
@@ -92,6 +94,7 @@ class Outline(_Model):
     has_users_key: bool = False
     group: Text = ""  # `launch --group`
     draw: Count = 0  # from which the launch has seeded the program's generators
+    draw_group: Text = ""  # a digest of the command and its group, which the launcher has keyed
     seeds_its_model: bool = False  # Other initial weights then do not come from another `draw`.
     after: Count = 0  # the job that the same process has finished before
     follows: Count = 0  # the job that the same launch has joined before

@@ -59,6 +59,7 @@ class Sealer:
             ignored=sorted({*self._ignored, *(key.digest(name, 8) for name in self._ignored)}),
             arguments=(self._machine if has_secret and outline.revision else older).digest(outline.arguments),
             group=outline.group and key.digest(outline.group),
+            draw_group=outline.draw_group,  # The launcher has keyed it.
             **self._data(older),
         )
 

@@ -26,7 +26,7 @@ OUTLINE: dict[Form, str] = {
         parameters examples own_data losses unchecked draw seeds_its_model""",
     "tensors": "layout trained frozen weights",
     "keyed": """key has_users_key data values sketches settings configuration details code inputs held ignored
-        arguments group""",
+        arguments group draw_group""",
 }
 
 #: The settings that are sent as they are. The list of jobs shows them.

@@ -73,6 +73,7 @@ def outline_of(
         ignored=launch.ignore,
         group=launch.group,
         draw=launch.draw,
+        draw_group=launch.draw_group,
         seeds_its_model=script.seeds_its_model,
         **_weights(model, script.precision),
         **_behavior(script, model, optimizers, batches),

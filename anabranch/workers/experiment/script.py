@@ -42,7 +42,10 @@ class Script:
     @property
     def order_seed(self) -> int:
         """A stream is read before the job's seed is known, so all unseeded scripts read it with the same one."""
-        return self.seed if self.is_seeded or not is_stream(plain_loader(self.loader)) else 0
+        if self.is_seeded:
+            return self.seed
+        # The host learns this value, and must not learn the seed that torch has drawn for a site.
+        return 0 if self.own_data or is_stream(plain_loader(self.loader)) else self.seed
 
     @property
     def epoch_batches(self) -> int:

@@ -24,7 +24,6 @@ from typing import Any
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.workers import data_order
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.common.patching import replace, wrap, wrap_class
 from anabranch.workers.experiment.script import Script
@@ -36,6 +35,7 @@ from anabranch.workers.integrations.membership import Membership
 from anabranch.workers.integrations.supported import check_library, refuse_deepspeed
 from anabranch.workers.integrations.trl_generation import Generations, check_trainer
 from anabranch.workers.job.worker import JobWorker
+from anabranch.workers.session.generators import training_draws
 
 log = logging.getLogger("anabranch.worker")
 
@@ -145,8 +145,7 @@ class _SharedLoop:
         self._loaded()
         control, args, script = emit(), trainer.args, self.script()
         stack.enter_context(callback.session.notice.watching())
-        if callback.reseed:
-            stack.enter_context(data_order.own_seeds(callback.session.data_seed))
+        stack.enter_context(training_draws(callback.session.data_seed, reseed=callback.reseed))
         self._worker = JobWorker(callback.session, script, stack)
         self._step = script.start  # the job's steps that the Trainer has passed
         self._evaluations = Evaluations(trainer, self._worker, lambda: self._step, self._stop_if_asked, stack)

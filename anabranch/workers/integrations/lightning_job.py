@@ -24,13 +24,13 @@ from typing import Any
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.workers import data_order
 from anabranch.workers.common.patching import replace, wrap
 from anabranch.workers.experiment.script import Script
 from anabranch.workers.integrations.lightning_checks import callbacks_of_kind
 from anabranch.workers.integrations.lightning_monitors import Monitors
 from anabranch.workers.integrations.lightning_script import optimizer_steps, steps_done
 from anabranch.workers.job.worker import JobWorker, Place
+from anabranch.workers.session.generators import training_draws
 
 LATE_STEPS = 2  # by which the job may be further when a worker still trains an epoch's last step
 
@@ -61,8 +61,7 @@ class SharedLoop:
         self._compares_rates = True  # Leaving an epoch at another step than the job shifts this worker's schedule.
         self._scheduler_steps: set[tuple[int, ...]] = set()  # how a manual module has stepped each one in a batch
         stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
-        if callback.reseed:
-            stack.enter_context(data_order.own_seeds(session.data_seed))
+        stack.enter_context(training_draws(session.data_seed, reseed=callback.reseed, own_data=script.own_data))
         self.worker = worker = JobWorker(session, script, stack)
         self._monitors = Monitors(trainer, worker, lambda: self._step, stack)
         self._leave_if_necessary()

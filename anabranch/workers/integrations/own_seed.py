@@ -6,15 +6,20 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakSet
 
-import torch
+from anabranch.workers.session import generators
+
+TRAINERS_SEED = 42  # the default of `TrainingArguments.seed`
 
 _seeded: WeakSet[Any] = WeakSet()
 
 
 def note_seed(initialize: Callable[[], None], trainer: Any) -> None:
-    if torch.initial_seed() < 2**32:  # Unless the script sets it, the seed has 64 bits.
+    was_seeded = generators.is_torch_seeded()
+    if was_seeded:
         _seeded.add(trainer)
     initialize()
+    if not was_seeded and trainer.args.seed == TRAINERS_SEED:  # Some trainers add the rank to it.
+        generators.default_seeds.update([TRAINERS_SEED, TRAINERS_SEED + trainer.args.process_index])
 
 
 def has_own_seed(trainer: Any) -> bool:

@@ -14,8 +14,8 @@ from typing import Any
 
 from anabranch.queue.client.url import URL_VARIABLE
 from anabranch.workers.launch import guards, marks
+from anabranch.workers.launch.startup.sitecustomize import IN_TRAINING, FilesSeen
 from anabranch.workers.launch.startup.sitecustomize import VARIABLE as VARIABLE
-from anabranch.workers.launch.startup.sitecustomize import FilesSeen
 
 STARTUP = Path(__file__).parent / "startup"
 
@@ -37,7 +37,8 @@ class LaunchOptions:
     first_job: int | None = None  # that was not finished when the launcher started
     prefix: str = ""  # the launcher's generated name, with which those of its members begin
     group: str = ""  # the launches that belong together
-    draw: int = 0  # seeds the program's generators and its hashes, unless it is 0
+    draw: int = 0  # seeds the program's hashes, and its generators unless it has `own_data`; 0 seeds nothing
+    draw_group: str = ""  # by which the group's later launches find that draw
     dry_run: bool = False
     own_folder: str = ""  # under `launch --on`, which may take the results from any one worker
     own_gpu: str = ""  # that `launch --on` has chosen, although the script may need all of the machine's
@@ -51,7 +52,7 @@ class LaunchOptions:
         ours = {URL_VARIABLE: url, VARIABLE: json.dumps(asdict(self)), "PYTHONPATH": os.pathsep.join(paths)}
         if self.draw and not os.environ.get("PYTHONHASHSEED"):  # The order of a set of strings depends on it.
             ours["PYTHONHASHSEED"] = str(1 + self.draw % (2**32 - 1))
-        return {**os.environ, **ours}
+        return {name: value for name, value in os.environ.items() if name != IN_TRAINING} | ours
 
 
 connected: list[LaunchOptions] = []  # by `anabranch.connect`, which does not concern child processes
@@ -71,7 +72,10 @@ def keep_draw(*, is_used_up: bool) -> None:
     """A program that is started again while its job is unfinished must repeat its draws, and any other must not."""
     if claim := vars(sys).get("anabranch_claim"):
         with suppress(OSError):
-            Path(claim).touch() if is_used_up else Path(claim).unlink()
+            if is_used_up:
+                Path(claim).unlink()
+            else:
+                Path(claim).touch()
 
 
 def with_launch_options(**arguments: Any) -> dict[str, Any]:

@@ -12,7 +12,6 @@ from typing import Any, NoReturn, TypeVar, cast
 
 from anabranch.errors import UsageError
 from anabranch.workers.common.notes import show
-from anabranch.workers.data_order import own_seeds
 from anabranch.workers.disclosure.keys import script_key
 from anabranch.workers.disclosure.references import References
 from anabranch.workers.experiment.script import Script
@@ -41,6 +40,7 @@ from anabranch.workers.loop.state.variables import Variables
 from anabranch.workers.loop.step import Step
 from anabranch.workers.loop.step_monitor import StepMonitor
 from anabranch.workers.loop.step_selector import StepSelector
+from anabranch.workers.session.generators import training_draws
 
 T = TypeVar("T")
 
@@ -89,7 +89,7 @@ class LaunchedLoop(Loop):
         stack.enter_context(session.notice.heeded())
         stack.enter_context(session.notice.watching())
         self._worker = worker = JobWorker(session, script, stack)
-        stack.enter_context(own_seeds(session.data_seed))
+        stack.enter_context(training_draws(session.data_seed, own_data=script.own_data))
         self._data.begin()
         inventory, self._decisions = self._inventory, Decisions(worker)
         inventory.copies.synchronized = worker.synchronized()

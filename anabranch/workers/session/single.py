@@ -30,7 +30,6 @@ from anabranch.workers.common.arguments import STEP_TOKENS, one_value, real, who
 from anabranch.workers.common.notice import Notice
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data.trace import Diary
-from anabranch.workers.data_order import derive_seed
 from anabranch.workers.export.adapters import check_adapters
 from anabranch.workers.launch.options import launched, with_launch_options
 from anabranch.workers.member.client import Client, farewell_s
@@ -54,6 +53,7 @@ from anabranch.workers.session.background import EXTRA_S, Background
 from anabranch.workers.session.batches import feed_for, own_batches, shared_batches
 from anabranch.workers.session.checkpoint_evaluation import Measures, answer_request, quantization_of
 from anabranch.workers.session.controls import Controls
+from anabranch.workers.session.generators import new_data_seed
 from anabranch.workers.session.leaving import send_last_contributions
 from anabranch.workers.session.local_model import LocalModel
 from anabranch.workers.session.participation import Companion, Participation
@@ -209,7 +209,7 @@ class Session(Participation):
         self.cold = self.cold and (self.tokens > 0 or _has_trained(self._client.job))
         incarnation = self._client.current  # None if the run has stopped
         # The token count tells restarts apart where a restored run gives out an incarnation number again.
-        self._data_seed = derive_seed(
+        self._data_seed = new_data_seed(
             self.name, self.tokens, incarnation and (incarnation.record.spec.seed, incarnation.number)
         )
         self._await_warmth()

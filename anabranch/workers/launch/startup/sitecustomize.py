@@ -12,7 +12,6 @@ import functools
 import importlib.machinery
 import importlib.util
 import io
-import itertools
 import json
 import os
 import random
@@ -21,6 +20,7 @@ from collections.abc import Callable
 from typing import Any
 
 VARIABLE = "ANABRANCH_LAUNCH"
+IN_TRAINING = "ANABRANCH_IN_TRAINING"  # is set for the processes that a training starts
 TORCH_USERS = ".torch"  # ends the name of the file that lists the processes which import torch
 GENERATORS = ("numpy.random", "torch")
 TRAINERS = ("transformers.trainer", "pytorch_lightning.trainer.trainer", "lightning.pytorch.trainer.trainer")
@@ -100,30 +100,69 @@ def _program() -> str:
 def _claim_seed(launch: dict[str, Any]) -> str:
     """Return what seeds this process, or "". Processes that are independent alone must stay so: other programs, other
     ranks, and further starts of the same program within this launch."""
+    if not launch.get("draw") or launch.get("own_data") or IN_TRAINING in os.environ:
+        return ""
     program = _program()
     rank = os.environ.get("RANK", os.environ["LOCAL_RANK"]) if "LOCAL_RANK" in os.environ else "0"
-    for start in itertools.count() if launch.get("draw") else ():
-        try:
-            os.close(os.open(claim := f"{launch['started']}.{program}.{rank}.{start}", os.O_CREAT | os.O_EXCL, 0o600))
-        except FileExistsError:
-            continue
-        except OSError:  # A container may hide the launcher's folder.
-            claim = ""
-        vars(sys)["anabranch_claim"] = claim
-        return f"{launch['draw']} {program} {rank} {start}"
-    return ""
+    folder = f"{launch['started']}.{program}.{rank}"
+    try:
+        start = _claim_start(folder)
+        vars(sys)["anabranch_claim"] = os.path.join(folder, str(start))
+    except OSError:  # A container may hide the launcher's folder.
+        start = 0
+    return f"{launch['draw']} {program} {rank} {start}"
+
+
+def _claim_start(folder: str) -> int:
+    """Number this start, in a time that does not grow with the earlier ones.
+
+    The folder has a counter with one byte for each start, and a file for each number that `keep_draw` has given back.
+    """
+    with contextlib.suppress(FileExistsError):
+        os.mkdir(folder, 0o700)
+    for start in sorted(int(name) for name in os.listdir(folder) if name.isdecimal()):
+        with contextlib.suppress(FileNotFoundError):  # Another process has taken it.
+            os.unlink(os.path.join(folder, str(start)))
+            return start
+    with open(os.path.join(folder, "counter"), "ab", buffering=0) as counter:
+        counter.write(b".")
+        return counter.tell() - 1
 
 
 def _seed(module: Any) -> None:
-    if _seeds:
-        seed = 2**63 + random.Random(f"{_seeds[0]} {module.__name__}").getrandbits(62)
-        if module.__name__ == "numpy.random":  # `data_order.py` can then see whether the script has called `seed`.
-            module.set_state(module.RandomState(seed % 2**32).get_state())
-        else:
-            (module.manual_seed if module.__name__ == "torch" else module.seed)(seed)
+    """Seed a global generator, in a way that lets `session/generators.py` see whether the script seeds it again."""
+    name = module.__name__
+    seed = 2**63 + random.Random(f"{_common_seed} {name}").getrandbits(62)
+    if name == "random":
+        if _common_seed:
+            module.seed(seed)
+        _first_seeds[name] = seed
+        module.seed = _NotedSeed(module.seed)
+    elif name == "torch":
+        if _common_seed:
+            module.manual_seed(seed)
+        _first_seeds[name] = module.initial_seed()
+    elif _common_seed:
+        module.set_state(module.RandomState(seed % 2**32).get_state())
 
 
-_seeds: list[str] = []
+class _NotedSeed:
+    """Replaces `random.seed`, because Python's generator does not remember whether it was seeded."""
+
+    def __init__(self, original: Any) -> None:
+        functools.update_wrapper(self, original)
+        self._original = original
+
+    def __call__(self, *args: Any, **named: Any) -> None:
+        _first_seeds.pop("random", None)
+        self._original(*args, **named)
+
+    def __reduce__(self) -> str:
+        return "seed"
+
+
+_common_seed = ""
+_first_seeds: dict[str, int] = {}  # by module
 
 
 class Finder:
@@ -214,7 +253,8 @@ def _keep_torchrun_standalone() -> None:
 if __name__ == "sitecustomize":
     _keep_torchrun_standalone()
     _launch = json.loads(os.environ.get(VARIABLE) or "{}")
-    _seeds += filter(None, [_claim_seed(_launch)])
+    _common_seed = _claim_seed(_launch)
+    vars(sys)["anabranch_first_seeds"] = _first_seeds
     for loaded in filter(None, map(sys.modules.get, ("random", *GENERATORS))):
         _seed(loaded)
     if "torch" in sys.modules:  # A .pth file has imported it.
