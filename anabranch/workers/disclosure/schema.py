@@ -55,6 +55,7 @@ Content = Literal["numbers", "metrics", "declared", "record", "own", "encrypted"
 FACTS: dict[str, Content] = {
     "settings": "own",  # of the first worker's optimizer and trainer (`job/verification.py`)
     r"key|data \w+( on \d+ ranks)?|order": "own",  # the id of its key, digests of its data, and its kind of shuffle
+    r"order \w+": "own",  # a keyed digest of the order of a sampler with state
     r"outline( \w+ at \d+)?": "own",  # its sealed outline, unless a host has compared the scripts
     "first step": "numbers",  # from which the job's evaluations are stored
     r"evaluation at \d+( \+ \d+ batches|, by callbacks)?": "metrics",

@@ -52,7 +52,7 @@ class Script:
         """The micro-batches of an epoch, or 0 for a stream without a length."""
         try:
             return self.limit or max(1, len(self.loader))
-        except TypeError:
+        except (TypeError, NotImplementedError):
             return 0
 
     @property

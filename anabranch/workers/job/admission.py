@@ -20,7 +20,7 @@ from anabranch.workers.job.optimizer.rates import RateComparison
 from anabranch.workers.job.optimizer.response import Response, response_of
 from anabranch.workers.job.optimizer.scaling import Scaling
 from anabranch.workers.job.splitting import Splitting, by_groups, choose
-from anabranch.workers.job.verification import check_joined
+from anabranch.workers.job.verification import check_joined, check_order
 from anabranch.workers.launch.options import launched
 from anabranch.workers.model.optimizer_copies import inner
 from anabranch.workers.sampling.groups import Groups
@@ -188,6 +188,8 @@ class Admission:
         assert self.status is not None
         own, recipe, facts, finished = self._own, self.recipe, self.facts, self.status.stage == "trained"
         check_joined(self._session, self._script, self._choice, facts, own, self.status, data)
+        if isinstance(self.source, DatasetSource) and not self._script.own_data:
+            check_order(facts, self.source.order, recipe.seed)
         if not finished and not math.isclose(own.steps * own.batch, recipe.steps * recipe.batch, rel_tol=0.05):
             log.warning(
                 "the run's job has %s, and this script asks for %s: the run's job applies, and this script's "

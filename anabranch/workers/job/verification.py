@@ -26,6 +26,7 @@ from anabranch.workers.experiment.script import Script
 from anabranch.workers.job.choice import Choice
 from anabranch.workers.job.facts import JobFacts
 from anabranch.workers.launch.options import launched
+from anabranch.workers.sampling.order import BatchOrder
 from anabranch.workers.session.participation import Participation
 
 log = logging.getLogger("anabranch.worker")
@@ -58,6 +59,21 @@ def check_joined(
         found = [one for one in found if one.aspect == "data"]
         found += [replace(one, text=sealer.revealed(one.text)) for one in whole]
     judge(decisive(found), strict=script.strict, forced=choice.is_forced, finished=job.stage == "trained")
+
+
+def check_order(facts: JobFacts, order: BatchOrder, seed: int) -> None:
+    """Warn if a sampler with state of its own begins with another order than the first worker's."""
+    if not (described := order.held_order(seed)):
+        return
+    key = script_key()
+    ours = sealed_description(key, described)
+    first = facts.agree(f"order {key.id}", ours)
+    if any(first.get(name, value) != value for name, value in ours.items()):
+        log.warning(
+            "the order of the sampler %s cannot be reproduced, so an epoch repeats some examples and omits others. "
+            "Seed it, or let it draw from torch's generator or from one that it keeps as an attribute",
+            order.name,
+        )
 
 
 def _descriptions(facts: JobFacts, data: Mapping[str, Any]) -> tuple[Mapping[str, Any], Mapping[str, Any]]:

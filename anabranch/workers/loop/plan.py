@@ -44,7 +44,7 @@ def length_of(data: Any) -> int:
     """Return the micro-batches that an epoch has now, or 0 if the data has no length."""
     try:
         return len(data)
-    except TypeError:  # The loader of a stream has the method, but no length.
+    except (TypeError, NotImplementedError):  # The loader of a stream has the method, but no length.
         return 0
 
 

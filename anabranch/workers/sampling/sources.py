@@ -236,7 +236,7 @@ class DatasetSource:
         self._batches = None
         if not self._original.persistent_workers:  # New processes get the dataset as it is now.
             self._loader._iterator = None
-        if self._own is None and self.order.is_reproducible:
+        if self._own is None:
             self.order.forget()
             for step in self._steps:
                 step.plan = step.plan and (self._plan(step.positions, step.shape) or step.plan)

@@ -17,11 +17,15 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
+from torch.utils.data import DataLoader
+
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import Recipe
 from anabranch.workers.sampling.examples import digest, exact_values, float_summary
-from anabranch.workers.sampling.order import PrivateGenerators
+from anabranch.workers.sampling.generators import PrivateGenerators
+from anabranch.workers.sampling.order import sampler_of
+from anabranch.workers.sampling.sampler_state import SamplerState, set_epoch
 
 log = logging.getLogger("anabranch.worker")
 
@@ -35,6 +39,22 @@ class Epoch:
     first: int  # position
     stop: int | None = None  # position, once the end was read
     batches: int = 0
+
+
+def generators_of(loader: Any, seed: int) -> PrivateGenerators:
+    """A stream may shuffle with the global generators or with its sampler's, which differ between workers."""
+    inner = getattr(loader, "base_dataloader", loader)
+    if not isinstance(inner, DataLoader):
+        return PrivateGenerators(seed)
+    return PrivateGenerators(seed, SamplerState(sampler_of(inner), inner.dataset).seeds(seed))
+
+
+def begin_pass(loader: Any, epoch: int) -> Iterator[Any]:
+    if callable(getattr(loader, "set_epoch", None)):
+        loader.set_epoch(epoch)
+    elif isinstance(loader, DataLoader):
+        set_epoch(sampler_of(loader), epoch)
+    return iter(loader)
 
 
 class StreamSource:
@@ -64,8 +84,7 @@ class StreamSource:
         self._batches: Iterator[Any] | None = None  # None between passes
         self._next: Any = _END
         self._position, self._step_size = 0, step_size
-        # A stream may shuffle with the global generators, which every worker seeds differently.
-        self._generators = PrivateGenerators(seed)
+        self._generators = generators_of(self._loader, seed)
         self._read_to(1)
         self._first: Any = copy.deepcopy(self._kept[0])
 
@@ -158,9 +177,7 @@ class StreamSource:
         """Read one batch, and one more to find the end of the pass."""
         with self._generators.used():
             if self._batches is None:
-                if callable(getattr(self._loader, "set_epoch", None)):
-                    self._loader.set_epoch(len(self._ended))
-                self._batches = islice(self._loader, self._limit)
+                self._batches = islice(begin_pass(self._loader, len(self._ended)), self._limit)
                 self._next = next(self._batches, _END)
             if (batch := self._next) is _END:
                 number = len(self._ended) + 1

@@ -5,7 +5,7 @@ from itertools import permutations
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, Sampler, WeightedRandomSampler
+from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampler
 
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import Recipe
@@ -42,15 +42,9 @@ def test_a_dropped_last_batch_stays_dropped():
     assert order.at(Recipe(steps=3, batch=8, epoch_steps=3), 0, np.arange(24)) == DATA[:20]
 
 
-class Unrepeatable(Sampler):
-    def __iter__(self):
-        return iter(np.random.default_rng().permutation(22).tolist())
-
-
-def test_samplers_that_cannot_be_shared_are_named(caplog):
-    order = BatchOrder(DataLoader(DATA, 4, sampler=Unrepeatable()), 1)
+def test_a_sampler_that_yields_only_one_ranks_part_is_refused():
+    order = BatchOrder(DataLoader(DATA, 4), 1)
     order.check(0, at_least=22)
-    assert "Unrepeatable cannot be reproduced" in caplog.text
     with pytest.raises(UsageError, match="yields 22 items per epoch"):
         order.check(0, at_least=41)
 

@@ -1,0 +1,89 @@
+"""Random generators whose states are in force only while a sampler or a stream is read."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+
+
+def is_generator(value: object) -> bool:
+    """Whether it is a generator that can be seeded. `random.SystemRandom` is not."""
+    return isinstance(value, torch.Generator | np.random.Generator | np.random.RandomState) or (
+        type(value) is random.Random
+    )
+
+
+def seed_generator(generator: Any, seed: int) -> None:
+    """Seed it in place, because several objects may share it."""
+    if isinstance(generator, torch.Generator):
+        generator.manual_seed(seed)
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(seed).state
+    elif isinstance(generator, np.random.RandomState):
+        generator.set_state(np.random.RandomState(seed).get_state())
+    else:
+        generator.seed(seed)
+
+
+def state_of(generator: Any) -> Any:
+    if isinstance(generator, np.random.Generator):
+        return generator.bit_generator.state
+    return generator.getstate() if isinstance(generator, random.Random) else generator.get_state()
+
+
+def set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif isinstance(generator, random.Random):
+        generator.setstate(state)
+    else:
+        generator.set_state(state)
+
+
+class PrivateGenerators:
+    """States of the host's global generators, and of further ones, that are in force only within `used`."""
+
+    def __init__(self, seed: int, further: Mapping[Any, int] | None = None) -> None:
+        """`further` maps each of those generators to its own seed."""
+        self._globals = _global_states(seed)
+        self._further: dict[Any, Any] = {}
+        for generator, own_seed in (further or {}).items():
+            usual = state_of(generator)
+            seed_generator(generator, own_seed)
+            self._further[generator] = state_of(generator)
+            set_state(generator, usual)
+
+    @contextmanager
+    def used(self) -> Iterator[None]:
+        self._swap()
+        try:
+            yield
+        finally:
+            self._swap()
+
+    def _swap(self) -> None:
+        # A further generator may be a global one too, so all states are read before any is written.
+        states = self._globals
+        further = self._further
+        self._globals = random.getstate(), np.random.get_state(), torch.get_rng_state()
+        self._further = {generator: state_of(generator) for generator in further}
+        random.setstate(states[0])
+        np.random.set_state(states[1])
+        torch.set_rng_state(states[2])
+        for generator, state in further.items():
+            set_state(generator, state)
+
+
+def _global_states(seed: int) -> Any:
+    torch_state = torch.Generator().manual_seed(seed).get_state()
+    return random.Random(seed).getstate(), np.random.RandomState(seed).get_state(), torch_state
+
+
+def seeded(seed: int) -> AbstractContextManager[None]:
+    """Seed the global generators on the host during the block, and restore them afterwards."""
+    return PrivateGenerators(seed).used()
