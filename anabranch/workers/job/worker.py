@@ -26,6 +26,7 @@ from anabranch.workers.job.departure import end_script
 from anabranch.workers.job.evaluation.division import Division
 from anabranch.workers.job.facts import JobFacts
 from anabranch.workers.job.link import RESULT_S, JobLink, Turn
+from anabranch.workers.job.memory.guard import MemoryGuard
 from anabranch.workers.job.optimizer.scaling import Factors
 from anabranch.workers.job.optimizer.step import WHOLE, OptimizerStep, Part
 from anabranch.workers.job.result import Result
@@ -95,6 +96,7 @@ class JobWorker:
         self.optimizer_step = OptimizerStep(session._optimizers)
         noises = [] if self._link is None else [scaling.noise for scaling in self._link.scalings]
         self.optimizer_step.install(stack, scales_clipping=admission.scales_clipping, noises=noises)
+        self._memory = MemoryGuard(self, session._model, session.name, stack)
         if admission.status is not None and admission.status.stage == "trained":
             self.reserve()
 
@@ -262,12 +264,15 @@ class JobWorker:
         if self.repeats:
             self.repeats -= 1
             return [[]]
+        self._memory.end_step()
         self.repeats = min(self._reuse, self.total_steps - step) - 1
         self._reserved, self.has_trained = False, True
         rate = self._session.warmup_factor * self._boost
         self.optimizer_step.begin(Part(self._size, self._recipe.batch, rate, self._factors))
         batches, self._loaded = self._loaded, []
-        return batches or self._load()
+        batches = batches or self._load()
+        self._memory.begin_step(batches)
+        return batches
 
     def _load(self) -> list[Any]:
         source = self._source
@@ -366,6 +371,7 @@ class JobWorker:
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Keep an evaluation or a save out of this worker's speed."""
+        self._memory.stop_tracing()
         link = None if self._over else self._link
         if link is not None:
             link.pause(True)

@@ -16,6 +16,7 @@ from anabranch.workers.disclosure.keys import script_key
 from anabranch.workers.disclosure.references import References
 from anabranch.workers.experiment.script import Script
 from anabranch.workers.job.choice import join_job
+from anabranch.workers.job.refusal import refuse
 from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.launch.options import LaunchOptions, connected, launched, writes_for_its_machine
 from anabranch.workers.loop.accumulation import accelerate_steps, check_accelerate
@@ -23,7 +24,6 @@ from anabranch.workers.loop.data import LoopData
 from anabranch.workers.loop.decisions import Decisions
 from anabranch.workers.loop.exits import ForStatement, consumer, fatal_errors
 from anabranch.workers.loop.guards.carried_state import CarriedState
-from anabranch.workers.loop.guards.refusal import refuse
 from anabranch.workers.loop.guards.settings import Settings
 from anabranch.workers.loop.guards.zipped import make_endless, partners
 from anabranch.workers.loop.held_iterator import HeldIterator

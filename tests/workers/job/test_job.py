@@ -109,6 +109,32 @@ async def test_workers_take_disjoint_batches_of_a_stream(run_url, run_name):
     assert equal(parameters(one), parameters(other))
 
 
+class Remembering(torch.nn.Sequential):
+    context = 0
+
+    def forward(self, inputs):
+        outputs = super().forward(inputs) + self.context
+        self.context = outputs.detach().tanh()
+        return outputs
+
+
+async def test_a_model_with_a_memory_gets_no_second_worker(run_url, run_name):
+    loader = DataLoader(rows(80), 4)
+
+    def second_worker(job, _session):
+        if job.step == 10:
+            with pytest.raises(UsageError, match="recurrent state"):
+                train(run.url, loader, model=Remembering(*tiny()), epochs=1)
+            refused.append(job.step)
+
+    refused = []
+    async with bench(run_url, spec_of(run_name, job={"exact_epochs": True})) as run:
+        options = {"model": Remembering(*tiny()), "each": second_worker, "epochs": 1}
+        _, _, steps = await asyncio.to_thread(train, run.url, loader, **options)
+    assert refused
+    assert sorted(number for step in steps for number in step) == list(range(80))
+
+
 async def test_a_site_with_other_data_is_refused_unless_it_says_so(run_url, run_name):
     ours, theirs = DataLoader(rows(40), 4), DataLoader(rows(40, offset=1000), 4)
     async with bench(run_url, spec_of(run_name, job={"exact_epochs": True})) as run:

@@ -1,7 +1,4 @@
-"""Keeps a loop that carries a recurrent state from one batch to the next on a single worker.
-
-Several workers would each get only some of the batches, and so continue states that belong to other ones.
-"""
+"""Notices a loop that passes a recurrent state from one batch to the next, which only one worker can then train."""
 
 from __future__ import annotations
 
@@ -11,15 +8,12 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
-from torch.utils.data import RandomSampler
 
+from anabranch.workers.job.memory.guard import claim_job, may_carry_state
 from anabranch.workers.job.worker import JobWorker
-from anabranch.workers.loop.guards.refusal import refuse
 from anabranch.workers.loop.samples import is_dense, on_host, sample
 from anabranch.workers.sampling.examples import leaves
-from anabranch.workers.sampling.order import plain_loader
 
-FACT = "worker that carries the state"
 PASSES, MOST_MODULES = 3, 16
 
 _STATES = frozenset({"h", "h0", "hx", "hidden", "hiddens", "state", "states", "mem", "mems", "memory", "carry"})
@@ -31,14 +25,11 @@ class CarriedState:
     def __init__(self, model: torch.nn.Module, worker: JobWorker, name: str, stack: ExitStack) -> None:
         self._worker, self._name, self._hooks = worker, name, stack.enter_context(ExitStack())
         self._outputs: dict[torch.nn.Module, list[torch.Tensor]] = {}  # of the last step
-        self._passes, script = 0, worker.script
-        is_shuffled = script.draws is not None or isinstance(plain_loader(script.loader).sampler, RandomSampler)
-        modules = () if is_shuffled or script.own_data or worker.complete else model.modules()
+        self._passes = 0
+        modules = model.modules() if may_carry_state(worker) else ()
         self._modules = list(filter(_takes_a_state, modules))[:MOST_MODULES]
         for module in self._modules:
             self._hooks.enter_context(module.register_forward_hook(_note, with_kwargs=True))
-        if self._modules and worker.known(FACT) is not None:
-            self._claim()
 
     def end_step(self) -> None:
         if not self._modules:
@@ -53,15 +44,7 @@ class CarriedState:
             self._modules = []
             self._hooks.close()
         if is_carried:
-            self._claim()
-
-    def _claim(self) -> None:
-        if self._worker.agree(FACT, self._name) != self._name and self._worker.has_company():
-            refuse(
-                "the loop carries a recurrent state from one batch to the next, which needs consecutive batches, so "
-                "the job continues on one worker. Launch it on one machine only. To share it, make the batches "
-                "independent: start each from an empty state"
-            )
+            claim_job(self._worker, self._name)
 
 
 def _takes_a_state(module: torch.nn.Module) -> bool:

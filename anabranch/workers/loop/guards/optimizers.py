@@ -10,8 +10,9 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from anabranch.workers.job.refusal import refuse
 from anabranch.workers.job.worker import JobWorker
-from anabranch.workers.loop.guards.refusal import refuse, script_line
+from anabranch.workers.loop.guards.script_line import script_line
 from anabranch.workers.loop.step import Step
 from anabranch.workers.model.tensors import plain_name, reshard, unwrapped
 

@@ -14,8 +14,8 @@ from typing import Any
 
 from anabranch.workers.common.notes import is_rank_0
 from anabranch.workers.disclosure.values import decoded, encoded
+from anabranch.workers.job.refusal import refuse
 from anabranch.workers.job.worker import JobWorker
-from anabranch.workers.loop.guards.refusal import refuse
 from anabranch.workers.loop.plan import Plan
 from anabranch.workers.loop.step import Step
 

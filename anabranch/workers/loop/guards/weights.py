@@ -13,7 +13,8 @@ import torch
 
 from anabranch.workers.common.patching import replace
 from anabranch.workers.job.optimizer.step import OptimizerStep
-from anabranch.workers.loop.guards.refusal import refuse, script_line
+from anabranch.workers.job.refusal import refuse
+from anabranch.workers.loop.guards.script_line import script_line
 from anabranch.workers.loop.samples import distance, is_dense, on_host, spread, view
 from anabranch.workers.model.tensors import is_sharded
 

@@ -9,7 +9,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, RandomSampler
 
-from anabranch.workers.loop.guards.refusal import refuse, script_line
+from anabranch.workers.job.refusal import refuse
+from anabranch.workers.loop.guards.script_line import script_line
 
 
 def partners(batches: object) -> list[Any]:

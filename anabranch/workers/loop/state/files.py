@@ -20,8 +20,9 @@ import torch
 from anabranch.workers.common.notes import is_rank_0, show
 from anabranch.workers.common.patching import replace
 from anabranch.workers.disclosure.references import References
+from anabranch.workers.job.refusal import refuse
 from anabranch.workers.job.worker import JobWorker
-from anabranch.workers.loop.guards.refusal import refuse, script_line
+from anabranch.workers.loop.guards.script_line import script_line
 
 log = logging.getLogger("anabranch.worker")
 

@@ -16,9 +16,9 @@ from typing import Any
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.workers.common.notes import is_rank_0, show
 from anabranch.workers.disclosure.references import References
+from anabranch.workers.job.refusal import refuse
 from anabranch.workers.job.result import AVERAGE_S, MISSED
 from anabranch.workers.job.worker import JobWorker
-from anabranch.workers.loop.guards.refusal import refuse
 from anabranch.workers.loop.samples import overwrite
 from anabranch.workers.loop.state.inventory import Entry, Inventory
 from anabranch.workers.loop.state.variables import Path, Variables, shown

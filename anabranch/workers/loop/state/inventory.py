@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.workers.loop.guards.refusal import refuse
+from anabranch.workers.job.refusal import refuse
 from anabranch.workers.loop.plan import Plan
 from anabranch.workers.loop.samples import distance, on_host, overwrite, preserved, sample, spread
 from anabranch.workers.loop.state.copies import SAMPLED, Copies, Holder

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 from functools import cache
 
@@ -10,8 +9,6 @@ from anabranch.errors import UsageError
 from anabranch.workers.model.comparison import ALLOW_VARIABLE, allowed
 
 log = logging.getLogger("anabranch.worker")
-
-_LIBRARIES = ("anabranch", "torch", "accelerate")
 
 
 def refuse(problem: str) -> None:
@@ -23,11 +20,3 @@ def refuse(problem: str) -> None:
 @cache
 def _warn_once(problem: str) -> None:
     log.warning("%s", problem)
-
-
-def script_line() -> str:
-    """Name the line of the script that is running."""
-    frame = inspect.currentframe()
-    while frame is not None and str(frame.f_globals.get("__name__")).partition(".")[0] in _LIBRARIES:
-        frame = frame.f_back
-    return "the script" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"

@@ -1,0 +1,15 @@
+"""Names the place in the script for a guard's message."""
+
+from __future__ import annotations
+
+import inspect
+
+_LIBRARIES = ("anabranch", "torch", "accelerate")
+
+
+def script_line() -> str:
+    """Name the line of the script that is running."""
+    frame = inspect.currentframe()
+    while frame is not None and str(frame.f_globals.get("__name__")).partition(".")[0] in _LIBRARIES:
+        frame = frame.f_back
+    return "the script" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
