@@ -1,7 +1,8 @@
 """A host's folder of an earlier release, in which a plain loop has done one job and a half, serves both jobs.
 
-`format_7.tar.xz` was written by commit 82296c0 with `programs/half_loop.py`, and `format_8.tar.xz` by 706191b with
-`programs/half_loop_8.py`. A job is known by its script's code, so each folder needs its own script, unchanged.
+`format_7.tar.xz` was written by commit 82296c0 with `programs/half_loop.py`. `format_8.tar.xz` and `format_11.tar.xz`
+were written by 706191b and 183aa5a with `programs/half_loop_8.py`. A job is known by its script's code, so each
+folder needs its script unchanged.
 """
 
 import json
@@ -26,8 +27,9 @@ HERE = Path(__file__).parent
         ("format_7.tar.xz", "half_loop.py", 0.2257, False),
         ("format_8.tar.xz", "half_loop_8.py", 0.2248, False),
         ("format_8.tar.xz", "half_loop_8.py", 0.2248, True),
+        ("format_11.tar.xz", "half_loop_8.py", 0.2279, False),
     ],
-    ids=["format_7", "format_8", "format_8_scrubbed"],
+    ids=["format_7", "format_8", "format_8_scrubbed", "format_11"],
 )
 @pytest.mark.processes  # Under `warm`, the zygote's modules would count as code that the stored job lacks.
 def test_each_script_gets_its_job(tmp_path, archive, script, loss, is_scrubbed):

@@ -40,6 +40,7 @@ RELEASES = [
     Release("bc0cdc1", "0.6.0", 6),
     Release("82296c0", "0.7.0", 7),
     Release("706191b", "0.8.1", 8),
+    Release("183aa5a", "0.12.0", 10),
 ]
 
 
