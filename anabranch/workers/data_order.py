@@ -70,7 +70,7 @@ def _reseed_host(data_seed: int) -> None:
     # Calling `seed` would make these two count as seeded by the script.
     random.setstate(random.Random(derive_seed(random.random(), data_seed)).getstate())
     numpy_seed = derive_seed(np.random.random(), data_seed)
-    if isinstance(np.random.get_bit_generator(), np.random.MT19937):
+    if isinstance(np.random.get_bit_generator(), np.random.MT19937):  # type: ignore[attr-defined]
         np.random.set_state(np.random.RandomState(numpy_seed).get_state())
     else:
         np.random.seed(numpy_seed)

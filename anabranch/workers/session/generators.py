@@ -88,6 +88,7 @@ def _add_entropy(names: Collection[str]) -> None:
     if "random" in names:
         random.setstate(random.Random().getstate())
     if "numpy" in names:
-        np.random.set_state(np.random.RandomState(type(np.random.get_bit_generator())()).get_state(legacy=False))
+        kind = type(np.random.get_bit_generator())  # type: ignore[attr-defined]
+        np.random.set_state(np.random.RandomState(kind()).get_state(legacy=False))
     if "torch" in names:
         torch.manual_seed(2**63 + secrets.randbits(63))  # This reaches every device.

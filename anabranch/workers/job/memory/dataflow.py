@@ -59,8 +59,8 @@ _OUTSIDE = _Origin(has_outside=True)
 class Dataflow(TorchFunctionMode):
     def __init__(self, kept: Kept, suspects: Iterable[str], batches: Iterable[torch.Tensor]) -> None:
         """`suspects` names the kept tensors that change from step to step."""
-        super().__init__()  # type: ignore[no-untyped-call]
-        self._origins = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        super().__init__()
+        self._origins = WeakIdKeyDictionary()
         self._at_start: dict[str, _Origin] = {}
         self._read: set[str] = set()  # by the training
         for tensors in kept.values():
