@@ -387,6 +387,11 @@ async def training(run_url: str) -> AsyncIterator[None]:
         await other
 
 
+#: A round calls only workers that have its version. With a quorum of one, `training` makes a version every 50 ms, and
+#: ranks that need longer to adopt one, as on a busy machine, are never called.
+EVERYBODY = {"quorum": "all"}
+
+
 @pytest.mark.parametrize("packed", [False, True])
 @pytest.mark.usefixtures("no_push_mode")  # Work that follows a pushed update cannot be sent until that is merged.
 async def test_all_that_a_sharded_island_trains_is_merged(
@@ -394,7 +399,7 @@ async def test_all_that_a_sharded_island_trains_is_merged(
 ) -> None:
     """Beside a single process. It leaves in a pause, when there is something left to send."""
     workers = {"codec": "int4", "broadcast": "int4"} if packed else {"rebase_above": 0.0}
-    async with bench(run_url, spec_of(run_name, workers=workers)) as run:
+    async with bench(run_url, spec_of(run_name, rounds=EVERYBODY, workers=workers)) as run:
         async with training(run_url):
             ranks.begin("train", run_url, tokens=10**9, replicas=1, packed=packed)
             await wait_until(lambda: set(members(run)) == {"island", "other"}, "both are there")
@@ -419,7 +424,7 @@ async def test_all_that_a_sharded_island_trains_is_merged(
 
 async def test_islands_of_each_size_and_kind_train_one_model(run_url: str, run_name: str, tmp_path: Path) -> None:
     """A single process, a model in four shares, and two replicas of one in two."""
-    async with bench(run_url, spec_of(run_name, workers={"rebase_above": 0.0})) as run:
+    async with bench(run_url, spec_of(run_name, rounds=EVERYBODY, workers={"rebase_above": 0.0})) as run:
         places = tmp_path / "shares", tmp_path / "replicas"
         for place in places:
             place.mkdir()
