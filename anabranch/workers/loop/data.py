@@ -17,7 +17,8 @@ from anabranch.workers.common.notes import rank_and_size
 from anabranch.workers.loop.accumulation import accelerate_steps
 from anabranch.workers.loop.plan import Plan
 from anabranch.workers.sampling.examples import leaves
-from anabranch.workers.sampling.order import is_stream, plain_loader, seeded
+from anabranch.workers.sampling.generators import seeded
+from anabranch.workers.sampling.order import is_stream, plain_loader
 
 DRAWN_STEPS = 256  # in one nominal epoch of random batches
 PROBES = 4  # seeds, not all of which may give the same batch

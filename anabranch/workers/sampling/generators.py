@@ -25,7 +25,8 @@ def seed_generator(generator: Any, seed: int) -> None:
     elif isinstance(generator, np.random.Generator):
         generator.bit_generator.state = type(generator.bit_generator)(seed).state
     elif isinstance(generator, np.random.RandomState):
-        generator.set_state(np.random.RandomState(seed).get_state())
+        kind = getattr(np.random, state_of(generator)["bit_generator"])
+        generator.set_state(state_of(np.random.RandomState(kind(seed))))
     else:
         generator.seed(seed)
 
@@ -33,6 +34,8 @@ def seed_generator(generator: Any, seed: int) -> None:
 def state_of(generator: Any) -> Any:
     if isinstance(generator, np.random.Generator):
         return generator.bit_generator.state
+    if isinstance(generator, np.random.RandomState):
+        return generator.get_state(legacy=False)
     return generator.getstate() if isinstance(generator, random.Random) else generator.get_state()
 
 

@@ -12,7 +12,8 @@ import torch
 from torch.utils.data import DataLoader
 
 from anabranch.workers.sampling.examples import digest, leaves
-from anabranch.workers.sampling.order import is_stream, seeded
+from anabranch.workers.sampling.generators import seeded
+from anabranch.workers.sampling.order import is_stream
 from anabranch.workers.sampling.sources import Planned, following
 
 LEAST_CONTENT = 256  # bytes of the examples from which a key is derived

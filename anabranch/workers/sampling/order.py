@@ -105,6 +105,10 @@ class BatchOrder:
             sampler = RandomSampler(self.dataset, generator=generator)
         self._use(sampler)
 
+    def begin(self, recipe: Recipe) -> None:
+        """Follow a job that may have begun with a checkpoint."""
+        self._passes.first_epoch = recipe.start // max(1, recipe.epoch_steps)
+
     def forget(self) -> None:
         """Take note of what the script has changed in its sampler."""
         self._passes.forget()

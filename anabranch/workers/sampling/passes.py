@@ -118,6 +118,7 @@ class Behavior:
 class Passes:
     def __init__(self, sampler: Any, dataset: Any, full_batches_of: int, most: int | None) -> None:
         self.sampler = sampler
+        self.first_epoch = 0  # in which the script begins, and a sequential sampler thus makes its first pass
         self._dataset = dataset
         self._shape = Shape(max(KEPT, KEPT_DATASETS * len(dataset)), full_batches_of, most)
         self._drawn: dict[tuple[int, int], Pass] = {}  # by seed and epoch, in the order of their drawing
@@ -132,7 +133,7 @@ class Passes:
             self._drawn = dict(complete[-1:])
             self._drawn[seed, epoch] = self._draw(seed, epoch)
             return self._drawn[seed, epoch]
-        while (following := self._next_epoch()) <= epoch:
+        while (following := self._next_epoch()) <= max(epoch, self.first_epoch):
             self._drawn[seed, following] = self._draw(seed, following)
             while len(self._drawn) > 2 and sum(one.examples for one in self._drawn.values()) > KEPT:
                 del self._drawn[next(iter(self._drawn))]
@@ -141,7 +142,7 @@ class Passes:
     def _next_epoch(self) -> int:
         """Finish the latest pass, so that the next one begins in the same state on every worker."""
         if not self._drawn:
-            return 0
+            return self.first_epoch
         (_, epoch), latest = next(reversed(self._drawn.items()))
         while not latest.is_complete:
             latest.has(len(latest))
@@ -162,6 +163,7 @@ class Passes:
         if not self.behavior.is_sequential:
             return self.get(seed, 0)
         state = SamplerState(self.sampler, self._dataset)
+        self._set_seed(0)
         drawn = self._begin(state, 0, 0, self._shape, to_the_end=True)
         state.restore()
         return drawn
@@ -169,18 +171,22 @@ class Passes:
     def _draw(self, seed: int, epoch: int) -> Pass:
         behavior = self.behavior
         state = SamplerState(self.sampler, self._dataset)
+        if epoch == self.first_epoch or not behavior.is_sequential:  # A sequential sampler may count in its seed.
+            self._set_seed(seed)
         drawn = self._begin(state, seed, epoch, self._shape, to_the_end=behavior.is_listed)
         if drawn.is_complete and not behavior.is_sequential:
             state.restore()
         return drawn
 
+    def _set_seed(self, seed: int) -> None:
+        """Samplers with a seed add the epoch themselves, and then draw as they would on one machine."""
+        for part in nested(self.sampler):
+            fields = getattr(part, "__dict__", {})
+            fields.update({name: seed for name in ("seed", "initial_seed") if isinstance(fields.get(name), int)})
+
     def _begin(self, state: SamplerState, seed: int, epoch: int, shape: Shape, *, to_the_end: bool) -> Pass:
         mixed = derive_seed(seed, epoch)
         generators = PrivateGenerators(mixed, state.seeds(mixed))
-        for part in nested(self.sampler):
-            fields = getattr(part, "__dict__", {})
-            # Samplers with a seed add the epoch themselves, and then draw as they would on one machine.
-            fields.update({name: seed for name in ("seed", "initial_seed") if isinstance(fields.get(name), int)})
         with generators.used():
             with seeded(mixed):
                 set_epoch(self.sampler, epoch)
@@ -197,20 +203,25 @@ class Passes:
         def trial(epoch: int) -> Pass:
             return self._begin(state, 0, epoch, Shape(self._shape.kept), to_the_end=True)
 
+        def rewind() -> None:
+            state.restore()
+            self._set_seed(0)
+
+        self._set_seed(0)
         first = trial(0)
         counters = state.counters()
         second = trial(0)
         has_counted = state.counters() != counters
-        state.restore()
         repeats = _begin_alike(first, second)
         is_sequential = has_counted or not repeats
         if not has_counted and not repeats and first.has_ended and _examples(first) == _examples(second):
             # It may only shuffle a list of its own in place, which need not stay shuffled.
+            rewind()
             again = trial(0)
-            state.restore()
+            rewind()
             later = trial(1)
-            state.restore()
             is_sequential = not _begin_alike(first, again) or _begin_alike(first, later)
+        state.restore()
         has_other_generators = any(seed != 0 for seed in state.seeds(0).values())
         return Behavior(
             is_listed=first.has_ended,

@@ -20,7 +20,8 @@ from torch.utils.data import DataLoader
 from anabranch._util.shuffle import Indices
 from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import ANY_DATASET, Recipe
-from anabranch.workers.sampling.order import BatchOrder, seeded
+from anabranch.workers.sampling.generators import seeded
+from anabranch.workers.sampling.order import BatchOrder
 
 Plan = list[list[Any]]  # the items of each micro-batch; empty if the positions hold no items
 
@@ -158,7 +159,10 @@ class DatasetSource:
 
     def begin(self, recipe: Recipe, least: int) -> dict[str, Any]:
         self._recipe, self._least = recipe, min(least, self.micro)
-        return {} if self._own is not None else self.order.description(recipe.seed)
+        if self._own is not None:
+            return {}
+        self.order.begin(recipe)
+        return self.order.description(recipe.seed)
 
     def _plan(self, positions: Indices, shape: int) -> Plan:
         if not (positions := without(positions, self._skipped)).size:

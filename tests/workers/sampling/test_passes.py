@@ -21,6 +21,7 @@ RECIPE = Recipe(steps=60, batch=4, epoch_steps=6, seed=7)
 UNSEEDED = {
     "numpy": np.random.default_rng,
     "legacy numpy": np.random.RandomState,
+    "legacy numpy with a newer algorithm": lambda: np.random.RandomState(np.random.PCG64()),
     "python": random.Random,
 }
 
@@ -64,6 +65,15 @@ class Counting(Sized):
         self.made += 1
 
 
+class RaisingItsSeed(Sized):
+    def __init__(self):
+        self.seed = random.SystemRandom().getrandbits(16)
+
+    def __iter__(self):
+        self.seed += 1
+        return iter(np.random.default_rng(self.seed).permutation(SIZE).tolist())
+
+
 class InAClosure(Sized):
     def __init__(self, seed=3):
         generator = np.random.default_rng(seed)
@@ -78,6 +88,7 @@ SAMPLERS = {
     "numpy, array": lambda: InPlace(np.random.default_rng(), np.arange(SIZE)),
     "global generator": lambda: InPlace(random, list(DATA)),
     "torch": WithTorch,
+    "rising seed": RaisingItsSeed,
     "closure": InAClosure,
 }
 
@@ -109,6 +120,9 @@ def test_a_sampler_that_counts_its_passes_makes_those_that_it_makes_alone():
     first = order_of(Counting())
     assert [epoch_of(first, epoch) for epoch in range(5)] == wanted
     assert epoch_of(order_of(Counting()), 4) == wanted[4]
+    resumed = order_of(Counting())
+    resumed.begin(RECIPE.model_copy(update={"start": 2 * RECIPE.epoch_steps}))
+    assert [epoch_of(resumed, epoch) for epoch in (2, 3, 4)] == wanted[:3]
 
 
 def test_a_shuffled_list_stays_the_scripts_and_its_change_applies_at_once():
