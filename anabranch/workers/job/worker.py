@@ -255,6 +255,7 @@ class JobWorker:
 
     def peek(self) -> list[Any]:
         """Load the micro-batches that `take` will return, if any, before the script has caught up with the job."""
+        self._memory.stop_tracing()
         if not self._loaded and self.reserve():
             self._loaded, self._timed = self._load(), False
         return self._loaded

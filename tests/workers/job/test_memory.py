@@ -234,6 +234,25 @@ def test_the_first_or_only_worker_continues_and_so_do_all_with_shuffled_batches(
     train(Model(attribute), **options)
 
 
+def test_the_override_turns_the_search_off(monkeypatch):
+    monkeypatch.setenv("ANABRANCH_ALLOW_DIFFERENCES", "1")
+    assert train(Model(attribute)) == []
+
+
+def test_a_subclass_of_tensor_gets_only_the_scripts_calls():
+    calls = set()
+
+    class Counting(torch.Tensor):
+        @classmethod
+        def __torch_function__(cls, func, types, args=(), kwargs=None):
+            calls.add(func)
+            with torch._C.DisableTorchFunctionSubclass():
+                return func(*args, **kwargs or {})
+
+    assert train(Model(lambda model, batch, now: logs(model, batch, now + torch.sin(batch.as_subclass(Counting)))))
+    assert calls == {torch.sin}
+
+
 def test_a_late_worker_stops_before_its_first_step():
     facts = Facts()
     facts.propose(FACT, "a")

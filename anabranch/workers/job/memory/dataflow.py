@@ -69,8 +69,9 @@ class Dataflow(TorchFunctionMode):
             self._at_start[name] = _Origin(has_history=True, reads=frozenset([name]))
             for tensor in kept[name]:  # Several names may share a tensor.
                 self._origins[memory_of(tensor)] = self._origin(tensor) | self._at_start[name]
-        for tensor in batches:
-            self._origins[memory_of(tensor)] = _Origin(has_examples=True)
+        with torch._C.DisableTorchFunctionSubclass():
+            for tensor in batches:
+                self._origins[memory_of(tensor)] = _Origin(has_examples=True)
 
     def memories(self, kept: Kept) -> list[str]:
         """Name the memories among the tensors that are kept after the step."""
@@ -85,7 +86,8 @@ class Dataflow(TorchFunctionMode):
     ) -> Any:
         result = func(*args, **kwargs or {})
         if not torch.compiler.is_compiling():
-            self._follow(getattr(func, "__name__", ""), args, kwargs or {}, result)
+            with torch._C.DisableTorchFunctionSubclass():  # A subclass of Tensor may refuse these questions.
+                self._follow(getattr(func, "__name__", ""), args, kwargs or {}, result)
         return result
 
     def _follow(self, name: str, args: Sequence[Any], kwargs: dict[str, Any], result: Any) -> None:

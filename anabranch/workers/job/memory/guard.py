@@ -18,6 +18,7 @@ from anabranch.workers.experiment.script import Script
 from anabranch.workers.job.memory.attributes import Kept, Versions, kept_tensors
 from anabranch.workers.job.memory.dataflow import Dataflow
 from anabranch.workers.job.refusal import refuse
+from anabranch.workers.model.comparison import allowed
 from anabranch.workers.sampling.examples import leaves
 
 T = TypeVar("T")
@@ -80,9 +81,11 @@ class MemoryGuard:
         self._dataflow: Dataflow | None = None
         self._eager = stack.enter_context(ExitStack())
         self._memories: list[str] = []
-        self._is_looking = may_carry_state(worker)
+        may_carry = may_carry_state(worker)
+        # The override also helps a script that cannot run without compilation.
+        self._is_looking = may_carry and not worker.on_rank_0(lambda: allowed(False))
         stack.callback(self.stop_tracing)
-        if self._is_looking and worker.known(FACT) is not None:
+        if may_carry and worker.known(FACT) is not None:
             claim_job(worker, name)
 
     def begin_step(self, batches: list[Any]) -> None:
