@@ -40,7 +40,7 @@ MOST_ENTRIES = 256  # of one container, evenly spread
 MOST_TENSORS = 256  # that are read under one name, since each read waits for the device
 
 GENERATORS = (random.Random, np.random.RandomState, np.random.Generator, torch.Generator)
-_SCALARS = (type(None), int, float, str, bytes, range, re.Pattern, Enum, os.PathLike, np.generic)
+SCALARS = (type(None), int, float, str, bytes, range, re.Pattern, Enum, os.PathLike, np.generic)
 _CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _PLUMBING = (
     logging.Logger,
@@ -62,7 +62,7 @@ _DESCRIBED_ELSEWHERE = (
 _CHOICE = re.compile(r"[A-Za-z_-]*\d?")  # unlike a generated name, which has a date or random digits
 
 
-class _Place(NamedTuple):
+class Place(NamedTuple):
     """Where a value was found."""
 
     key: str
@@ -109,13 +109,13 @@ class Held:
         self.has_iterator, self.is_complete = False, True
         self._without = {id(one) for one in without}
         self._seen: dict[int, Any] = {}
-        self._values: dict[_Place, list[str]] = defaultdict(list)
-        self._tensors: dict[_Place, list[float]] = defaultdict(list)
+        self._values: dict[Place, list[str]] = defaultdict(list)
+        self._tensors: dict[Place, list[float]] = defaultdict(list)
         self._names: set[str] = set()  # that the project's code uses
-        self._unnamed: list[tuple[_Place, Any]] = []  # attributes that count only if the code names them
+        self._unnamed: list[tuple[Place, Any]] = []  # attributes that count only if the code names them
         self._skipped = (*_PLUMBING, *library_types(*_DESCRIBED_ELSEWHERE))
         self._tables = library_types("datasets.arrow_dataset.Dataset")
-        self._waiting = deque((_Place(key, depth=-1), value) for key, value in roots.items())
+        self._waiting = deque((Place(key, depth=-1), value) for key, value in roots.items())
         for _ in range(MOST_OBJECTS):
             if not self._waiting and not self._take_named():
                 break
@@ -150,15 +150,15 @@ class Held:
         reads_all = not self._names.isdisjoint({"vars", "__dict__", "getattr"})
         unnamed, self._unnamed = self._unnamed, []
         for place, value in unnamed:
-            is_read = place.name in self._names or (reads_all and isinstance(value, _SCALARS))
+            is_read = place.name in self._names or (reads_all and isinstance(value, SCALARS))
             (self._waiting if is_read else self._unnamed).append((place, value))
         return bool(self._waiting)
 
-    def _visit(self, place: _Place, value: Any) -> None:
+    def _visit(self, place: Place, value: Any) -> None:
         kind = type(value)  # A proxy would compute its `__class__` for `isinstance`.
         if place.name in NAMES or issubclass(kind, self._skipped):
             return
-        if issubclass(kind, _SCALARS):
+        if issubclass(kind, SCALARS):
             self._values[place].append("time" if is_clock_reading(place.name, value) else portable(value))
         elif id(value) not in self._seen:
             self._seen[id(value)] = value
@@ -169,12 +169,12 @@ class Held:
         elif issubclass(kind, (FunctionType, type)):
             self._values[place].append(value.__name__)
 
-    def _visit_compound(self, place: _Place, value: Any, kind: type) -> None:
+    def _visit_compound(self, place: Place, value: Any, kind: type) -> None:
         if issubclass(kind, GENERATORS):
             self.mutable.append(value)
         elif issubclass(kind, _CONTAINERS):
             self._visit_container(place, value)
-            self._waiting.extend((place, one) for one in [kind] if _is_own(kind))
+            self._waiting.extend((place, one) for one in [kind] if is_own_class(kind))
         elif issubclass(kind, torch.nn.parallel.DistributedDataParallel):  # It lists the model's buffers as its own.
             self._waiting.appendleft((place, value.module))
         elif kind is _Callers:
@@ -200,7 +200,7 @@ class Held:
         elif not str(kind.__module__).startswith("anabranch."):
             self._visit_object(place, value, kind)
 
-    def _visit_tensor(self, place: _Place, value: Any) -> None:
+    def _visit_tensor(self, place: Place, value: Any) -> None:
         self.mutable.append(value)
         if id(value) not in self._without and len(self._tensors[place]) < MOST_TENSORS:
             self._tensors[place].append(_weight(value))
@@ -208,10 +208,10 @@ class Held:
             self.arrays.setdefault(place.key, value)
         for hooks in ("_backward_hooks", "_post_accumulate_grad_hooks"):
             self._waiting.extend(
-                (_Place("a gradient hook"), one) for one in (getattr(value, hooks, None) or {}).values()
+                (Place("a gradient hook"), one) for one in (getattr(value, hooks, None) or {}).values()
             )
 
-    def _visit_container(self, place: _Place, value: Any) -> None:
+    def _visit_container(self, place: Place, value: Any) -> None:
         if place.depth <= 0:
             self.mutable.append(value)
         every = -(-len(value) // MOST_ENTRIES) or 1
@@ -230,12 +230,12 @@ class Held:
                     )
                     self._waiting.extend([(place, key)] * (not is_named))
         elif isinstance(value, set | frozenset):
-            self._values[place] += sorted(portable(part) for part in list(value) if isinstance(part, _SCALARS))
+            self._values[place] += sorted(portable(part) for part in list(value) if isinstance(part, SCALARS))
         else:
             self._waiting.extend([(place, part) for part in list(islice(value, 0, None, every))])
 
-    def _visit_object(self, place: _Place, value: Any, kind: type) -> None:
-        is_own, found = _is_own(kind), attributes(value)
+    def _visit_object(self, place: Place, value: Any, kind: type) -> None:
+        is_own, found = is_own_class(kind), attributes(value)
         self.has_iterator |= place.depth <= 0 and not is_own and hasattr(kind, "__next__")
         self._waiting.append((place, kind))
         if callable(value) and not found:  # A compiled function, such as `torch.abs`, has only its name.
@@ -244,11 +244,11 @@ class Held:
         depth = 0 if is_own or is_bundle or issubclass(kind, torch.nn.Module) else place.depth + 1
         if depth <= 1:
             self.mutable.append(found)
-        of_library = _Place(f"a setting of {kind.__name__}", depth=depth)
+        of_library = Place(f"a setting of {kind.__name__}", depth=depth)
         for name, part in [*found.items(), *slots(value, kind)]:
             if name.lstrip("_") in NAMES or (name == "state" and issubclass(kind, torch.optim.Optimizer)):
                 continue
-            own = _Place(f"{place.key if is_bundle else kind.__name__}.{name}", name.replace("_hparams", "hparams"))
+            own = Place(f"{place.key if is_bundle else kind.__name__}.{name}", name.replace("_hparams", "hparams"))
             if type(part) in _CONTAINERS and not part:
                 self.mutable += [part] * (depth <= 0)
             elif "hooks" in name and isinstance(part, dict):  # Their keys count all hooks of the process.
@@ -261,25 +261,25 @@ class Held:
             else:
                 self._waiting.append((own if is_own or is_bundle else of_library, part))
 
-    def _visit_class(self, place: _Place, kind: type) -> None:
+    def _visit_class(self, place: Place, kind: type) -> None:
         self._values[place].append(kind.__name__)
-        for base in filter(_is_own, kind.__mro__):
+        for base in filter(is_own_class, kind.__mro__):
             self.mutable.append(base)
             for name, part in vars(base).items():
                 if isinstance(part, FunctionType):
                     if name not in ("__init__", "__post_init__"):  # They have run, and left attributes.
-                        self._visit(_Place(f"the class {base.__name__}"), part)
+                        self._visit(Place(f"the class {base.__name__}"), part)
                 elif not name.startswith(("__", "_abc")):
-                    self._waiting.append((_Place(f"{base.__name__}.{name}", name), part))
+                    self._waiting.append((Place(f"{base.__name__}.{name}", name), part))
 
     def _visit_module(self, module: ModuleType) -> None:
         if module is sys:
-            self._unnamed.append((_Place("sys.argv", "argv"), " ".join(["argv:", *map(portable, sys.argv[1:])])))
+            self._unnamed.append((Place("sys.argv", "argv"), " ".join(["argv:", *map(portable, sys.argv[1:])])))
         elif (file := file_of(module)) and is_project(file):
             self.mutable.append(variables := attributes(module))
-            self._unnamed += [(_Place(name, name), part) for name, part in variables.items() if name[:2] != "__"]
+            self._unnamed += [(Place(name, name), part) for name, part in variables.items() if name[:2] != "__"]
 
-    def _visit_function(self, place: _Place, function: FunctionType) -> None:
+    def _visit_function(self, place: Place, function: FunctionType) -> None:
         code = function.__code__
         if str(function.__globals__.get("__name__")).startswith("anabranch."):
             return
@@ -288,7 +288,7 @@ class Held:
         inside = place._replace(name="", depth=0 if is_own else 2)
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             with suppress(ValueError):  # The variable has no value yet.
-                self._waiting.append((_Place(name, name) if is_own else inside, cell.cell_contents))
+                self._waiting.append((Place(name, name) if is_own else inside, cell.cell_contents))
                 self.mutable += [cell] * is_own
         if is_own:
             self._waiting.extend(
@@ -309,11 +309,11 @@ class Held:
                     scope = outer if is_global else inner if re.search("FAST|DEREF", instruction.opname) else {}
                 if name in scope and name[:2] != "__" and (mark := hash((id(scope), name))) not in self._seen:
                     self._seen[mark] = scope
-                    self._waiting.append((_Place(name, name), scope[name]))
+                    self._waiting.append((Place(name, name), scope[name]))
         if not os.path.isfile(code.co_filename):  # `source.py` cannot read a notebook's cells.
-            words = [(one.opname, one.argrepr) for one in _instructions(code, 0) if isinstance(one.argval, _SCALARS)]
+            words = [(one.opname, one.argrepr) for one in _instructions(code, 0) if isinstance(one.argval, SCALARS)]
             self._names.add(code.co_name)
-            self._values[_Place(f"the code of {code.co_name}", code.co_name)].append(
+            self._values[Place(f"the code of {code.co_name}", code.co_name)].append(
                 str(int(short_digest(str(words)), 16))
             )
 
@@ -326,7 +326,7 @@ def _instructions(code: CodeType, start: int) -> Iterator[dis.Instruction]:
                 yield from _instructions(instruction.argval, 0)
 
 
-def _is_own(kind: type) -> bool:
+def is_own_class(kind: type) -> bool:
     return _is_own_module(str(kind.__module__))
 
 
@@ -337,7 +337,7 @@ def _is_own_module(name: str) -> bool:
 
 
 def slots(value: object, kind: type) -> Iterator[tuple[str, Any]]:
-    inherited = (name for base in kind.__mro__[1:] if _is_own(base) for name in vars(base).get("__slots__", ()))
+    inherited = (name for base in kind.__mro__[1:] if is_own_class(base) for name in vars(base).get("__slots__", ()))
     for name in dict.fromkeys([*getattr(kind, "__slots__", ()), *inherited]):
         with suppress(AttributeError):
             if not name.startswith("__"):

@@ -25,7 +25,7 @@ from anabranch.workers.model.tensors import is_sharded
 log = logging.getLogger("anabranch.worker")
 
 _WRITES = frozenset({"write", "writelines", "writerow", "writerows", "send", "sendall", "utime", "execute", "kill"})
-_RECORDERS = (
+RECORDERS = (
     "wandb", "mlflow", "tensorboard", "torch.utils.tensorboard", "trackio", "comet_ml", "neptune", "clearml",
     "swanlab", "accelerate.tracking", "torch.serialization", "subprocess",
 )  # fmt: skip
@@ -37,7 +37,7 @@ class HasOutput(BaseException):
 
 def _stop_before_output(frame: FrameType, event: str, function: Any) -> None:
     """As a profiler, this ends the probe before the script writes to a file or tracker, which cannot be undone."""
-    if event == "call" and str(frame.f_globals.get("__name__")).startswith(_RECORDERS):
+    if event == "call" and str(frame.f_globals.get("__name__")).startswith(RECORDERS):
         if frame.f_back is not None and is_project(frame.f_back.f_code.co_filename):
             raise HasOutput
     elif event == "c_call" and (function.__name__ in _WRITES or function is print):

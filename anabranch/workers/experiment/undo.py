@@ -25,9 +25,13 @@ COPIED_BYTES = 1 << 20  # of a numpy array, whose writes cannot be watched
 
 
 def can_be_undone(held: Held) -> bool:
+    return held.is_complete and not held.has_iterator and not has_other_threads()
+
+
+def has_other_threads() -> bool:
     """Restoring would also erase what another thread of the script does meanwhile."""
     others = (frame for thread, frame in sys._current_frames().items() if thread != threading.get_ident())
-    return held.is_complete and not held.has_iterator and not any(any(project_frames(frame)) for frame in others)
+    return any(any(project_frames(frame)) for frame in others)
 
 
 @contextmanager
@@ -43,13 +47,13 @@ def undone(held: Held) -> Iterator[None]:
 
 def _restorer(value: Any) -> Callable[[], object] | None:
     if isinstance(value, dict):
-        return partial(_restore_table, value, dict(dict.items(value)))
+        return partial(restore_table, value, dict(dict.items(value)))
     if isinstance(value, list | deque | set):
-        return partial(_restore_items, value, list(value))
+        return partial(restore_items, value, list(value))
     if isinstance(value, CellType):
         return partial(setattr, value, "cell_contents", value.cell_contents)
     if isinstance(value, type):
-        return partial(_restore_class, value, dict(vars(value)))
+        return partial(restore_class, value, dict(vars(value)))
     if (
         isinstance(value, np.ndarray)
         and value.flags.writeable
@@ -62,7 +66,7 @@ def _restorer(value: Any) -> Callable[[], object] | None:
     return None
 
 
-def _restore_table(table: dict[Any, Any], before: dict[Any, Any]) -> None:
+def restore_table(table: dict[Any, Any], before: dict[Any, Any]) -> None:
     for key in dict.keys(table) - before.keys():
         del table[key]
     for key, value in before.items():
@@ -70,13 +74,13 @@ def _restore_table(table: dict[Any, Any], before: dict[Any, Any]) -> None:
             table[key] = value
 
 
-def _restore_items(items: Any, before: list[Any]) -> None:
+def restore_items(items: Any, before: list[Any]) -> None:
     if len(items) != len(before) or not all(map(operator.is_, items, before)):
         items.clear()
         (items.update if isinstance(items, set) else items.extend)(before)
 
 
-def _restore_class(kind: type, before: dict[str, Any]) -> None:
+def restore_class(kind: type, before: dict[str, Any]) -> None:
     for name in vars(kind).keys() - before.keys():
         delattr(kind, name)
     for name, value in before.items():

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import re
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -26,6 +27,8 @@ log = logging.getLogger("anabranch.worker")
 
 _ARGUMENT = {"on_log": "logs", "on_evaluate": "metrics"}  # of the events that carry results
 POLL_S = 0.05
+#: The `Trainer`'s methods that only compute or load something. Any other may read the latest evaluation.
+_BLIND_METHODS = re.compile(r"__init__|compute_loss|prediction_step|create_\w+|_?get_\w+_(dataloader|sampler)")
 
 
 class _Delegated(NamedTuple):
@@ -53,6 +56,7 @@ class Evaluations:
         name = trainer.args.metric_for_best_model
         self._metric = name and (name if name.startswith("eval_") else f"eval_{name}")
         self._delegated: list[_Delegated] = []
+        self._has_plain_methods = _has_plain_methods(trainer)
         wrap(stack, trainer, "evaluate", self._evaluate)
         if worker.division is not None:
             divide_predictions(trainer, worker.division, stack)
@@ -113,12 +117,12 @@ class Evaluations:
         return metrics
 
     def _only_logs(self) -> bool:
-        """Whether no decision and no code of the script waits for an evaluation's result."""
+        """Whether no decision and no code of the script can read an evaluation's result before the training ends."""
         trainer = self._trainer
-        hooks = [getattr(one, name) for one in trainer.callback_handler.callbacks for name in _ARGUMENT]
-        owners = (getattr(one, "__module__", "") or "" for one in (*hooks, type(trainer)._maybe_log_save_evaluate))
-        is_plain = all(module.partition(".")[0] in ("transformers", "trl", "anabranch") for module in owners)
-        return is_plain and not self._metric and trainer.hp_search_backend is None and trainer.control.should_evaluate
+        if self._metric or trainer.hp_search_backend is not None or not trainer.control.should_evaluate:
+            return False
+        callbacks = [type(one) for one in trainer.callback_handler.callbacks]
+        return self._has_plain_methods and all(map(_is_of_library, callbacks))
 
     def announce_delegated(self, *, waits: bool = False) -> None:
         """Give the callbacks the results that other workers have computed meanwhile, under their own steps."""
@@ -189,3 +193,16 @@ class Evaluations:
                 metrics[name] for name in ("eval_loss", self._metric) if name in metrics and name.endswith("loss")
             )
             self._worker.report(step, next(losses, None), score)
+
+
+def _is_of_library(value: object) -> bool:
+    function = getattr(value, "func", value)  # of a `partial`
+    return str(getattr(function, "__module__", "")).partition(".")[0] in ("transformers", "trl", "anabranch")
+
+
+def _has_plain_methods(trainer: Any) -> bool:
+    """Whether the script has left alone all methods of the `Trainer` that could read an evaluation's result."""
+    from transformers.trainer import Trainer
+
+    methods = (name for name, method in vars(Trainer).items() if callable(method))
+    return all(_is_of_library(getattr(trainer, name)) for name in methods if not _BLIND_METHODS.fullmatch(name))

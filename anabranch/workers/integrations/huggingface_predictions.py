@@ -15,7 +15,7 @@ import torch
 
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.common.patching import replace, wrap_class
-from anabranch.workers.job.evaluation.division import Division
+from anabranch.workers.job.evaluation.division import Division, Unevaluated
 
 _LOGS = ("_metrics", "_stored_metrics")  # in which TRL's trainers list a value of each batch, by mode and name
 
@@ -43,7 +43,7 @@ def _evaluation_loop(loop: partial[Any], trainer: Any) -> Any:
     step = _Step(trainer, loader, call.arguments.get("ignore_keys"), loss_only=loss_only)
     if (found := division.results(loader.base_dataloader, step)) is None:
         return loop()
-    call.arguments["dataloader"] = _Results(trainer, loader, *found)
+    call.arguments["dataloader"] = _Results(trainer, loader, step, *found)
     with ExitStack() as stack:
         replace(stack, trainer, "prediction_step", partial(_replay, trainer))
         replace(stack, trainer, "preprocess_logits_for_metrics", None)
@@ -53,14 +53,12 @@ def _evaluation_loop(loop: partial[Any], trainer: Any) -> Any:
 class _Step:
     """Does what the loop does with a batch until it has the values that it keeps."""
 
-    obstacle = ""
-
     def __init__(self, trainer: Any, loader: Any, ignore_keys: Any, *, loss_only: bool) -> None:
         self._trainer, self._device = trainer, loader.device
         self._predict, self._preprocess = trainer.prediction_step, trainer.preprocess_logits_for_metrics
         self._loss_only, self._ignore_keys = loss_only, ignore_keys
-        self.holds = [trainer, self._predict, self._preprocess]
-        self.without = [trainer.callback_handler, trainer.train_dataset, trainer.optimizer]
+        self.holds = {"the trainer": [trainer, self._predict, self._preprocess]}
+        self.without = [trainer.callback_handler, trainer.train_dataset, trainer.eval_dataset, loader.dataset]
 
     def __call__(self, number: int, batch: Any) -> Any:
         trainer, utils = self._trainer, import_module("accelerate.utils")
@@ -76,9 +74,6 @@ class _Step:
             logits = self._preprocess(logits, labels)
         logged = [(at, mode, *one) for at, log in logs.items() for mode in log for one in log[mode].items()]
         return size, (losses, logits, labels), logged
-
-    def rewind(self) -> None:
-        pass
 
 
 def _logs_of(trainer: Any) -> list[str]:
@@ -97,8 +92,9 @@ class _Batch(dict[str, Any]):
 class _Results:
     """Stands for the loader, so that the other workers' examples are not even loaded."""
 
-    def __init__(self, trainer: Any, loader: Any, count: int, results: Iterator[Any]) -> None:
+    def __init__(self, trainer: Any, loader: Any, step: _Step, count: int, results: Iterator[Any]) -> None:
         self._trainer, self._loader, self._count, self._results = trainer, loader, count, results
+        self._step = step
         self.dataset = loader.dataset
 
     def __len__(self) -> int:
@@ -109,14 +105,23 @@ class _Results:
         loader = self._trainer.callback_handler.eval_dataloader = self._loader
         loader.begin()
         try:
-            for number, result in enumerate(self._results, 1):
-                loader.end_of_dataloader = number == self._count
-                yield _Batch(*result)
+            for number in range(self._count):
+                loader.end_of_dataloader = number + 1 == self._count
+                yield self._next_batch(number)
         finally:
             loader.end()
 
+    def _next_batch(self, number: int) -> _Batch:
+        result = next(self._results)
+        if isinstance(result, Unevaluated):
+            result = self._step(number, result.batch)
+        return _Batch(*result)
+
 
 def _replay(trainer: Any, _model: Any, batch: _Batch, *_: Any, **__: Any) -> Any:
+    """The loop frees a batch's logits before the next batch, but it keeps the batch itself until then."""
     for log, mode, name, values in batch.logged:
         getattr(trainer, log)[mode][name].extend(values)
-    return batch.predicted
+    predicted = batch.predicted
+    batch.predicted = None
+    return predicted

@@ -1,17 +1,16 @@
 """Feeds Lightning's validation loop with what `validation_step` has logged on all workers together.
 
 A batch's result is the list of its calls of `self.log` and of the module's torchmetrics. The loop gets placeholders
-instead of batches, and repeats these calls in their order.
+instead of batches, and repeats these calls in their order. The metrics change only then.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from inspect import signature
-from itertools import chain
 from typing import Any
 
 import torch
@@ -19,7 +18,9 @@ from torch.utils._pytree import tree_map_only
 
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.common.patching import replace, wrap
-from anabranch.workers.job.evaluation.division import Division
+from anabranch.workers.disclosure.predictions import on_device, tensor_bytes
+from anabranch.workers.experiment.reachable import IfNamed
+from anabranch.workers.job.evaluation.division import MOST_BYTES, CannotDivide, Division, Unevaluated
 
 _BATCH_HOOKS = ("on_validation_batch_start", "on_validation_batch_end")
 _PACKAGES = ("pytorch_lightning.", "lightning.pytorch.")
@@ -39,7 +40,7 @@ def divide_validation(trainer: Any, division: Division, stack: ExitStack) -> Non
         return  # The script's own hooks expect every batch.
     loaders = list(loop._combined_loader.flattened)
     for index, limit in enumerate(loop.max_batches):
-        step = _Step(trainer, index, package)
+        step = _Step(trainer, index, package, loaders)
         if (
             found := division.results(loaders[index], step, None if limit == float("inf") else int(limit))
         ) is not None:
@@ -69,27 +70,35 @@ def _reset(loop: Any, loaders: Any, original: Callable[[], None]) -> None:
 
 
 def _evaluation_step(trainer: Any, original: Callable[..., None], batch: Any, *more: Any) -> None:
+    if not isinstance(batch, _Placeholder):
+        original(batch, *more)
+        return
+    result = next(batch.results)
+    if isinstance(result, Unevaluated):
+        original(result.batch, *more)
+        return
     with ExitStack() as stack:
-        if isinstance(batch, _Placeholder):
-            calls = next(batch.results)
-            replace(stack, trainer.lightning_module, "_on_before_batch_transfer", lambda one, **_: one)
-            replace(stack, trainer.strategy, "batch_to_device", lambda one, **_: one)
-            replace(stack, trainer.strategy, "validation_step", lambda *_: batch.step.repeat(calls))
+        replace(stack, trainer.lightning_module, "_on_before_batch_transfer", lambda one, **_: one)
+        replace(stack, trainer.strategy, "batch_to_device", lambda one, **_: one)
+        replace(stack, trainer.strategy, "validation_step", lambda *_: batch.step.repeat(result))
         original(batch, *more)
 
 
 class _Step:
-    """The metrics are updated as usual, and are rewound if the calls of all batches follow."""
+    """Runs `validation_step`, and records its calls instead of making them."""
 
-    def __init__(self, trainer: Any, index: int, package: str) -> None:
+    def __init__(self, trainer: Any, index: int, package: str, loaders: list[Any]) -> None:
         self._trainer, self._index, self._module = trainer, index, trainer.lightning_module
-        self.holds = [self._module]
+        own_callbacks = [one for one in trainer.callbacks if not type(one).__module__.startswith(_PACKAGES)]
+        self.holds = {
+            "the module": self._module,
+            "the data module": IfNamed("datamodule", trainer.datamodule),
+            "the callbacks": IfNamed("callbacks", own_callbacks),
+        }
+        self.without = [getattr(loader, "dataset", None) for loader in (*loaders, trainer.train_dataloader)]
         self._batch_size = import_module(f"{package}.utilities.data").extract_batch_size
-        self._metrics = dict(_outermost_metrics(self._module))
-        self.without = [one for metric in self._metrics.values() for one in metric.modules()]
-        self.obstacle = ""
-        self._before: dict[str, list[tuple[Any, dict[str, Any]]]] = {}  # the states within each metric in use
-        self._is_rewound = self._is_within = False
+        self._metrics = {name: one for name, one in self._module.named_modules() if is_a(one, _METRIC, _COLLECTION)}
+        self._is_within = False
 
     def __call__(self, number: int, batch: Any) -> list[Any]:
         trainer, module, index, calls = self._trainer, self._module, self._index, list[Any]()
@@ -113,7 +122,7 @@ class _Step:
         elif given.get("batch_size") is None and given.get("on_epoch") is not False:
             with suppress(Exception):  # Lightning raises the same error later, if it needs the size.
                 given["batch_size"] = self._batch_size(batch)
-        calls.append(("", "log", (), given))
+        calls.append(("", "log", (), _copied(given)))
 
     def _call(
         self, calls: list[Any], name: str, method: str, original: Callable[..., Any], *args: Any, **named: Any
@@ -121,22 +130,16 @@ class _Step:
         if self._is_within:
             return original(*args, **named)
         if method in ("compute", "reset"):
-            self.obstacle = f"validation_step calls {name}.{method}()"
-        if name not in self._before:
-            parts = (one for one in self._metrics[name].modules() if is_a(one, _METRIC))
-            self._before[name] = [(one, _state_of(one)) for one in parts]
-        calls.append((name, method, args, named))
+            raise CannotDivide(f"validation_step calls {name}.{method}()")
+        calls.append((name, method, *_copied((args, named))))
+        if method == "update":
+            return None
         self._is_within = True
         try:
-            return original(*args, **named)
+            with _on_copied_states(self._metrics[name]):
+                return original(*args, **named)  # `forward` returns the metric of this batch alone.
         finally:
             self._is_within = False
-
-    def rewind(self) -> None:
-        self._is_rewound = True
-        for metric, state in chain.from_iterable(self._before.values()):
-            for name, value in state.items():
-                setattr(metric, name, value)
 
     def repeat(self, calls: list[Any]) -> None:
         for name, method, args, named in calls:
@@ -145,20 +148,30 @@ class _Step:
                 self._module.log(
                     **named | {"value": self._module.get_submodule(value) if type(value) is str else value}
                 )
-            elif self._is_rewound:
+            else:
                 with self._trainer.precision_plugin.val_step_context():
                     getattr(self._metrics[name], method)(*args, **named)
 
 
-def _state_of(metric: Any) -> dict[str, Any]:
-    with torch.inference_mode(False):  # The training may update this metric too.
-        state: dict[str, Any] = tree_map_only(torch.Tensor, torch.clone, metric.metric_state)
-    return state | {"_update_count": metric.update_count}
+def _copied(arguments: Any) -> Any:
+    """The step may overwrite a tensor after the call. Tensors that are too large to send are not worth a copy."""
+    if tensor_bytes(arguments) > MOST_BYTES:
+        return arguments
+    return tree_map_only(torch.Tensor, lambda tensor: on_device(tensor, tensor.device), arguments)
 
 
-def _outermost_metrics(module: torch.nn.Module, prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for name, child in module.named_children():
-        if is_a(child, _METRIC, _COLLECTION):
-            yield prefix + name, child
-        else:
-            yield from _outermost_metrics(child, f"{prefix}{name}.")
+@contextmanager
+def _on_copied_states(metric: torch.nn.Module) -> Iterator[None]:
+    """Let the block change only copies of the declared states, and restore all members' attributes afterwards."""
+    members: list[Any] = [one for one in metric.modules() if is_a(one, _METRIC, _COLLECTION)]
+    before = [dict(vars(member)) for member in members]
+    for member in members:
+        if is_a(member, _METRIC):
+            for name, state in member.metric_state.items():
+                vars(member)[name] = state.clone() if isinstance(state, torch.Tensor) else list(state)
+    try:
+        yield
+    finally:
+        for member, attributes in zip(members, before, strict=True):
+            vars(member).clear()
+            vars(member).update(attributes)

@@ -104,7 +104,8 @@ class JobWorker:
         self._result = Result(self._session._model, self._link, self.facts)
         if self._link is not None and not self.script.own_data:  # A site's predictions stay with its data.
             model = self.script.holds.get("the module", self._session._model)
-            self.division = Division(controls, self.facts, model, can_divide=rank_and_size()[1] == 1)
+            has_one_rank = rank_and_size()[1] == 1
+            self.division = Division(controls, self.facts, model, self.script.precision, can_divide=has_one_rank)
 
     @property
     def facts(self) -> JobFacts:

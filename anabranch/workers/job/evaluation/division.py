@@ -1,7 +1,11 @@
 """Decides whether a worker shares an evaluation with the others, and gives a front end the result of every batch.
 
 The front end passes these results through its trainer's own loop, so the metrics are computed as they are alone. The
-first batch of the first evaluation shows whether that is possible, and worth its transfers. It runs on rank 0.
+first batch of the first evaluation shows whether that is worth its transfers. It runs on rank 0.
+
+A divided evaluation must not change the script's state, which would lack the other workers' batches. A worker checks
+that before it publishes any part. If it finds a change, it restores the state and evaluates all batches in order.
+The others then miss that part, compute it themselves, and find the same change.
 """
 
 from __future__ import annotations
@@ -15,13 +19,17 @@ from typing import Any, Protocol
 
 import torch
 
+from anabranch.errors import AnabranchError, UsageError
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.workers.common.notes import show
 from anabranch.workers.disclosure.predictions import Cipher, can_be_sent, on_device, tensor_bytes
+from anabranch.workers.experiment.machine import short_digest
+from anabranch.workers.experiment.snapshot import Snapshot
 from anabranch.workers.job.evaluation import meeting
 from anabranch.workers.job.evaluation.parts import Parts
-from anabranch.workers.job.evaluation.state import ScriptState, weights_of
 from anabranch.workers.job.facts import JobFacts
+from anabranch.workers.model.fingerprint import is_readable, sample
+from anabranch.workers.model.host_memory import available_bytes
 from anabranch.workers.sampling.held_out import HeldOut, has_numbered_batches
 from anabranch.workers.session.controls import Controls
 
@@ -32,20 +40,31 @@ PARTS_PER_WORKER = 8
 SLOWEST = 5.0  # times this worker's own evaluation, for which it waits for another's at the end of the job
 MOST_BYTES = 2**26  # of all results, which is a member's least quota
 TELLING_BYTES, USUAL_BYTES_PER_S = 2**18, 1.25e6  # A smaller fragment's time shows the latency, not the bandwidth.
+MOST_NEIGHBORS = 8  # workers that may share a machine, and copy their weights at the same moment
+
+_RULES = 2  # is part of the key, because workers of earlier releases publish parts without checking them
+_CHANGES = "it changes {}, which would lack the other workers' batches"
+
+
+class CannotDivide(BaseException):
+    """Ends a divided evaluation, and says why. The script's own handlers must not catch it."""
 
 
 class Step(Protocol):
     """How a front end evaluates one batch."""
 
-    holds: list[Any]  # the script's objects and functions that take part
-    without: list[Any]  # what may change meanwhile, because the results have it or nothing depends on it
-    obstacle: str  # why the results that it has computed do not suffice, or ""
+    holds: dict[str, Any]  # the script's objects and functions that take part
+    without: list[Any]  # what may change meanwhile, because nothing depends on it
 
     def __call__(self, number: int, batch: Any) -> Any:
-        """Return tensors and plain values."""
+        """Return tensors and plain values, from which the front end can repeat the step. Raises `CannotDivide`."""
 
-    def rewind(self) -> None:
-        """Undo what the calls did to `without`, because the results of all batches follow."""
+
+@dataclass(frozen=True)
+class Unevaluated:
+    """Takes the place of a result. The front end lets its trainer evaluate this batch as it does alone."""
+
+    batch: Any
 
 
 @dataclass
@@ -59,8 +78,11 @@ class _Cost:
 
 
 class Division:
-    def __init__(self, controls: Controls, facts: JobFacts, model: torch.nn.Module, *, can_divide: bool) -> None:
+    def __init__(
+        self, controls: Controls, facts: JobFacts, model: torch.nn.Module, precision: str, *, can_divide: bool
+    ) -> None:
         self._controls, self._facts, self._model, self._can_divide = controls, facts, model, can_divide
+        self._precision = precision
         self._costs: list[_Cost] | None = None  # for each dataset; None before the first evaluation with company
         self._whole_s = 0.0  # that the last evaluation took, if it was not divided
         self._overdue_at = 0.0  # for the last evaluation that was left to another worker
@@ -149,7 +171,8 @@ class Division:
     def results(self, loader: Any, step: Step, limit: int | None = None) -> tuple[int, Iterator[Any]] | None:
         """Return the number of batches and their results, or None if the front end evaluates as it does alone.
 
-        The iterator does the work, so it is read once the trainer has put the model into evaluation mode.
+        The iterator does the work, so it is read once the trainer has put the model into evaluation mode. Any of its
+        results may be `Unevaluated`.
         """
         if not self.is_prepared:
             return None
@@ -164,69 +187,136 @@ class Division:
         return len(data), self._results(data, step, cost, is_new=is_new)
 
     def _results(self, data: HeldOut, step: Step, cost: _Cost, *, is_new: bool) -> Iterator[Any]:
-        secret, first = data.secret(), []
+        """No result stays referenced here after its turn, because it may take gigabytes of a GPU."""
+        secret = data.secret()
+        first: list[Any] = []
         if not secret:
             cost.obstacle = "its batches have no tensors or texts from which to derive a key"
         elif weights_of(self._model) != self._weights:
             cost.obstacle = "the script evaluates other weights than it trains"
         elif is_new:
-            first = [self._try(data, step, cost)]
+            first = _try_first_batch(data, step, cost)
+        if not self._is_final and not self._why_not(cost):
+            cost.obstacle = self._lack_of_memory()
         if not self._why_not(cost):
             first.clear()
-            yield from self._divided(data, step, cost, secret)
-            return
-        began, numbers = time.monotonic(), range(len(first), len(data))
+            results = self._divided(data, step, cost, secret)
+            if results is not None:
+                yield from results
+                return
+        began = time.monotonic()
+        numbers = range(len(first), len(data))
         while first:
             yield first.pop()
         for number, batch in zip(numbers, data.load(numbers), strict=True):
-            cost.seconds = (time.monotonic() - began) * len(data) / (number + 1 - numbers.start)
+            if number > numbers.start:
+                cost.seconds = (time.monotonic() - began) * len(data) / (number - numbers.start)
             if number == numbers[-1]:  # A trainer may not ask again after the last result.
                 self._explain(cost)
-            yield step(number, batch)
+            yield Unevaluated(batch)
 
-    def _try(self, data: HeldOut, step: Step, cost: _Cost) -> Any:
-        batch = next(data.load([0]))
-        state, began = ScriptState(step.holds, self._model, [*step.without, data.dataset]), time.monotonic()
-        result = step(0, batch)
-        cost.bytes = tensor_bytes(result) * len(data)
-        can_send = cost.bytes > MOST_BYTES or can_be_sent(result)  # This also waits for the device.
-        cost.seconds = (time.monotonic() - began) * len(data)
-        if not can_send:
-            cost.obstacle = "its results are not only tensors and numbers"
-        elif changed := state.change():
-            cost.obstacle = f"it changes {changed}, which would lack the other workers' batches"
-        cost.obstacle = step.obstacle or cost.obstacle
-        return result
+    def _lack_of_memory(self) -> str:
+        """The worker's own weights wait in main memory while it evaluates the global ones."""
+        assert self._controls.store is not None
+        size = tensor_bytes(list(self._controls.store.parameters))
+        copies = min(MOST_NEIGHBORS, max(2, len(meeting.training(self._controls))))
+        if size * copies <= available_bytes():
+            return ""
+        return f"main memory has too little room for a copy of the trained weights ({size / 1e9:,.1f} GB)"
 
     def _explain(self, cost: _Cost) -> None:
         if not cost.said and cost.seconds >= LEAST_S and (why := self._why_not(cost)):
             cost.said = True
             show(f"the evaluation is not divided among the workers, because {why}")
 
-    def _divided(self, data: HeldOut, step: Step, cost: _Cost, secret: str) -> Iterator[Any]:
+    def _divided(self, data: HeldOut, step: Step, cost: _Cost, secret: str) -> Iterator[Any] | None:
+        """Return None, with the script's state as it was, if the evaluation must be repeated whole."""
         controls, facts, key = self._controls, self._facts, self._key
         workers, own = meeting.training(controls), controls.client.incarnation
-        evaluate = partial(_evaluate, data, step)
         assert controls.store is not None
         with nullcontext() if self._is_final else controls.store.global_weights():
+            snapshot = Snapshot(step.holds, step.without)
+            if snapshot.obstacle:
+                cost.obstacle = snapshot.obstacle
+                return None
             weights = [] if self._is_final else meeting.versions(controls), weights_of(self._model)
             count = facts.agree(f"{key}, parts", PARTS_PER_WORKER * max(1, len(workers)), transient=True)
-            parts = Parts(facts, key, Cipher((key, self._datasets, weights, secret)), len(data), count)
-            state = ScriptState(step.holds, self._model, [*step.without, data.dataset])
+            cipher = Cipher((key, self._datasets, weights, self._precision, secret, _RULES))
+            parts = Parts(facts, key, cipher, len(data), count)
             begin_at = workers.index(own) / len(workers) if own in workers else 0.0
-            results = parts.gather(evaluate, own, begin_at, cost.seconds)
-            cost.seconds = parts.own_s / len(parts.own) * len(data) if parts.own_s else cost.seconds
-            if changed := state.change():
-                cost.obstacle = f"it changes {changed}, which would lack the other workers' batches"
-                parts.complete(evaluate, range(len(data)))
-                results = [parts.own[number] for number in range(len(data))]
+            try:
+                results = parts.gather(partial(_evaluate, data, step, snapshot), own, begin_at, cost.seconds)
+                _refuse_changes(snapshot)  # A part may have been left unfinished.
+            except CannotDivide as refusal:
+                cost.obstacle = str(refusal)
+                _restore(snapshot, cost.obstacle)
+                return None
+        if parts.own_s:
+            cost.seconds = parts.own_s / len(parts.own) * len(data)
         self._was_divided = True
         self._explain(cost)
-        step.rewind()
         device = next(one.device for one in controls.store.parameters)
         return (on_device(result, device) for result in results)
 
 
-def _evaluate(data: HeldOut, step: Step, numbers: list[int]) -> Iterator[Any]:
+def _try_first_batch(data: HeldOut, step: Step, cost: _Cost) -> list[Any]:
+    """Estimate the `cost`, and return the batch's result unless the batch must be evaluated again."""
+    batch = next(data.load([0]))
+    snapshot = Snapshot(step.holds, step.without)
+    if snapshot.obstacle:
+        cost.obstacle = snapshot.obstacle
+        return []
+    began = time.monotonic()
+    try:
+        result = step(0, batch)
+    except CannotDivide as refusal:
+        cost.obstacle = str(refusal)
+        _restore(snapshot, cost.obstacle)
+        return []
+    cost.bytes = tensor_bytes(result) * len(data)
+    can_send = cost.bytes > MOST_BYTES or can_be_sent(result)  # This also waits for the device.
+    cost.seconds = (time.monotonic() - began) * len(data)
+    if not can_send:
+        cost.obstacle = "its results are not only tensors and numbers"
+    elif changed := snapshot.change():
+        cost.obstacle = _CHANGES.format(changed)
+    return [result]
+
+
+def _evaluate(data: HeldOut, step: Step, snapshot: Snapshot, numbers: list[int]) -> Iterator[Any]:
     for number, batch in zip(numbers, data.load(numbers), strict=True):
-        yield on_device(step(number, batch), "cpu")
+        try:
+            result = on_device(step(number, batch), "cpu")
+        except AnabranchError:
+            raise
+        except Exception as error:  # The step may rely on an earlier batch. Otherwise it fails again in its turn.
+            raise CannotDivide(f"a batch raised {error!r:.120} when it came out of its order") from None
+        if number == numbers[-1]:
+            _refuse_changes(snapshot)
+        yield result
+
+
+def _refuse_changes(snapshot: Snapshot) -> None:
+    if changed := snapshot.change():
+        raise CannotDivide(_CHANGES.format(changed))
+
+
+def _restore(snapshot: Snapshot, obstacle: str) -> None:
+    if remaining := snapshot.restore():
+        raise UsageError(
+            f"the evaluation cannot be divided, because {obstacle}. It cannot be repeated either, because "
+            f"{remaining} cannot be restored: start the host with --set job.divide_evaluation=false"
+        )
+
+
+def weights_of(model: torch.nn.Module) -> str:
+    """Hash a sample of every parameter and stored buffer, so that a moving average beside the model counts too."""
+    buffers = (
+        buffer
+        for module in model.modules()
+        for name, buffer in module.named_buffers(recurse=False)
+        if name not in module._non_persistent_buffers_set
+    )
+    return short_digest(
+        b"".join(sample(one).tobytes() for one in (*model.parameters(), *buffers) if is_readable(one))
+    )

@@ -26,7 +26,7 @@ PATIENCE = 1.5  # in the times of this worker's longest part
 TRANSFERS = 4  # at a time
 KEPT_S = 300.0  # on the server, beyond the time of the whole evaluation
 
-#: Yields the result of each of these batches.
+#: Yields the result of each of these batches. It raises an error before the last one if they must not be published.
 Evaluate = Callable[[list[int]], Iterator[Any]]
 
 
@@ -115,10 +115,7 @@ class Parts:
         numbers = self._parts[part]
         if not self._has(part) and (results := self._received[part].result()) is not None:
             return results
-        self.complete(evaluate, numbers)
-        return [self.own[number] for number in numbers]
-
-    def complete(self, evaluate: Evaluate, numbers: range) -> None:
-        """Compute those of these batches that this worker has not."""
-        if missing := [number for number in numbers if number not in self.own]:
+        missing = [number for number in numbers if number not in self.own]
+        if missing:
             self.own.update(zip(missing, evaluate(missing), strict=True))
+        return [self.own[number] for number in numbers]

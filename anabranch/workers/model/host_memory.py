@@ -1,0 +1,56 @@
+"""Estimates how much main memory this process can still use."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+#: For versions 2 and 1 of control groups: their folder, the file with the limit, and the field of the memory in use.
+_GROUPS = {
+    "": ("sys/fs/cgroup", "memory.max", "anon"),
+    "memory": ("sys/fs/cgroup/memory", "memory.limit_in_bytes", "total_rss"),
+}
+
+
+def available_bytes(root: Path = Path("/")) -> int:
+    """A container or a Slurm job may have far less than its machine."""
+    try:
+        machine = 1024 * _field(root / "proc/meminfo", "MemAvailable:")
+    except (OSError, ValueError):
+        return _half_of_the_machine()
+    return min([machine, *_left_in_groups(root)])
+
+
+def _half_of_the_machine() -> int:
+    if sys.platform == "win32":
+        return sys.maxsize
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2
+
+
+def _left_in_groups(root: Path) -> Iterator[int]:
+    """Yield what is left under the limit of each control group that contains this process."""
+    try:
+        lines = (root / "proc/self/cgroup").read_text().splitlines()
+    except OSError:
+        return
+    for line in lines:
+        _, controller, path = line.split(":", 2)
+        if controller not in _GROUPS:
+            continue
+        top, limit_file, used_field = _GROUPS[controller]
+        group = Path(path.lstrip("/"))
+        for folder in (root / top / one for one in (group, *group.parents)):
+            try:
+                yield int((folder / limit_file).read_text()) - _field(folder / "memory.stat", used_field)
+            except (OSError, ValueError):  # The group has no limit, or a container hides it.
+                continue
+
+
+def _field(file: Path, name: str) -> int:
+    for line in file.read_text().splitlines():
+        words = line.split()
+        if words[:1] == [name]:
+            return int(words[1])
+    raise ValueError(f"{file} lacks {name}")
