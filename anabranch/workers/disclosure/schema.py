@@ -64,6 +64,7 @@ FACTS: dict[str, Content] = {
     r"evaluation at \d+( \+ \d+ batches)?, part \w+ \d+": "encrypted",
     r"metrics of epoch \d+": "metrics",  # that Lightning's callbacks monitor
     r"plateau \d+, call \d+": "numbers",  # what a plateau scheduler has got
+    "whole micro-batches": "numbers",  # A check has found that the loss is not a mean (`job/loss_checks.py`).
     r"rates at \d+": "numbers",  # a sample of the learning rates (`job/optimizer/rates.py`)
     r"checkpoint at \d+": "numbers",  # A worker has saved a checkpoint of this job.
     r"end of epoch \d+|last step": "numbers",  # where the script has skipped the rest of an epoch, or has stopped

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from anabranch.workers.experiment.independence import Trial
 from anabranch.workers.sampling.groups import Groups
 from anabranch.workers.sampling.order import is_stream, plain_loader
 
@@ -17,7 +18,7 @@ class Script:
     loader: Any
     steps: int
     accumulation: int = 1
-    divisible: bool | Callable[[], bool] = False
+    divisible: bool | Callable[[], bool] | Trial = False
     whole_steps: bool = False
     own_data: bool = False
     seed: int = 0

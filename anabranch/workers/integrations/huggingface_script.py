@@ -11,7 +11,7 @@ from typing import Any
 from anabranch.workers.common.patching import replace
 from anabranch.workers.experiment.configuration import configuration_of
 from anabranch.workers.experiment.script import Script
-from anabranch.workers.integrations.independence import has_independent_examples
+from anabranch.workers.integrations.independence import trainer_independence
 from anabranch.workers.integrations.own_seed import has_own_seed
 from anabranch.workers.integrations.trl_generation import groups_of, shares_generations
 from anabranch.workers.launch.options import with_launch_options
@@ -35,7 +35,7 @@ def script_of(trainer: Any, own_data: bool) -> Script:
         loader,
         trainer.state.max_steps,
         args.gradient_accumulation_steps,
-        divisible=lambda: has_independent_examples(trainer, loader, partial(_loss, trainer)),
+        divisible=trainer_independence(trainer, loader, partial(_loss, trainer)),
         whole_steps=shares_generations(args),
         groups=groups_of(trainer, loader),
         own_data=with_launch_options(own_data=own_data)["own_data"],

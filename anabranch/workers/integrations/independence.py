@@ -1,19 +1,20 @@
-"""Finds out whether a trainer's loss is a mean over independent examples, so that a micro-batch may be divided."""
+"""Says whether a trainer's loss is known to be a mean over independent examples, or else how it can be tried."""
 
 from __future__ import annotations
 
 import copy
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import torch
 
 from anabranch.workers.common.notes import rank_and_size
-from anabranch.workers.experiment.independence import Trial, is_a_mean
+from anabranch.workers.common.patching import replace
+from anabranch.workers.experiment.independence import Trial
 from anabranch.workers.integrations.predictions import predictions
-from anabranch.workers.sampling.order import plain_loader
 
 #: Losses of TRL's `DPOTrainer` that compare only the two answers of one example. They are constant at the start.
 PAIRWISE = frozenset({"sigmoid", "hinge", "ipo", "robust", "exo_pair", "nca_pair", "apo_zero", "apo_down"})
@@ -25,33 +26,63 @@ _PLAIN_HEADS = re.compile(
 )
 
 
-def has_independent_examples(trainer: Any, loader: Any, loss: Callable[[Any], Any]) -> bool:
-    """Standard models are known to. Any other loss is compared with those of single examples, which must differ."""
-    model = trainer.accelerator.unwrap_model(trainer.model)
-    inner = type(model.get_base_model() if hasattr(model, "get_base_model") else model)
-    plain_loss = type(trainer).compute_loss.__module__ in _PLAIN_LOSSES and trainer.compute_loss_func is None
-    if plain_loss and inner.__module__.startswith("transformers.") and _PLAIN_HEADS.search(inner.__name__):
+def trainer_independence(trainer: Any, loader: Any, loss: Callable[[Any], Any]) -> bool | Trial:
+    """Return True for a standard model with the `Trainer`'s own loss. Any other loss must be tried."""
+    obstacle = ""
+    if not _module_of(type(trainer).training_step).startswith(("transformers.", "trl.")):
+        obstacle = "the trainer has its own training_step, which may add to the loss"
+    elif getattr(trainer, "calculate_KL", False):  # The estimate is clamped, so a trial may miss it.
+        obstacle = "KTO estimates its baseline from the whole batch"
+    elif _has_plain_loss(trainer):
         return True
-    if getattr(trainer, "calculate_KL", False):  # KTO's estimate over the batch is clamped, so a probe may miss it.
-        return False
-    metrics = copy.deepcopy(getattr(trainer, "_metrics", None))  # TRL's trainers record them in `compute_loss`.
-    is_float32 = trainer.accelerator.mixed_precision == "no"
-    holds, tokens = {"the trainer": trainer}, _tokens(trainer.model)
-    try:
-        trial = Trial(trainer.model, plain_loader(loader), loss, holds, tokens, is_float32, may_leave_traces=True)
-        return is_a_mean(replace(trial, is_known_flat=_is_pairwise(trainer)))
-    finally:
-        if metrics is not None:
-            trainer._metrics = metrics
+    return Trial(
+        trainer.model,
+        getattr(loader, "base_dataloader", loader),
+        partial(_without_metrics, trainer, loss),
+        {"the trainer": trainer},
+        _tokens(trainer.model),
+        is_float32=trainer.accelerator.mixed_precision == "no",
+        obstacle=obstacle,
+        is_known_flat=_is_pairwise(trainer),
+        may_leave_traces=True,
+    )
 
 
-def has_independent_rows(trainer: Any, loader: Any, loss: Callable[[Any], Any]) -> bool:
-    """The same for Lightning. The ranks of a worker might not agree on trying a loss that needs all of them."""
-    module, is_float32 = trainer.lightning_module, str(trainer.precision).startswith(("32", "64"))
-    if not module.automatic_optimization or rank_and_size()[1] > 1:
-        return False
+def lightning_independence(trainer: Any, loader: Any, loss: Callable[[Any], Any]) -> Trial:
+    module = trainer.lightning_module
+    obstacle = ""
+    if not module.automatic_optimization:
+        obstacle = "a loss cannot be tried under manual optimization"
+    elif rank_and_size()[1] > 1:  # They might not agree on trying a loss that needs all of them.
+        obstacle = "Lightning's loss cannot be tried on several ranks"
     holds = {"the data module": trainer.datamodule, "a callback": trainer.callbacks}
-    return is_a_mean(Trial(module, plain_loader(loader), loss, holds, _tokens(module), is_float32))
+    is_float32 = str(trainer.precision).startswith(("32", "64"))
+    return Trial(module, loader, loss, holds, _tokens(module), is_float32, obstacle)
+
+
+def _has_plain_loss(trainer: Any) -> bool:
+    model = trainer.accelerator.unwrap_model(trainer.model)
+    if hasattr(model, "get_base_model"):
+        model = model.get_base_model()
+    if _module_of(trainer.compute_loss) not in _PLAIN_LOSSES or trainer.compute_loss_func is not None:
+        return False
+    if not type(model).__module__.startswith("transformers.") or not _PLAIN_HEADS.search(type(model).__name__):
+        return False
+    has_own_criterion = "_loss_function" in vars(model)
+    balances_experts = getattr(model.config, "output_router_logits", False)  # That term depends on the whole batch.
+    return not has_own_criterion and not balances_experts
+
+
+def _module_of(function: Any) -> str:
+    return str(getattr(function, "__module__", ""))
+
+
+def _without_metrics(trainer: Any, loss: Callable[[Any], Any], batch: Any) -> Any:
+    """TRL's trainers record metrics in `compute_loss`."""
+    with ExitStack() as stack:
+        if "_metrics" in vars(trainer):
+            replace(stack, trainer, "_metrics", copy.deepcopy(trainer._metrics))
+        return loss(batch)
 
 
 def _tokens(model: torch.nn.Module) -> Callable[[Any], int]:

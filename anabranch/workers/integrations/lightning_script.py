@@ -16,7 +16,7 @@ from anabranch.errors import UsageError
 from anabranch.workers.common.patching import replace
 from anabranch.workers.experiment.configuration import configuration_of
 from anabranch.workers.experiment.script import Script
-from anabranch.workers.integrations.independence import has_independent_rows
+from anabranch.workers.integrations.independence import lightning_independence
 from anabranch.workers.integrations.lightning_checks import callbacks_of_kind, check_trainer
 from anabranch.workers.launch.options import with_launch_options
 from anabranch.workers.sampling.iterables import Batches
@@ -82,7 +82,7 @@ def script_of(trainer: Any, own_data: bool) -> Script:
         loader,
         _job_steps(trainer, epochs, epoch_batches),
         trainer.accumulate_grad_batches,
-        divisible=lambda: has_independent_rows(trainer, loader, partial(_loss, trainer)),
+        divisible=lightning_independence(trainer, loader, partial(_loss, trainer)),
         own_data=own_data,
         seed=seed % 2**31,
         start=steps_done(trainer),

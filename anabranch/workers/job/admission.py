@@ -5,16 +5,19 @@ from __future__ import annotations
 import logging
 import math
 import re
+from collections.abc import Callable
 from typing import Any
 
 from anabranch.errors import DatasetMismatch, UsageError
 from anabranch.queue.protocol.messages import JobStatus, Recipe
 from anabranch.spec import RunSpec
 from anabranch.workers.common.notes import rank_and_size, show
+from anabranch.workers.experiment.independence import Trial
 from anabranch.workers.experiment.script import Script
 from anabranch.workers.job.choice import choice_of
 from anabranch.workers.job.facts import JobFacts
 from anabranch.workers.job.link import JobLink
+from anabranch.workers.job.loss_checks import LossChecks
 from anabranch.workers.job.optimizer.fixed_scaling import can_boost
 from anabranch.workers.job.optimizer.rates import RateComparison
 from anabranch.workers.job.optimizer.response import Response, response_of
@@ -43,6 +46,7 @@ class Admission:
     facts: JobFacts
     link: JobLink | None = None  # None also if the run has stopped
     rates: RateComparison | None = None  # None also if this script's steps are not the job's
+    loss_checks: LossChecks | None = None  # None unless only trials show that micro-batches may be divided
     scales_clipping = False
 
     def __init__(self, session: Participation, script: Script) -> None:
@@ -63,13 +67,8 @@ class Admission:
         )
         if session.stopped is None:
             self.scales_clipping = lead(lambda controls: _settings(controls).job.scale_clipping)
-            splitting = (
-                by_groups(groups, setting)
-                if groups
-                else choose(
-                    source, self._own.batch, session._model, setting, script.divisible, whole_steps=script.whole_steps
-                )
-            )
+            splitting = self._splitting(setting)
+            self.loss_checks = splitting.checks
             least = splitting.least
             lead(lambda controls: self._enter(controls, splitting))
         self.status = lead(lambda controls: controls.client.job)
@@ -133,6 +132,21 @@ class Admission:
         order = BatchOrder(plain, ranks, script.limit, subclasses=not in_batches or _batch_size(plain) == 1)
         order.check(script.seed, at_least=(script.epoch_batches - 1) * ranks * order.micro + 1)
         return DatasetSource(plain, order, rank, ranks, own_seed)
+
+    def _splitting(self, setting: str) -> Splitting:
+        script = self._script
+        if self.groups is not None:
+            return by_groups(self.groups, setting)
+        divisible: bool | Callable[[], bool] | LossChecks = False
+        if not isinstance(script.divisible, Trial):
+            divisible = script.divisible
+        elif isinstance(self.source, DatasetSource):
+            divisible = LossChecks(script.divisible, self.source.order, script.steps, self._on_rank_0)
+        model = self._session._model
+        return choose(self.source, self._own.batch, model, setting, divisible, whole_steps=script.whole_steps)
+
+    def _on_rank_0(self, work: Callable[[], Any]) -> Any:
+        return self._session._on_rank_0(lambda _: work())
 
     def _enter(self, controls: Controls, splitting: Splitting) -> None:
         source, sizes, own_data = self.source, splitting.sizes(), self._script.own_data

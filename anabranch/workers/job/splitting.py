@@ -10,6 +10,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from anabranch.queue.protocol.messages import Recipe
 from anabranch.workers.common.notes import rank_and_size
+from anabranch.workers.job.loss_checks import LossChecks
 from anabranch.workers.member.steps.step_sizes import StepSizes
 from anabranch.workers.sampling.groups import Groups
 from anabranch.workers.sampling.sources import Source
@@ -26,6 +27,7 @@ class Splitting:
     grain: int
     micro: int
     why: str = ""  # the reason for a limit that the script's batch size does not explain
+    checks: LossChecks | None = None  # that must go on while micro-batches are divided
 
     def sizes(self) -> StepSizes:
         return StepSizes(self.least, self.most, self.grain, max(self.micro, self.least))
@@ -37,9 +39,14 @@ class Splitting:
         company = f", together with {others} other worker{'s' * (others != 1)}" if others else ""
         useful, why = recipe.batch // self.least, f" ({self.why})" if self.why else ""
         if useful > 1:
-            gain = f"Up to {useful:,} workers can split each batch{why}; further ones help less"
+            gain = f"Up to {useful:,} workers can split each batch{why}"
+            if why:
+                gain += f", and finish at most {useful:,} times sooner"
+            gain += "; further ones help less"
         else:
-            gain = f"Workers cannot split a batch{why}, so it takes about four of them to halve the time"
+            gain = (
+                f"Workers cannot split a batch{why}, so two of them finish at most 1.4 times sooner, and four 2 times"
+            )
         return f"training a job of {recipe.steps:,} steps {batch}{company}. {gain}"
 
 
@@ -55,7 +62,7 @@ def choose(
     batch: int,
     model: torch.nn.Module,
     setting: str,
-    divisible: bool | Callable[[], bool],
+    divisible: bool | Callable[[], bool] | LossChecks,
     *,
     whole_steps: bool,
 ) -> Splitting:
@@ -75,8 +82,23 @@ def choose(
     why = f"BatchNorm needs {least} examples at a time" if normalizes else ""
     if least == micro:
         return Splitting(micro, batch, micro, micro, why)
-    if not (divisible() if callable(divisible) else divisible):
-        remedy = 'job.micro_batch = "divide"' if callable(divisible) else "divisible=True"
-        why = f"if your loss is a plain mean over examples, {remedy} allows a finer split"
-        return Splitting(micro, batch, micro, micro, why)
-    return Splitting(least, batch, ranks, micro, why)
+    obstacle = _obstacle(divisible, least // ranks)
+    if obstacle:
+        return Splitting(micro, batch, micro, micro, obstacle)
+    if not isinstance(divisible, LossChecks):
+        return Splitting(least, batch, ranks, micro, why)
+    if least < divisible.smallest_part * ranks:
+        least = divisible.smallest_part * ranks
+        why = "the loss fails on a single example"
+    return Splitting(least, batch, ranks, micro, why, divisible)
+
+
+def _obstacle(divisible: bool | Callable[[], bool] | LossChecks, least: int) -> str:
+    advice = "if your loss is a plain mean over examples, {} allows a finer split"
+    by_setting = advice.format('job.micro_batch = "divide"')
+    if isinstance(divisible, LossChecks):
+        reason, is_proven = divisible.first_checks(least)
+        return f"{reason}; {by_setting}" if reason and not is_proven else reason
+    if callable(divisible):
+        return "" if divisible() else by_setting
+    return "" if divisible else advice.format("divisible=True")

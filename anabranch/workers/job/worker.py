@@ -40,6 +40,7 @@ from anabranch.workers.session.participation import Participation
 T = TypeVar("T")
 
 FRESH_S = 0.5  # for which the job's progress is used without reading it again
+WHOLE_BATCHES = "whole micro-batches"  # the fact by which a worker tells the others that the loss is not a mean
 
 
 @dataclass(frozen=True)
@@ -279,8 +280,39 @@ class JobWorker:
     def _load(self) -> list[Any]:
         source = self._source
         batches = source.load()
-        self._note_shape(source.shape if isinstance(source, DatasetSource) else source.micro)
+        if not isinstance(source, DatasetSource):
+            self._note_shape(source.micro)
+            return batches
+        if batches and source.shape < source.micro and (reason := self._reason_to_keep_whole(source, batches[0])):
+            show(f"from step {self.step:,} on, this worker no longer divides its micro-batches, because {reason}")
+            return self._keep_whole(source)
+        self._note_shape(source.shape)
         return batches
+
+    def _reason_to_keep_whole(self, source: DatasetSource, batch: Any) -> str:
+        """Check the loss again if that is due. Several ranks ask the run only then, since that takes a collective."""
+        checks = self._admission.loss_checks
+        if checks is None:
+            return ""
+        ranks = rank_and_size()[1]
+        size = source.shape // ranks
+        is_due = checks.is_due(self.step, size, batch if ranks == 1 else None)
+        if (is_due or ranks == 1) and self.known(WHOLE_BATCHES):
+            return "another worker has found that the loss is not a mean over independent examples"
+        if not is_due:
+            return ""
+        self._timed = False
+        refusal = checks.check(source.loaded_items, size)
+        if refusal.is_proven:
+            self.propose(WHOLE_BATCHES, True)
+        return refusal.reason
+
+    def _keep_whole(self, source: DatasetSource) -> list[Any]:
+        """Divide no further micro-batch, and load the current step again."""
+        if self._link is not None:
+            self._link.planner.sizes.keep_whole()
+        self._note_shape(source.micro)
+        return source.load_whole()
 
     def _note_shape(self, shape: int) -> None:
         is_new = shape < self._source.micro and shape not in self._shapes
@@ -307,9 +339,7 @@ class JobWorker:
             f"the script failed on a micro-batch of {self._suspects.new_shape} examples ({error!r:.120}), so this "
             f'worker keeps {self._source.micro}, as with job.micro_batch = "keep"'
         )
-        self._link.planner.sizes.keep_whole()
-        self._note_shape(self._source.micro)
-        return self._source.load_whole()
+        return self._keep_whole(self._source)
 
     @property
     def items(self) -> int:
@@ -349,6 +379,8 @@ class JobWorker:
 
     def begin_epoch(self) -> None:
         self._source.begin_epoch()
+        if self._admission.loss_checks is not None:
+            self._admission.loss_checks.begin_epoch()
 
     def sample(self) -> Any:
         return self._source.sample()

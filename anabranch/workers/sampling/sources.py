@@ -209,6 +209,11 @@ class DatasetSource:
         """The items in each micro-batch of the step that was loaded last, unless it ends an epoch."""
         return min(self.micro, max(self._loaded.shape, self._least))
 
+    @property
+    def loaded_items(self) -> list[Any]:
+        """The items of all ranks in the first micro-batch of the step that was loaded last."""
+        return self._loaded.plan[0]
+
     def load_whole(self) -> list[Any]:
         """Load the last step again. Its micro-batches, and all later ones, are filled to the script's size."""
         self._least, self._batches = self.micro, None

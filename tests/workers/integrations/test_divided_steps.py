@@ -15,6 +15,7 @@ from anabranch.workers.integrations import huggingface, lightning
 from anabranch.workers.integrations.lightning_job import SharedLoop
 from anabranch.workers.job.optimizer.step import OptimizerStep
 from anabranch.workers.job.remedies import Suspects
+from anabranch.workers.job.worker import WHOLE_BATCHES
 from anabranch.workers.model.optimizer_copies import find_copies
 from anabranch.workers.model.placement import Placement
 from tests.support.harness import bench
@@ -46,9 +47,9 @@ class Line(torch.nn.Module):
 
 @pytest.fixture
 def in_job(run_url, run_name, monkeypatch):
-    async def call(train, part):
+    async def call(train, part, micro_batch="divide"):
         give_every_worker(monkeypatch, part=part)
-        async with bench(run_url, spec_of(run_name, job={"exact_epochs": True, "micro_batch": "divide"})) as run:
+        async with bench(run_url, spec_of(run_name, job={"exact_epochs": True, "micro_batch": micro_batch})) as run:
             return await asyncio.to_thread(train, run.url)
 
     return call
@@ -134,6 +135,51 @@ async def test_a_trainer_with_a_fixed_input_buffer_keeps_its_micro_batch(in_job,
     model.on_training_batch(lambda x: sizes.append(len(x)) or buffer.copy_(x))
     await in_job(lambda url: trainer_of(url, model).train(), part=2)
     assert (sizes[0], set(sizes[1:]), set(model.gradients)) == (2, {4}, {1})
+
+
+class LaterContrastive(pl.LightningModule):
+    """Its examples interact from the second epoch on."""
+
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 4)
+        self.sizes = [set(), set(), set()]
+
+    def training_step(self, batch, index):
+        out = self.layer(batch)
+        if torch.is_grad_enabled():
+            self.sizes[self.current_epoch].add(len(batch))
+        return out.square().mean() + self.current_epoch * (out @ out.T).logsumexp(1).mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.01)
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("is_told", [False, True], ids=["by its own check", "by another worker"])
+async def test_a_worker_stops_dividing_once_the_loss_is_no_mean(in_job, monkeypatch, is_told):
+    monkeypatch.setattr("anabranch.workers.job.loss_checks.SHARE", 0 if is_told else 1e6)
+    monkeypatch.setattr("anabranch.workers.member.steps.step_sizes.StepSizes._due_trial", lambda *_: None)
+    monkeypatch.setattr("anabranch.workers.experiment.undo.has_other_threads", lambda: False)  # The test is one.
+    torch.manual_seed(0)
+    module = LaterContrastive()
+    facts = []
+
+    class Reader(pl.Callback):
+        def on_train_epoch_end(self, trainer, _):
+            worker = trainer.callbacks[0].loop.worker
+            if is_told:
+                worker.agree(WHOLE_BATCHES, True)
+            if trainer.current_epoch == 1:
+                facts.append(worker.agree(WHOLE_BATCHES, False))
+
+    def train(url):
+        callbacks = [lightning.AnabranchCallback(url, share_job=True), Reader()]
+        pl.Trainer(max_epochs=3, barebones=True, callbacks=callbacks).fit(module, DataLoader(torch.randn(32, 4), 8))
+
+    await in_job(train, part=2, micro_batch="auto")
+    assert module.sizes == [{2}, {8}, {8}]
+    assert facts == [True]
 
 
 async def test_an_error_that_the_whole_micro_batch_has_too_ends_the_script(in_job, trainer_of):

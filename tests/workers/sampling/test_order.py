@@ -92,12 +92,12 @@ def test_the_start_up_message_says_how_many_workers_can_split_a_batch_and_what_l
     limited = choose(source, 32, torch.nn.BatchNorm1d(1), "auto", True, whole_steps=False)
     assert limited.describe(recipe, "example", others=0) == (
         "training a job of 1,200 steps with a batch of 32. Up to 2 workers can split each batch "
-        "(BatchNorm needs 16 examples at a time); further ones help less"
+        "(BatchNorm needs 16 examples at a time), and finish at most 2 times sooner; further ones help less"
     )
     whole = choose(source, 32, torch.nn.Linear(1, 1), "keep", True, whole_steps=False)
     assert whole.describe(recipe, "example", others=2).endswith(
-        'with 2 other workers. Workers cannot split a batch (job.micro_batch is "keep"), so it takes about four of '
-        "them to halve the time"
+        'with 2 other workers. Workers cannot split a batch (job.micro_batch is "keep"), so two of them finish at '
+        "most 1.4 times sooner, and four 2 times"
     )
 
 
