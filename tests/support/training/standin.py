@@ -205,6 +205,8 @@ def install():
     backend.autocast = torch.library.Library("_", "IMPL")
     backend.autocast.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
     torch.autograd.set_multithreading_enabled(False)
+    # Accelerate calls this. A backend that is written in Python has no allocator for torch to ask.
+    torch.accelerator.empty_cache = lambda: None
     backend.capacity = float(os.environ.get(CAPACITY, "inf"))
 
 

@@ -57,6 +57,7 @@ def test_the_oldest_trl_of_the_popular_tools_divides_its_steps(packages):
         subprocess.run, env=environment | {"PYTHONPATH": packages}, cwd=ROOT, capture_output=True, text=True
     )
     assert (Path(packages) / "trl-0.18.0.dist-info").is_dir()
-    done = run([sys.executable, "-m", "pytest", "-n0", "-m", "not soak", "tests/workers/integrations/test_trl.py"])
+    options = ["-n0", "-m", "not soak", "-W", "ignore:Support for Transformers:FutureWarning"]  # from the newest PEFT
+    done = run([sys.executable, "-m", "pytest", *options, "tests/workers/integrations/test_trl.py"])
     assert done.returncode == 0, done.stdout[-6000:]
     assert " skipped" in done.stdout, "the tests of newer features"
