@@ -11,6 +11,7 @@ import math
 import pickle
 import random
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Any
@@ -88,7 +89,7 @@ class Comparison:
         last_batch: The latest whole batch, as the loader would have yielded it.
     """
 
-    def __init__(self, trial: Trial, confirmed_loss: float = 0.0) -> None:
+    def __init__(self, trial: Trial, confirmed_loss: float = 0.0, *, has_noise: bool = False) -> None:
         if trial.obstacle:
             raise MustStayWhole(trial.obstacle)
         self._trial = trial
@@ -99,14 +100,18 @@ class Comparison:
         if not self._is_undone and not trial.may_leave_traces:
             raise MustStayWhole("trying its loss could change the model or the script's state")
         self._own_state = None if self._is_undone else _own_state(trial.model)
-        self.has_noise = False
+        self.has_noise = has_noise
         self.last_batch: Any = None
 
     def compare(self, batch: Examples, sizes: Sequence[int], seed: int = 0) -> None:
         """Compare a batch with parts of these sizes."""
+        had_noise = self.has_noise
         ends = pairwise(accumulate(sizes, initial=0))
         parts = [self._measure(batch, slice(start, stop), seed) for start, stop in ends]
         whole = self._measure(batch, slice(0, sum(sizes)), seed)
+        if self.has_noise and not had_noise:  # Fixing the noise slows down every operation, so it begins only now.
+            self.compare(batch, sizes, seed)
+            return
         if not math.isfinite(whole.loss) or whole.loss == 0:
             return
         if self._is_mean(whole, [part for part in parts if part.tokens or math.isfinite(part.loss)]):
@@ -151,7 +156,7 @@ class Comparison:
                 torch.compiler.set_stance("force_eager"),  # Each shape would compile.
                 training_without_dropout(trial.model),
                 without_trace(self._held, seed, undoes=self._is_undone),
-                FixedNoise(QUANTILES[seed]),
+                FixedNoise(QUANTILES[seed]) if self.has_noise else nullcontext(),
                 weights,
             ):
                 draws = _draws(self._held)

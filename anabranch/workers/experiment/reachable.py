@@ -6,6 +6,8 @@ all of them.
 
 from __future__ import annotations
 
+import io
+import sys
 from array import array
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -16,10 +18,11 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset
 
+from anabranch.workers.common.library_types import library_types
 from anabranch.workers.experiment.held import SCALARS, Held, Place, attributes, is_own_class, slots
 from anabranch.workers.experiment.probe import RECORDERS
 
-#: The objects of these libraries keep only caches in their private attributes, and their modules in any attribute.
+#: What their objects change in attributes and private containers is only a cache, except in `_SHARED_WITH_SCRIPTS`.
 _CACHING_LIBRARIES = (
     "torch.",
     "transformers.",
@@ -30,6 +33,8 @@ _CACHING_LIBRARIES = (
     "timm.",
     "torchvision.",
 )
+_SHARED_WITH_SCRIPTS = ("transformers.trainer.Trainer", "transformers.trainer_callback.TrainerState")
+_TOKENIZER = "transformers.tokenization_utils_base.PreTrainedTokenizerBase"  # It lists up to 300,000 merges.
 
 
 @dataclass(frozen=True)
@@ -64,10 +69,12 @@ class Slots:
 
 
 class Reachable(Held):
-    """Datasets, loaders, optimizers and trackers are not entered."""
+    """Datasets, loaders, optimizers, tokenizers and trackers are not entered."""
 
     def __init__(self, roots: Mapping[str, Any], without: Iterable[object] = ()) -> None:
         self.found: list[Found] = []
+        self._unentered = (Dataset, DataLoader, torch.optim.Optimizer, *library_types(_TOKENIZER))
+        self._shared_with_scripts = library_types(*_SHARED_WITH_SCRIPTS)
         super().__init__(roots, without)
         for value in {id(one): one for one in self.mutable}.values():
             if isinstance(value, CellType):
@@ -79,23 +86,31 @@ class Reachable(Held):
 
     def _visit(self, place: Place, value: Any) -> None:
         kind = type(value)
-        if issubclass(kind, SCALARS + self._skipped) or id(value) in self._seen or id(value) in self._without:
+        if issubclass(kind, SCALARS) or id(value) in self._seen or id(value) in self._without:
             return
         self._seen[id(value)] = value
-        if kind is IfNamed:
+        if issubclass(kind, io.IOBase) and value not in (sys.stdout, sys.stderr):
+            self.found.append(Found(place.key, value))
+        elif issubclass(kind, self._skipped):
+            return
+        elif kind is IfNamed:
             self._unnamed.append((Place(value.name, value.name), value.value))
         elif issubclass(kind, (torch.Tensor, np.ndarray, bytearray, array)):
             self.found.append(Found(place.key, value, is_internal=place.depth > 1))
-        elif not issubclass(kind, (Dataset, DataLoader, torch.optim.Optimizer, *self._tables)):
+        elif not issubclass(kind, self._unentered + self._tables):
             self._visit_compound(place, value, kind)
 
     def _visit_container(self, place: Place, value: Any) -> None:
         if not isinstance(value, tuple | frozenset):
             self.found.append(Found(place.key, value, is_internal=place.depth > 1))
-        parts = list(dict.values(value) if isinstance(value, dict) else value)
-        self._waiting.extend((place, part) for part in parts if not issubclass(type(part), SCALARS))
+        self._visit_parts(place, value)
         if attributes(value):  # Some subclasses have attributes beside their items.
             self._visit_object(place, value, type(value))
+
+    def _visit_parts(self, place: Place, container: Any) -> None:
+        for part in list(dict.values(container) if isinstance(container, dict) else container):
+            if not issubclass(type(part), SCALARS):
+                self._waiting.append((place, part))
 
     def _visit_object(self, place: Place, value: Any, kind: type) -> None:
         module = str(kind.__module__)
@@ -108,7 +123,7 @@ class Reachable(Held):
             depth = 0
         cache_prefix = None
         if has_caches:
-            cache_prefix = "" if is_module else "_"
+            cache_prefix = "_" if issubclass(kind, self._shared_with_scripts) else ""
         table = attributes(value)
         self._seen[id(table)] = table
         self.found.append(Found(kind.__name__, table, depth > 1, has_attributes=True, cache_prefix=cache_prefix))
@@ -120,4 +135,10 @@ class Reachable(Held):
             self.found.append(Found(kind.__name__, Slots(value), depth > 1))
         self._waiting.append((place, kind))
         for name, part in (parts | slotted).items():
-            self._waiting.append((Place(f"{kind.__name__}.{name}", depth=depth), part))
+            if issubclass(type(part), SCALARS):
+                continue
+            own_place = Place(f"{kind.__name__}.{name}", depth=depth)
+            if has_caches and name.startswith("_") and isinstance(part, dict | list | set):
+                self._visit_parts(own_place, part)  # They include the script's hooks.
+            else:
+                self._waiting.append((own_place, part))

@@ -7,6 +7,7 @@ all tensors but the parameters and the largest ones are also copied, and compare
 
 from __future__ import annotations
 
+import io
 import operator
 from array import array
 from collections import deque
@@ -66,6 +67,8 @@ class Snapshot:
                     self._records.append(_Array(found))
             elif isinstance(value, list | deque | set | bytearray | array):
                 self._records.append(_Items(found))
+            elif isinstance(value, io.IOBase):
+                self._records.append(_File(found))
             else:
                 self._records.append(_Table(found))
         room = COPIED_BYTES
@@ -185,6 +188,27 @@ class _Array:
             return False
         np.copyto(self.found.value, self._before)
         return True
+
+
+class _File:
+    """An open file, to which a script may write its predictions."""
+
+    def __init__(self, found: Found) -> None:
+        self.found = found
+        self._before = self._position()
+
+    def _position(self) -> int | None:
+        file = self.found.value
+        try:
+            return int(file.tell()) if file.writable() else None
+        except (OSError, ValueError):  # It is a pipe, or closed.
+            return None
+
+    def change(self) -> str:
+        return "" if self._position() == self._before else self.found.name
+
+    def restore(self) -> bool:
+        return False
 
 
 class _Tensor:

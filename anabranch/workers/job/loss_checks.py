@@ -73,6 +73,7 @@ class LossChecks:
         self._labels = _Labels()
         self._sizes: set[int] = set()
         self._first_loss = 0.0
+        self._has_noise = False
         self._spent_s = 0.0
         self._last_s = 0.0
         self._began_at = time.monotonic()
@@ -98,7 +99,8 @@ class LossChecks:
                 self._try_few(comparison)
         sizes = _halves(micro, max(self.smallest_part, min(least, micro // 2)))
         for number in range(FIRST_BATCHES):
-            if number and not self._affords_more_at_first():
+            is_required = number == 0 and micro > FEW  # Otherwise the few examples were a whole batch.
+            if not is_required and not self._affords_more_at_first():
                 break
             with self._timed():
                 self._compare(comparison, [], sizes)
@@ -106,6 +108,7 @@ class LossChecks:
             raise MustStayWhole("its loss is still the same for all examples, so trying it shows nothing")
         self._sizes.update(sizes)
         self._first_loss = comparison.confirmed_loss
+        self._has_noise = comparison.has_noise
 
     def _try_few(self, comparison: Comparison) -> None:
         """The smallest parts show an interaction most clearly."""
@@ -167,7 +170,10 @@ class LossChecks:
             sizes.append(rest)
         self._sizes.add(size)
         with self._timed():
-            return self._on_all_ranks(lambda: self._compare(Comparison(self._trial, self._first_loss), items, sizes))
+            return self._on_all_ranks(partial(self._check_again, items, sizes))
+
+    def _check_again(self, items: Sequence[Any], sizes: list[int]) -> None:
+        self._compare(Comparison(self._trial, self._first_loss, has_noise=self._has_noise), items, sizes)
 
     def _compare(self, comparison: Comparison, items: Sequence[Any], sizes: list[int]) -> None:
         count = sum(sizes)

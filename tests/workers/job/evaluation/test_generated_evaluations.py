@@ -17,6 +17,8 @@ from torch.utils.data import DataLoader
 
 from anabranch.errors import UsageError
 from anabranch.workers.common.patching import wrap
+from anabranch.workers.experiment.held import MOST_OBJECTS
+from anabranch.workers.experiment.snapshot import Snapshot
 from anabranch.workers.integrations.huggingface_predictions import divide_predictions
 from anabranch.workers.integrations.lightning_validation import divide_validation
 from tests.support.training.divided_evaluations import FIRST, SECOND, Facts, division_of, prepare, simulate
@@ -314,6 +316,14 @@ def test_a_step_that_relies_on_an_earlier_batch_is_repeated_in_order(monkeypatch
     assert "a batch raised LookupError('the batch before') when it came out of its order" in said[0]
 
 
+def test_predictions_that_go_to_an_open_file_are_all_there(monkeypatch, tmp_path):
+    simulate(monkeypatch)
+    with (tmp_path / "predictions").open("w") as file:
+        list(evaluate_with_trainer(tmp_path, lambda numbers, _: print(numbers[0], file=file), Facts(SECOND)))
+    written = [int(line) for line in (tmp_path / "predictions").read_text().split()]
+    assert written == EVALUATIONS * list(range(0, BATCHES * BATCH, BATCH))
+
+
 def test_the_script_stops_if_its_state_cannot_be_restored(monkeypatch, tmp_path):
     simulate(monkeypatch)
     adapted = torch.nn.Parameter(torch.zeros(3))
@@ -324,3 +334,24 @@ def test_the_script_stops_if_its_state_cannot_be_restored(monkeypatch, tmp_path)
 
     with pytest.raises(UsageError, match=r"adapted cannot be restored: .* job\.divide_evaluation=false"):
         list(evaluate_with_trainer(tmp_path, in_forward, Facts(FIRST)))
+
+
+def test_the_vocabulary_of_a_tokenizer_is_not_compared():
+    tokenizer = transformers.ByT5Tokenizer()
+    tokenizer.init_kwargs["merges"] = [["a", "b"] for _ in range(MOST_OBJECTS)]
+    assert not Snapshot({"the tokenizer": tokenizer}).obstacle
+    assert "too many objects" in Snapshot({"the merges": tokenizer.init_kwargs}).obstacle
+
+
+def test_what_transformers_changes_in_its_own_objects_keeps_no_evaluation_whole(monkeypatch, tmp_path):
+    said = simulate(monkeypatch)
+    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=8, n_embd=8, n_layer=1, n_head=1))
+
+    def in_forward(numbers, _):
+        model.enable_input_require_grads()  # TRL adds this hook again after each of its reference passes.
+        model.generation_config.max_length = 3 + numbers[0]
+
+    facts = Facts(FIRST)
+    list(evaluate_with_trainer(tmp_path, in_forward, facts))
+    assert not said
+    assert any(", part " in key for key in facts.values)
