@@ -23,6 +23,7 @@ from torch.overrides import TorchFunctionMode
 
 from anabranch.workers.experiment.fixed_noise import FixedNoise, training_without_dropout
 from anabranch.workers.experiment.held import GENERATORS, Held, is_own_class
+from anabranch.workers.experiment.memory_trial import MemoryTrial
 from anabranch.workers.experiment.probe import HasOutput, can_probe, without_trace
 from anabranch.workers.experiment.snapshot import Snapshot
 from anabranch.workers.experiment.undo import has_other_threads
@@ -94,6 +95,7 @@ class Comparison:
             raise MustStayWhole(trial.obstacle)
         self._trial = trial
         self.confirmed_loss = confirmed_loss
+        self._seeks_memory = not confirmed_loss  # Only the first loss of a job is tried for that.
         roots = {"the model": trial.model, "the loader": trial.loader, **trial.holds}
         self._held = Held(roots, [trial.loader.dataset, *trial.model.parameters()])
         self._is_undone = can_probe(trial.model, self._held)
@@ -151,6 +153,7 @@ class Comparison:
         trial = self._trial
         count = part.stop - part.start
         weights = _ClassWeights()
+        memories: list[str] = []
         try:
             with (
                 torch.compiler.set_stance("force_eager"),  # Each shape would compile.
@@ -163,7 +166,11 @@ class Comparison:
                 collated = batch.collate(part)
                 self.last_batch = copy.copy(collated)  # The loss may remove its labels.
                 tokens = trial.tokens(collated)
+                memory = MemoryTrial(trial.model, trial.holds.get("the trainer")) if self._seeks_memory else None
                 loss = trial.loss(collated)
+                if memory is not None:
+                    memories = memory.memories(trial.loss, self.last_batch)
+                    self._seeks_memory = False
                 resolution = torch.finfo(loss.dtype).eps if isinstance(loss, torch.Tensor) else 0.0
                 measured = _Measured(count, tokens, float(loss), resolution)
                 self.has_noise |= _draws(self._held) != draws
@@ -175,6 +182,8 @@ class Comparison:
         finally:
             if self._own_state is not None:
                 self._own_state.restore()
+        if memories:
+            raise MustStayWhole(f"it carries a recurrent state in `{memories[0]}` to the next batch", is_proven=True)
         if weights.are_unequal:
             raise MustStayWhole("its loss divides by the sum of the batch's class weights", is_proven=True)
         return measured

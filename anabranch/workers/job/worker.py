@@ -26,7 +26,7 @@ from anabranch.workers.job.departure import end_script
 from anabranch.workers.job.evaluation.division import Division
 from anabranch.workers.job.facts import JobFacts
 from anabranch.workers.job.link import RESULT_S, JobLink, Turn
-from anabranch.workers.job.memory.guard import MemoryGuard
+from anabranch.workers.job.memory_guard import MemoryGuard
 from anabranch.workers.job.optimizer.scaling import Factors
 from anabranch.workers.job.optimizer.step import WHOLE, OptimizerStep, Part
 from anabranch.workers.job.result import Result

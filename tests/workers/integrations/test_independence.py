@@ -262,5 +262,5 @@ def test_a_trial_leaves_no_hidden_state_in_a_recurrent_model(tmp_path):
 
     model = Recurrent()
     arguments = transformers.TrainingArguments(str(tmp_path), use_cpu=True)
-    assert is_divisible(transformers.Trainer(model, arguments, train_dataset=rows()))
+    assert "recurrent state in `hidden`" in refusal(transformers.Trainer(model, arguments, train_dataset=rows()))
     assert model.hidden is None

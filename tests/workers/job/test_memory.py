@@ -11,9 +11,11 @@ from torch.overrides import _get_current_function_mode
 from torch.utils.data import DataLoader
 
 from anabranch.errors import UsageError
+from anabranch.workers.experiment.independence import Trial
 from anabranch.workers.experiment.script import Script
-from anabranch.workers.job.memory import guard
-from anabranch.workers.job.memory.guard import FACT, MemoryGuard
+from anabranch.workers.job import memory_guard
+from anabranch.workers.job.memory_guard import FACT, MemoryGuard
+from tests.support.training.loss_checks import first_refusal
 from tests.support.training.scripted_run import Facts, ScriptedRun
 
 SIZE = 4  # of the batch and of the features, so that no shape tells a memory from a statistic
@@ -234,6 +236,28 @@ def test_the_first_or_only_worker_continues_and_so_do_all_with_shuffled_batches(
     train(Model(attribute), **options)
 
 
+def from_none(model, batch, now):
+    context, model.hidden = model.hidden, now.detach()
+    return now if context is None else now + context
+
+
+def only_logs(model, batch, now):
+    model.hidden = now.detach()
+    return now
+
+
+@pytest.mark.parametrize(("body", "stays_whole"), [(from_none, True), (lstm_state, True), (only_logs, False)])
+def test_a_batch_stays_whole_although_its_memory_begins_with_any_size(body, stays_whole):
+    model = Model(body)
+    model.norm = nn.Identity()
+    if body is not lstm_state:  # The trial of a model with an RNN is undone in another way.
+        del model.rnn
+    loader = DataLoader(torch.randn(16, SIZE), SIZE)
+    reason = first_refusal(Trial(model, loader, model, {}, lambda _: 1, is_float32=True, may_leave_traces=True))
+    assert reason == ("it carries a recurrent state in `hidden` to the next batch" if stays_whole else "")
+    assert model.hidden is None
+
+
 def test_the_override_turns_the_search_off(monkeypatch):
     monkeypatch.setenv("ANABRANCH_ALLOW_DIFFERENCES", "1")
     assert train(Model(attribute)) == []
@@ -300,6 +324,6 @@ def test_a_compiled_model_is_traced_without_another_compilation(body):
 
 def test_the_model_is_searched_in_ever_fewer_steps(monkeypatch):
     searches = []
-    monkeypatch.setattr(guard, "kept_tensors", lambda *_: searches.append(1) or {})
+    monkeypatch.setattr(memory_guard, "kept_tensors", lambda *_: searches.append(1) or {})
     train(Model(unchanged), steps=130)
     assert len(searches) == 15

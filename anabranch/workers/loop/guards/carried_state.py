@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 
-from anabranch.workers.job.memory.guard import claim_job, may_carry_state
+from anabranch.workers.job.memory_guard import claim_job, may_carry_state
 from anabranch.workers.job.worker import JobWorker
 from anabranch.workers.loop.samples import is_dense, on_host, sample
 from anabranch.workers.sampling.examples import leaves

@@ -15,10 +15,10 @@ from torch.overrides import _get_current_function_mode
 from torch.utils.data import DistributedSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from anabranch.workers.experiment.script import Script
-from anabranch.workers.job.memory.attributes import Kept, Versions, kept_tensors
-from anabranch.workers.job.memory.dataflow import Dataflow
 from anabranch.workers.job.refusal import refuse
 from anabranch.workers.model.comparison import allowed
+from anabranch.workers.model.dataflow import Dataflow
+from anabranch.workers.model.kept_tensors import Kept, Versions, kept_tensors
 from anabranch.workers.sampling.examples import leaves
 
 T = TypeVar("T")

@@ -15,7 +15,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
-from anabranch.workers.job.memory.attributes import Kept, memory_of
+from anabranch.workers.model.kept_tensors import Kept, memory_of
 
 #: Operations that summarize many examples, without the underscore of their in-place forms.
 _REDUCTIONS = frozenset(
@@ -73,6 +73,9 @@ class Dataflow(TorchFunctionMode):
             for tensor in batches:
                 self._origins[memory_of(tensor)] = _Origin(has_examples=True)
 
+    def note_loss(self, loss: Any) -> None:
+        self._read |= self._combined(_tensors([loss])).reads
+
     def memories(self, kept: Kept) -> list[str]:
         """Name the memories among the tensors that are kept after the step."""
         return [
@@ -92,7 +95,7 @@ class Dataflow(TorchFunctionMode):
 
     def _follow(self, name: str, args: Sequence[Any], kwargs: dict[str, Any], result: Any) -> None:
         if name == "backward":
-            self._read |= self._combined(_tensors(args)).reads
+            self.note_loss(args)
         elif name in _OVERWRITES and args and isinstance(args[0], torch.Tensor):
             is_whole = name != "__setitem__" or _selects_all(args[1])
             self._overwrite(args[0], self._combined(_tensors(args[1:][-1:])), is_whole=is_whole)
