@@ -28,7 +28,7 @@ from anabranch.workers.experiment.held import Held, attributes
 from anabranch.workers.experiment.machine import is_path, short_digest
 from anabranch.workers.experiment.undo import can_be_undone, same_draws, undone
 from anabranch.workers.sampling.examples import digest, exact_values, float_summary, row_digest
-from anabranch.workers.sampling.order import seeded
+from anabranch.workers.sampling.generators import seeded
 
 log = logging.getLogger("anabranch.worker")
 

@@ -27,7 +27,7 @@ from anabranch.workers.experiment.memory_trial import MemoryTrial
 from anabranch.workers.experiment.probe import HasOutput, can_probe, without_trace
 from anabranch.workers.experiment.snapshot import Snapshot
 from anabranch.workers.experiment.undo import has_other_threads
-from anabranch.workers.sampling.order import seeded
+from anabranch.workers.sampling.generators import seeded
 
 TOLERANCE, ROUGH_TOLERANCE = 1e-4, 1e-2  # relative: for float32 on a CPU, and for 16 bits or a GPU's TF32
 ROUNDING = 0.1  # the share of that tolerance which rounding alone may take

@@ -19,7 +19,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from anabranch.workers.experiment.held import GENERATORS, Held, project_frames
-from anabranch.workers.sampling.order import seeded
+from anabranch.workers.sampling.generators import seeded
 
 COPIED_BYTES = 1 << 20  # of a numpy array, whose writes cannot be watched
 

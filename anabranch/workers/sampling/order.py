@@ -20,7 +20,7 @@ from anabranch.errors import UsageError
 from anabranch.queue.protocol.messages import Recipe
 from anabranch.workers.common.library_types import is_a
 from anabranch.workers.sampling.examples import digest, exact_values, float_summary
-from anabranch.workers.sampling.generators import seeded as seeded
+from anabranch.workers.sampling.generators import seeded
 from anabranch.workers.sampling.passes import Pass, Passes, plain
 
 log = logging.getLogger("anabranch.worker")
