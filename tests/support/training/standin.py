@@ -207,6 +207,7 @@ def install():
     torch.autograd.set_multithreading_enabled(False)
     # Accelerate calls this. A backend that is written in Python has no allocator for torch to ask.
     torch.accelerator.empty_cache = lambda: None
+    os.environ["USE_HUB_KERNELS"] = "NO"  # Transformers refuses a device for which the hub has no kernels.
     backend.capacity = float(os.environ.get(CAPACITY, "inf"))
 
 
