@@ -71,8 +71,8 @@ def test_one_slurm_submission_finishes_although_the_task_with_the_host_is_requeu
         slurm.run("scontrol", "requeuehold", first)
         joins(3)
         assert os.readlink(tmp_path / f"runs/slurm-{job}/host.2").split()[1] == ({*NODES} - {node}).pop()
+        slurm.run("scontrol", "update", f"JobId={first}", "StartTime=now")  # Once released, it may start at once.
         slurm.run("scontrol", "release", first)
-        slurm.run("scontrol", "update", f"JobId={first}", "StartTime=now")
         joins(4)
         (tmp_path / "fast").touch()
         until(lambda: not slurm.run("squeue", "--noheader"), "the queue is empty", said)
