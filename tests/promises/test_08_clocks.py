@@ -55,6 +55,7 @@ REMARKS = {
     ("workers/integrations/huggingface_checkpoints.py", "_complete"),  # whether a checkpoint was written again
     ("workers/integrations/huggingface_checkpoints.py", "_lock_of"),  # the age of a file that stands in for a lock
     ("workers/experiment/names.py", "is_clock_reading"),  # whether a variable of the script holds this machine's time
+    ("workers/experiment/snapshot.py", "_read_clocks"),  # the same
 }
 WALL_CLOCKS = {
     "time": {"time", "time_ns", "localtime", "gmtime", "ctime", "asctime", "strftime", "clock_gettime"},

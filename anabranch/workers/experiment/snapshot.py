@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import io
 import operator
+import time
 from array import array
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from types import CellType, ModuleType
 from typing import Any, Protocol
 
@@ -48,6 +49,7 @@ class Snapshot:
         """The objects in `without` are not entered."""
         reachable = Reachable(roots, without)
         self._records: list[_Record] = []
+        self._clocks = _read_clocks()
         self.obstacle = ""
         if not reachable.is_complete:
             self.obstacle = "the script holds too many objects to compare"
@@ -66,11 +68,11 @@ class Snapshot:
                 if value.flags.writeable:
                     self._records.append(_Array(found))
             elif isinstance(value, list | deque | set | bytearray | array):
-                self._records.append(_Items(found))
+                self._records.append(_Items(found, self._is_same))
             elif isinstance(value, io.IOBase):
                 self._records.append(_File(found))
             else:
-                self._records.append(_Table(found))
+                self._records.append(_Table(found, self._is_same))
         room = COPIED_BYTES
         for found in sorted(tensors, key=lambda one: _plain_bytes(one.value)):
             size = _plain_bytes(found.value)
@@ -92,18 +94,29 @@ class Snapshot:
                 remaining = change
         return remaining
 
+    def _is_same(self, now: Any, before: Any) -> bool:
+        if now is before:
+            return True
+        if type(now) is not type(before) or not issubclass(type(now), SCALARS):
+            return False
+        return bool(now == before) or self._is_new_time(now)
 
-def _is_same(one: Any, other: Any) -> bool:
-    if one is other:
-        return True
-    return type(one) is type(other) and issubclass(type(one), SCALARS) and bool(one == other)
+    def _is_new_time(self, value: Any) -> bool:
+        """A script that times its steps overwrites one reading of a clock with the next, which loses nothing."""
+        windows = zip(self._clocks, _read_clocks(), strict=True)
+        return type(value) is float and any(start <= value <= end for start, end in windows)
+
+
+def _read_clocks() -> tuple[float, float, float]:
+    return time.time(), time.monotonic(), time.perf_counter()
 
 
 class _Table:
     """A dictionary, or the attributes of a class, a cell or an object with slots."""
 
-    def __init__(self, found: Found) -> None:
+    def __init__(self, found: Found, is_same: Callable[[Any, Any], bool]) -> None:
         self.found = found
+        self._is_same = is_same
         self._before = self._entries()
 
     def _entries(self) -> dict[Any, Any]:
@@ -124,7 +137,7 @@ class _Table:
             return ""
         for key in now.keys() | before.keys():
             value = now.get(key, _MISSING)
-            if not _is_same(value, before.get(key, _MISSING)) and not self._is_cache(key, value):
+            if not self._is_same(value, before.get(key, _MISSING)) and not self._is_cache(key, value):
                 return f"{self.found.name}.{key}" if self.found.has_attributes else self.found.name
         return ""
 
@@ -150,8 +163,9 @@ class _Table:
 
 
 class _Items:
-    def __init__(self, found: Found) -> None:
+    def __init__(self, found: Found, is_same: Callable[[Any, Any], bool]) -> None:
         self.found = found
+        self._is_same = is_same
         self._before = list(found.value)
 
     def change(self) -> str:
@@ -161,7 +175,7 @@ class _Items:
         if isinstance(items, set):
             is_same = items.issuperset(self._before)
         else:
-            is_same = all(map(operator.is_, items, self._before)) or all(map(_is_same, items, self._before))
+            is_same = all(map(operator.is_, items, self._before)) or all(map(self._is_same, items, self._before))
         return "" if is_same else self.found.name
 
     def restore(self) -> bool:

@@ -1,6 +1,7 @@
 """Every generated evaluation gives both workers the results of one process, whether it is divided or not."""
 
 import random
+import time
 import weakref
 from collections import Counter
 from contextlib import ExitStack
@@ -334,6 +335,20 @@ def test_the_script_stops_if_its_state_cannot_be_restored(monkeypatch, tmp_path)
 
     with pytest.raises(UsageError, match=r"adapted cannot be restored: .* job\.divide_evaluation=false"):
         list(evaluate_with_trainer(tmp_path, in_forward, Facts(FIRST)))
+
+
+@pytest.mark.parametrize("clock", [time.time, time.monotonic, time.perf_counter])
+def test_a_step_may_note_its_time_but_not_collect_times(clock):
+    times = {"began": [0.0], "ended": 0.0, "total": 0.0}
+    snapshot = Snapshot({"the times": times})
+    times["began"][0] = clock()
+    times["ended"] = clock()
+    assert not snapshot.change()
+    times["total"] += 0.5
+    assert snapshot.change()
+    assert not snapshot.restore()
+    times["began"].append(clock())
+    assert snapshot.change()
 
 
 def test_the_vocabulary_of_a_tokenizer_is_not_compared():
