@@ -18,9 +18,10 @@ from pathlib import Path
 from anabranch.errors import SpecError
 from benchmarks.common.tables import rewrite
 from benchmarks.quality import results
+from benchmarks.quality.definition import Trial
 from benchmarks.quality.recipes import RECIPES
 from benchmarks.quality.studies import PUBLISHED, STUDIES
-from benchmarks.quality.trials import METHODS, Trial, measure
+from benchmarks.quality.trials import METHODS, measure
 from benchmarks.quality.workloads import WORKLOADS, Folders
 
 PAGE = Path(__file__).parents[2] / "docs" / "quality.md"

@@ -11,8 +11,9 @@ from typing import NamedTuple
 
 from anabranch.orchestrator.core.job.equal_loss import CAUTIOUS, useful_share
 from benchmarks.common.tables import markdown
+from benchmarks.quality.definition import Trial
 from benchmarks.quality.tables import Records
-from benchmarks.quality.trials import Trial, workload_of
+from benchmarks.quality.trials import workload_of
 from benchmarks.quality.workloads import Folders
 
 LENGTHS = (1.0, 0.75, 0.5, 0.25)  # of the runs alone that convert a loss into a share of the steps

@@ -10,7 +10,7 @@ import math
 import time
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -33,11 +33,9 @@ from anabranch.workers.model.torch_store import TorchStore
 from anabranch.workers.sampling.order import BatchOrder
 from anabranch.workers.sampling.sources import DatasetSource
 from anabranch.workers.session.participation import REWARM_STEPS
+from benchmarks.quality.definition import Trained, Trial
 from benchmarks.quality.job_world import JobWorld
 from benchmarks.quality.workloads import Workload
-
-if TYPE_CHECKING:
-    from benchmarks.quality.trials import Trained, Trial
 
 STEP_S, PARAMETERS = 14.0, 20_000_000
 LATENCY_S = 0.02  # of a message

@@ -10,7 +10,8 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from benchmarks.common.provenance import code_digest
-from benchmarks.quality.trials import Record, Trial, measure, workload_of
+from benchmarks.quality.definition import Record, Trial
+from benchmarks.quality.trials import measure, workload_of
 from benchmarks.quality.workloads import Folders
 
 

@@ -9,10 +9,10 @@ from anabranch.merge.average import MergeRules
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
 from anabranch.spec import RunSpec
+from benchmarks.quality.definition import Trial
 from benchmarks.quality.drift import Drift
 from benchmarks.quality.recipes import RECIPES
 from benchmarks.quality.tables import Comparison, Jobs, Rates, Row, Staleness
-from benchmarks.quality.trials import Trial
 from benchmarks.quality.workloads import Folders
 
 TUNING = (10,)  # the seed of the tables that choose defaults

@@ -8,8 +8,9 @@ from statistics import fmean, median_low
 from typing import NamedTuple
 
 from benchmarks.common.tables import markdown, spread
+from benchmarks.quality.definition import Record, Trial
 from benchmarks.quality.jobs import ideal
-from benchmarks.quality.trials import Record, Trial, workload_of
+from benchmarks.quality.trials import workload_of
 from benchmarks.quality.workloads import Folders
 
 SEEDS = (100, 101, 102)  # never used to choose a default

@@ -17,10 +17,8 @@ import json
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
 from functools import cache, partial
 from itertools import islice
-from typing import Any
 
 import numpy as np
 import torch
@@ -30,56 +28,17 @@ from anabranch.queue.protocol.messages import Load, Merged
 from anabranch.simulate import failures
 from anabranch.simulate.merge_time import merge_seconds
 from anabranch.simulate.world import World
-from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.model.description import described
 from anabranch.workers.model.tensors import layout_of
 from anabranch.workers.model.torch_store import TorchStore
 from benchmarks.common import machine, provenance
+from benchmarks.quality.definition import Record, Trained, Trial
 from benchmarks.quality.jobs import alone, job
 from benchmarks.quality.poisoning import PoisonedWorld
 from benchmarks.quality.recipes import RECIPES
 from benchmarks.quality.workloads import WORKLOADS, Folders, Workload
 
 FEDAVG_STEPS = 8
-Record = dict[str, Any]
-
-
-@dataclass(frozen=True)
-class Trial:
-    workload: str = "gpt"
-    method: str = "run"
-    speeds: Sequence[float] = (1,)
-    seed: int = 0
-    steps: int = 0  # 0: the workload's
-    batch: int = 0  # 0: the workload's
-    settings: Mapping[str, Any] = field(default_factory=dict)  # those that differ from the defaults
-    merge_steps: float | None = None  # duration of a merge; None: as measured for the model's size
-    transfer_steps: Sequence[float] = ()  # one-way transfer time of a fragment, for each worker
-    jitter: float = 0.0  # relative standard deviation of step times
-    chips: float = 0.0  # per worker, which stalls when one fails (`simulate/failures.py`)
-    serves: bool = False  # whether all machines also serve inference
-    attack: str = ""
-    attackers: int = 0
-    rate: float = 0.0  # the peak learning rate of a whole job; 0: the workload's
-    joins: Sequence[float] = ()  # when each worker of a whole job starts, as a share of the time alone
-    kills: Sequence[float] = ()  # and when it is killed; 0: never
-    link_mbit: float = 100  # of each worker of a whole job, in each direction
-
-    @property
-    def key(self) -> str:
-        """The fields that differ from their defaults, so that a new field leaves recorded trials valid."""
-        own, plain = (json.loads(json.dumps(asdict(trial))) for trial in (self, Trial()))
-        return json.dumps({name: value for name, value in own.items() if value != plain[name]}, sort_keys=True)
-
-    @property
-    def spec(self) -> RunSpec:
-        sections: dict[str, Any] = {"seed": self.seed}
-        if self.method != "job":  # These workers report after each step only, and must not expire between two steps.
-            sections["workers"] = {"heartbeat_s": 1000.0}
-        for key, value in self.settings.items():
-            section, _, name = key.partition(".")
-            sections.setdefault(section, {})[name] = value
-        return parse_spec(sections)
 
 
 class Machine:
@@ -109,9 +68,6 @@ class Machine:
         self._optimizer.zero_grad()
         self._steps += 1
         return len(targets), float(loss.detach())
-
-
-Trained = tuple[torch.nn.Module, Record]
 
 
 def untrained(workload: Workload, trial: Trial, steps: int) -> Trained:

@@ -12,9 +12,10 @@ from benchmarks.common import provenance
 from benchmarks.common.tables import rewrite
 from benchmarks.quality import results, workloads
 from benchmarks.quality.__main__ import PAGE, RESULTS, parse_trial
+from benchmarks.quality.definition import Trial
 from benchmarks.quality.studies import PUBLISHED, STUDIES, UNEQUAL
 from benchmarks.quality.tables import Comparison, Jobs, Row, Staleness
-from benchmarks.quality.trials import Trial, measure
+from benchmarks.quality.trials import measure
 from benchmarks.quality.workloads import WORKLOADS, Folders
 
 SHORT = Trial("gpt-small", steps=16)
