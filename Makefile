@@ -5,7 +5,7 @@ BIN    := $(VENV)/bin
 CORES  := $(shell getconf _NPROCESSORS_ONLN)
 # Tests with processes wait for more than half of their time. In `make test`, one extra process runs all of them.
 JOBS   ?= $(shell echo $$(($(CORES) + $(if $(filter test,$@),1,$(CORES)))))
-PYTEST = -q -n $(strip $(JOBS)) --maxprocesses 4 --dist loadscope --no-loadscope-reorder --max-worker-restart 4
+PYTEST = -q -n $(strip $(JOBS)) --maxprocesses 4 --dist loadscope --no-loadscope-reorder --max-worker-restart 4 --durations 20
 SINCE  ?= HEAD
 RUNS   ?= 10
 KINDS  ?= order,shuffled,one-core,busy,stalls
@@ -19,9 +19,9 @@ DEMO   := $(VENV)/.installed-demo # without linters, tests' tools and transforme
 export PYTHONDONTWRITEBYTECODE :=
 
 # Add the programs that tests/support/tools.py installs, including the server that the tests use.
-test test-slow test-changed test-oldest cases flaky: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
+test test-slow test-release test-changed test-oldest cases flaky: export PATH := $(PATH):$(CURDIR)/$(VENV)/programs/bin
 
-.PHONY: help setup demo test test-slow test-changed test-all test-oldest cases audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-account bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
+.PHONY: help setup demo test test-slow test-release test-changed test-all test-oldest cases audit flaky soak promises lint docs format bench bench-steps bench-clock bench-laptop bench-account bench-quality bench-peers simulate chaos serving-bench serving-confirm clean
 .DEFAULT_GOAL := help
 
 help:  ## list the targets
@@ -48,17 +48,23 @@ test: $(STAMP)  ## quick tests: those without processes, and about 20 with a rea
 	$(BIN)/python -m tests.support.tools --install
 	$(BIN)/python -m pytest $(PYTEST) -m 'not slow and not soak'
 
-test-slow: $(STAMP)  ## all other tests, including every command in the manual
-	$(BIN)/python -m tests.support.tools --install --slow
-	$(BIN)/python -m pytest $(PYTEST) -m 'slow and not soak'
+test-slow: $(STAMP)  ## the other tests that CI runs: real processes, faults, released data and the quick start
+	$(BIN)/python -m tests.support.tools --install --tier slow
+	$(BIN)/python -m pytest $(PYTEST) -m 'slow and not release and not soak'
+
+# A skipped test would let a release pass unchecked.
+test-release: export ANABRANCH_REQUIRE_TOOLS := 1
+test-release: $(STAMP)  ## the tests that CI leaves out: deployments, old versions and the manual; must pass before the version rises
+	$(BIN)/python -m tests.support.tools --install --tier release
+	$(BIN)/python -m pytest $(PYTEST) -m 'release and not soak'
 
 # Status 5 means that the chosen files have no slow test.
-test-changed: $(STAMP)  ## the slow tests that concern the files changed since the commit SINCE (HEAD)
-	$(BIN)/python -m tests.support.tools --install --slow
+test-changed: $(STAMP)  ## the slow and release tests that concern the files changed since the commit SINCE (HEAD)
+	$(BIN)/python -m tests.support.tools --install --tier all
 	@files=$$($(BIN)/python -m scripts.changed_tests '$(SINCE)') && \
 	  { test -z "$$files" || $(BIN)/python -m pytest $(PYTEST) -m 'slow and not soak' $$files || test $$? = 5; }
 
-test-all: test test-slow  ## quick and slow tests
+test-all: test test-slow test-release  ## quick, slow and release tests
 
 # The two ignored files need transformers and a browser.
 test-oldest: $(TOOLS)/bin/uv  ## core tests with the oldest dependencies that pyproject.toml allows
@@ -84,7 +90,7 @@ $(TOOLS)/bin/uv:
 	$(TOOLS)/bin/pip install --quiet uv pip-audit
 
 flaky: $(STAMP)  ## run the suite RUNS times (10): in order, shuffled, on one core, under load and with random stalls
-	$(BIN)/python -m tests.support.tools --install --slow
+	$(BIN)/python -m tests.support.tools --install --tier all
 	$(BIN)/python -m tests.support.flaky --runs $(RUNS) --kinds $(KINDS) -- $(PYTEST)
 
 soak: $(STAMP)  ## simulate a month of events in 10 to 15 minutes and report resource growth

@@ -1,7 +1,8 @@
 """`python -m scripts.changed_tests COMMIT` prints the tests that concern the files changed since that commit.
 
 The tests mirror the package, so a changed module selects the test files of its folder. It also selects the test files
-that import it, directly or through the tests' own helpers. This is a shortcut for development: CI runs everything.
+that import it, directly or through the tests' own helpers. This is a shortcut for development: `make test-all`
+runs everything.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from benchmarks.common.rows import Row, line, published, ratio
 from benchmarks.speed import slow_links
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("part", bench.PARTS)
 @pytest.mark.usefixtures("warm")
 def test_every_part_gives_its_rows(part: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -18,6 +18,7 @@ KEYS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 @pytest.mark.usefixtures("warm")
 def test_both_tiers_give_their_rows(tmp_path: Path) -> None:

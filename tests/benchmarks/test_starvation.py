@@ -34,6 +34,7 @@ def test_with_overwrite_a_slow_worker_is_starved() -> None:
     assert row["fast_merged_share"] > 0.9
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_it_writes_a_row_for_each(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(starvation, "LEAST", 60.0)

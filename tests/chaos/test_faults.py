@@ -145,6 +145,7 @@ async def test_a_killed_worker_is_back_when_work_of_its_successor_is_merged(
     assert storm.samples[0] == Sample(1.0, 900, 6, 2, 1, 2.5)
 
 
+@pytest.mark.release
 @pytest.mark.processes
 async def test_a_short_storm_is_survived_by_everybody(tmp_path: Path) -> None:
     said: list[str] = []
@@ -159,6 +160,7 @@ async def test_a_short_storm_is_survived_by_everybody(tmp_path: Path) -> None:
     assert "killed workers came back" in describe(found)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm")
 async def test_lines_that_are_cut_and_slow_and_bad_numbers_are_survived(tmp_path: Path) -> None:
     said: list[str] = []

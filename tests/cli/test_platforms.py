@@ -45,6 +45,7 @@ def succeeds(*words):
         pass
 
 
+@pytest.mark.release
 @pytest.mark.processes
 def test_a_windows_machine_trains_evaluates_and_exports(tmp_path):
     text, samples = tmp_path / "a.txt", tmp_path / "samples"

@@ -45,6 +45,7 @@ def report_in(folder):
     return json.loads((folder / "cpu.json").read_text())
 
 
+@pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.timeout(900)
 def test_a_loop_passes_on_the_simulated_device(tmp_path, monkeypatch):

@@ -371,6 +371,7 @@ async def test_what_is_up_is_down_after_the_block(tmp_path: Path) -> None:
     again.unlock()
 
 
+@pytest.mark.release
 @pytest.mark.processes
 async def test_contributions_by_a_server_of_their_own(tmp_path: Path) -> None:
     """Which writes nothing to disk, and is found again under the same port."""
@@ -475,6 +476,7 @@ def test_it_says_so_when_its_server_dies(tmp_path: Path, spec: Path) -> None:
         assert "the embedded server exited unexpectedly" in running.log.read_text()
 
 
+@pytest.mark.release
 @pytest.mark.processes
 def test_a_machine_of_a_thirtieth_of_the_speed_counts(tmp_path: Path) -> None:
     """Real processes, default settings, a smaller model: who is that slow has nearly all of its work merged."""
@@ -497,6 +499,7 @@ def test_a_machine_of_a_thirtieth_of_the_speed_counts(tmp_path: Path) -> None:
         assert found["complaint"] is None, found
 
 
+@pytest.mark.release
 @pytest.mark.processes
 def test_the_advice_to_measure_works_as_it_is_printed(tmp_path: Path) -> None:
     tiny = [f"--set=task.options.{size}" for size in ("layers=1", "width=32", "batch=1", "context=16")]

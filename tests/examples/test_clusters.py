@@ -21,7 +21,7 @@ from tests.support.wait import wait_until_sync
 LONG_S = 240.0
 DAEMON = re.compile(r"(/\S+/)?(munged|slurmctld|slurmd)\b")
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.release, pytest.mark.long]
 
 
 @pytest.fixture

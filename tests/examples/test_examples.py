@@ -33,6 +33,7 @@ def global_model(run: Bench) -> dict[str, Any]:
     return unflatten(global_model.layout, [version.theta for version in global_model.versions])
 
 
+@pytest.mark.release
 async def test_the_loop_learns_and_an_evaluator_measures_and_samples_it(
     run_url: str, run_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -89,6 +90,7 @@ def ranks_of(launcher: subprocess.Popen[str]) -> list[int]:
     return [child for child in children if b"ddp_island" in Path(f"/proc/{child}/cmdline").read_bytes()]
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm")
 async def test_a_sharded_island_comes_back_after_one_of_its_ranks_has_died(
     run_url: str, run_name: str, monkeypatch: pytest.MonkeyPatch
@@ -124,6 +126,7 @@ async def test_a_sharded_island_comes_back_after_one_of_its_ranks_has_died(
 # --- Hugging Face ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm")
 async def test_a_trainer_that_shards_its_model_is_one_worker(run_url: str, run_name: str, tmp_path: Path) -> None:
     """hf_trainer.py --shard on two ranks."""
@@ -140,6 +143,7 @@ async def test_a_trainer_that_shards_its_model_is_one_worker(run_url: str, run_n
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")  # by PEFT
 @pytest.mark.usefixtures("warm")
 async def test_trainers_under_torchrun_with_adapters_are_one_worker(

@@ -125,6 +125,7 @@ def test_the_gpu_container_has_its_devices_and_a_writable_cache():
     assert "[worker,hf]" in image
 
 
+@pytest.mark.release
 async def test_a_slurm_task_requeues_before_its_limit_and_loses_nothing(run_url, run_name, tmp_path):
     """Shell scripts stand in for Slurm's commands, and the test sends the signal that a requeue causes."""
     calls = tmp_path / "calls"

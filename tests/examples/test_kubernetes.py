@@ -83,6 +83,7 @@ def ask(url: str, content: dict[str, Any] | None = None) -> str:
         return f"{error}"
 
 
+@pytest.mark.release
 @pytest.mark.processes
 def test_an_api_server_takes_every_object(tmp_path):
     with api_server(tmp_path) as url:
@@ -97,6 +98,7 @@ def test_an_api_server_takes_every_object(tmp_path):
 # --- what the containers start -----------------------------------------------------------------------------
 
 
+@pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.parametrize("worker", ["Deployment anabranch-worker", "Job anabranch-spot"])
 def test_its_containers_start_and_answer_their_probes(tmp_path, worker):
@@ -124,6 +126,7 @@ def test_its_containers_start_and_answer_their_probes(tmp_path, worker):
             wait_until_sync(answers, f"{name} is ready")
 
 
+@pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.parametrize(("ends", "status"), [("exit 0", 0), ("exit 2", 2), ("evicted", 1)])
 def test_a_worker_of_the_job_is_replaced_if_its_pod_is_evicted(tmp_path, ends, status):

@@ -23,7 +23,7 @@ SHORT = ["--examples", "256", "--epochs", "1"]
 LONG_S = 240.0
 ENVIRONMENT = {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
 
-pytestmark = [pytest.mark.usefixtures("warm"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.usefixtures("warm"), pytest.mark.timeout(600), pytest.mark.release]
 
 
 def start(stack: ExitStack, command: list[str], folder: Path, *programs: Path, **variables: str) -> subprocess.Popen:

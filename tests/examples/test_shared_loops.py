@@ -46,6 +46,7 @@ def test_the_plain_example_learns_in_a_run_and_gets_the_model_again_without_trai
     torch.testing.assert_close(torch.load(tmp_path / "model.pt"), trained, rtol=0, atol=0)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm")
 def test_the_accelerate_example_learns_in_a_run_under_torchrun(tmp_path):
     with up(tmp_path / "run", "--set", "workers.heartbeat_s=5") as run:

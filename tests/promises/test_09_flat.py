@@ -181,6 +181,7 @@ def check_flat(meter: Meter) -> None:
     assert not found, "; ".join(found)
 
 
+@pytest.mark.release
 def test_hundreds_of_rounds_and_dozens_of_incarnations_leave_nothing_behind(
     server_factory: ServerFactory, run_name: str, tmp_path: Path
 ) -> None:

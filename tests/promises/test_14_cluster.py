@@ -103,6 +103,7 @@ def scripted_run(
     return scripted_training(cluster.url(run), run, directory, tensors)
 
 
+@pytest.mark.release
 async def test_a_run_goes_on_when_its_node_is_killed(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     async with scripted_run(cluster, run_name, tmp_path) as run:
         gone = await killed(cluster, run_name)
@@ -110,6 +111,7 @@ async def test_a_run_goes_on_when_its_node_is_killed(cluster: Cluster, run_name:
         assert await owner_of(cluster, run_name) is not gone
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("trouble", TROUBLE)
 async def test_nothing_is_lost_and_nothing_merged_twice(
     cluster: Cluster, run_name: str, tmp_path: Path, trouble: str
@@ -122,6 +124,7 @@ async def test_nothing_is_lost_and_nothing_merged_twice(
             await heal(cluster, before)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("trouble", TROUBLE)
 async def test_payloads_that_travel_arrive(cluster: Cluster, run_name: str, tmp_path: Path, trouble: str) -> None:
     """They have connections of their own, which do not look for the run themselves."""
@@ -131,6 +134,7 @@ async def test_payloads_that_travel_arrive(cluster: Cluster, run_name: str, tmp_
         await heal(cluster, before)
 
 
+@pytest.mark.release
 async def test_a_merger_dies_with_the_node(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     """What the run's node knows of who merges may be lost with it."""
     async with scripted_run(cluster, run_name, tmp_path, MANY) as run:
@@ -143,6 +147,7 @@ async def test_a_merger_dies_with_the_node(cluster: Cluster, run_name: str, tmp_
             await heal(cluster, gone)
 
 
+@pytest.mark.release
 async def test_payloads_lie_on_all_nodes(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     """And the run goes on when one of these is killed."""
     async with scripted_run(cluster, run_name, tmp_path, MANY) as run:
@@ -163,6 +168,7 @@ def encrypted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.release
 @pytest.mark.processes
 async def test_all_of_it_goes_by_tls(encrypted: Cluster, run_name: str, tmp_path: Path) -> None:
     url = RunUrl.parse(encrypted.url(run_name))
@@ -185,6 +191,7 @@ async def test_all_of_it_goes_by_tls(encrypted: Cluster, run_name: str, tmp_path
         assert f" on each of {len(nodes)} nodes" in findings["memory"].says
 
 
+@pytest.mark.release
 async def test_payloads_that_nodes_lost_are_uploaded_again(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     """A node for payloads and its replica end, and come back with nothing."""
     async with scripted_run(cluster, run_name, tmp_path, MANY) as run:
@@ -200,6 +207,7 @@ async def test_payloads_that_nodes_lost_are_uploaded_again(cluster: Cluster, run
         await nothing_lacks(run)
 
 
+@pytest.mark.release
 async def test_a_replica_that_lacks_payloads_is_given_them(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     """It takes over with what it had before the versions of now."""
     async with scripted_run(cluster, run_name, tmp_path, MANY) as run:
@@ -244,6 +252,7 @@ async def nothing_lacks(run: Bench) -> None:
     await run.command("resume")
 
 
+@pytest.mark.release
 async def test_a_silent_payload_node_is_named(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     url = RunUrl.parse(cluster.url(run_name))
     async with scripted_run(cluster, run_name, tmp_path, MANY) as run:
@@ -267,6 +276,7 @@ async def test_a_silent_payload_node_is_named(cluster: Cluster, run_name: str, t
         await wait_until(lambda: run.synchronizer.trouble is None, "the trouble is over")
 
 
+@pytest.mark.release
 async def test_no_round_opens_while_a_payload_node_is_full(cluster: Cluster, run_name: str, tmp_path: Path) -> None:
     async with scripted_run(cluster, run_name, tmp_path, MANY) as run:
         primary = await asyncio.to_thread(cluster.owner, run_name, extra_slots_of(run.redis)[0])
@@ -313,6 +323,7 @@ def payload_nodes(cluster: Cluster, run: str) -> list[Node]:
     return [node for node in cluster.primaries() if any(node.ask("KEYS", pattern) for pattern in patterns)]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("place", [0, 1], ids=["the run's node", "a payload node"])
 async def test_what_is_lost_with_node_and_leader_is_made_good(
     cluster: Cluster, run_name: str, tmp_path: Path, place: int

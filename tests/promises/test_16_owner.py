@@ -20,9 +20,10 @@ def check(folder, seed, mode):
     assert done.returncode == 0, f"seed {seed}:\n{done.stdout}\n{done.stderr}"
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("mode", ["on", "suspended"])
+@pytest.mark.parametrize("mode", ["on", pytest.param("suspended", marks=pytest.mark.release)])
 def test_confirmations_hold_with_the_append_only_file(tmp_path, mode):
     check(tmp_path, SEED, mode)
 

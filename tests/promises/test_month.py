@@ -34,6 +34,7 @@ async def play(server: EmbeddedServer, folder: Path, seed: int, days: int) -> Mo
     return month
 
 
+@pytest.mark.release
 def test_three_days_of_everything(server_factory: ServerFactory, tmp_path: Path, seed: int) -> None:
     month = run_async(play(server_factory(), tmp_path, seed, 3))
     assert month.happened.keys() >= {"long pause", "away below the quorum", "server killed", "synchronizer killed"}

@@ -20,12 +20,13 @@ from tests.support.up import up
 HERE = Path(__file__).parent
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("archive", "script", "loss", "is_scrubbed"),
     [
-        ("format_7.tar.xz", "half_loop.py", 0.2257, False),
-        ("format_8.tar.xz", "half_loop_8.py", 0.2248, False),
+        pytest.param("format_7.tar.xz", "half_loop.py", 0.2257, False, marks=pytest.mark.release),
+        pytest.param("format_8.tar.xz", "half_loop_8.py", 0.2248, False, marks=pytest.mark.release),
         ("format_8.tar.xz", "half_loop_8.py", 0.2248, True),
         ("format_11.tar.xz", "half_loop_8.py", 0.2279, False),
     ],

@@ -41,10 +41,24 @@ RELEASES = [
     Release("82296c0", "0.7.0", 7),
     Release("706191b", "0.8.1", 8),
     Release("183aa5a", "0.12.0", 10),
+    Release("c7d57375", "0.13.0", 10),
 ]
+OLDEST, *BETWEEN, ADJACENT = RELEASES
 
 
-@pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.commit)
+def test_the_list_ends_with_the_adjacent_release():
+    """Only adjacent releases are promised to work together, so CI must try that one."""
+    major, minor, _ = map(int, VERSION.split("."))
+    its_major, its_minor, _ = map(int, ADJACENT.version.split("."))
+    adjacent_or_same = [(its_major, its_minor), (its_major, its_minor + 1), (its_major + 1, 0)]
+    assert (major, minor) in adjacent_or_same, "add the last release to RELEASES, and run `make test-release`"
+
+
+@pytest.fixture(
+    scope="module",
+    params=[OLDEST, *(pytest.param(release, marks=pytest.mark.release) for release in BETWEEN), ADJACENT],
+    ids=lambda release: release.commit,
+)
 def release(request):
     return request.param
 
@@ -114,6 +128,7 @@ async def both_are_merged(stored):
     assert not {event["kind"] for event in await stored.tape()} & {"refused", "gone", "ledger mismatch", "timeline"}
 
 
+@pytest.mark.long
 async def test_a_rolling_upgrade_and_a_rollback(release, old, start, run_url):
     url, lead = RunUrl.parse(run_url), ("orchestrator", run_url, "--no-page")
     settings = ("task.name=synthetic", "rounds.fragments=2", "rounds.inner_steps=24", "workers.heartbeat_s=5")
@@ -141,12 +156,12 @@ async def test_a_rolling_upgrade_and_a_rollback(release, old, start, run_url):
 
 
 async def test_an_old_worker_joins_a_new_run_or_learns_which_release_it_needs(release, old, start, run_url, run_name):
-    assert release.version != VERSION
     async with bench(run_url, shipped_spec(run_name, task={"options": {}})) as run:
         worker = start(old, "worker", run_url)
         if release.schema == messages.SCHEMA:
             await run.reach(2)
         else:
+            assert release.version != VERSION
             await worker.exits(2)
             conjunction = "but " if release.schema >= 4 else ""
             await worker.logs(f"(anabranch {VERSION}), {conjunction}this is anabranch {release.version}")

@@ -263,6 +263,7 @@ def shown(instructions: list[do.Instruction]) -> list[tuple[str, Any]]:
     return [(type(i).__name__, plain(i)) for i in instructions]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("scene", sorted(SCENES))
 async def test_the_same_script_live_and_in_virtual_time(
     run_url: str, run_name: str, tmp_path: Path, scene: str

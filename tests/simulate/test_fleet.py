@@ -80,6 +80,7 @@ hours_per_day = 12
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_day_of_a_fleet(tmp_path: Path) -> None:
     path = tmp_path / "fleet.toml"
@@ -172,6 +173,7 @@ def test_of_a_large_fleet_everybody_is_counted() -> None:
     assert sum(map(world.merged_of, world.workers)) == pytest.approx(world.state.tokens, abs=1.0)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_settings_are_tried_against_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("anabranch.simulate.plan.STEPS", 200)

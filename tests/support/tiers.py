@@ -4,6 +4,10 @@
   `processes`, as the servers' fixtures do. The plugin marks such a test as `slow`.
 - The few that pyproject.toml lists as `smoke_tests` stay in the quick tier. They run first, and in one process.
 - A quick test that starts a process without declaring it fails.
+- A test with `pytest.mark.release` is slow too, but CI leaves it to `make test-release`.
+- A module or class that has a test with `pytest.mark.long` runs early, so that no process is left with it at the end.
+
+With `--durations`, the plugin also reports the time that each file took.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ import functools
 import multiprocessing.util
 import os
 import subprocess
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -19,6 +24,8 @@ from xdist.scheduler import LoadScopeScheduling
 
 # Libraries ask these programs about the machine once, in whichever test happens to be the first to use them.
 _PROBES = {"gcc", "git", "ld", "ldconfig", "nvidia-smi", "objdump", "uname"}
+
+_LISTED_FILES = 60  # in the report of durations
 
 COLLECTED = pytest.StashKey[set[str]]()  # the ids of all tests, including those that `-m` leaves out
 
@@ -33,7 +40,9 @@ def pytest_configure(config):
     for line in (
         "processes: starts processes, and is therefore slow unless it is a smoke test",
         "smoke: set on the `smoke_tests` of pyproject.toml",
-        "slow: left to `make test-slow`; set by hand only on a test that computes for most of a second or longer",
+        "slow: left out of `make test`; set by hand only on a test that computes for most of a second or longer",
+        "release: slow, and left to `make test-release` instead of CI",
+        "long: its module or class is among the longest of its tier, and therefore starts early",
     ):
         config.addinivalue_line("markers", line)
     patch = pytest.MonkeyPatch()
@@ -71,10 +80,28 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         if item.nodeid in smoke:
             item.add_marker(pytest.mark.smoke)
-        elif item.get_closest_marker("processes") or "processes" in getattr(item, "fixturenames", ()):
+        elif _starts_processes(item) or item.get_closest_marker("release"):
             item.add_marker(pytest.mark.slow)
-    # The workers' tests have the longest modules, during which the other processes would be idle at the end.
-    items.sort(key=lambda item: (item.nodeid not in smoke, not item.nodeid.startswith("tests/workers/")))
+    long_scopes = {item.parent for item in items if item.get_closest_marker("long")}
+    items.sort(key=lambda item: (item.nodeid not in smoke, item.parent not in long_scopes))
+
+
+def _starts_processes(item):
+    return item.get_closest_marker("processes") or "processes" in getattr(item, "fixturenames", ())
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    """Report the cost of each file, since many short tests can cost more than the slowest ones."""
+    if config.getoption("durations") is None:
+        return
+    seconds = Counter()
+    for reports in terminalreporter.stats.values():
+        for report in reports:
+            if isinstance(report, pytest.TestReport):
+                seconds[report.nodeid.partition("::")[0]] += report.duration
+    terminalreporter.write_sep("=", f"slowest files, of {seconds.total():.0f}s in all processes")
+    for file, total in seconds.most_common(_LISTED_FILES):
+        terminalreporter.write_line(f"{total:7.1f}s {file}")
 
 
 class _SmokeTogether(LoadScopeScheduling):

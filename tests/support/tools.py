@@ -129,7 +129,7 @@ def require(tool_path: str | None, name: str) -> str:
     """`tool_path` where the tool is there; otherwise skip the test, or fail it if tools are required."""
     if tool_path is not None:
         return tool_path
-    reason = f"{name} is not installed; `python -m tests.support.tools --install`"
+    reason = f"{name} is not installed; `python -m tests.support.tools --install --tier all`"
     if tools_required():
         pytest.fail(f"{reason} ({REQUIRE_VARIABLE}=1)")
     pytest.skip(reason)
@@ -159,9 +159,14 @@ CONDA_FORGE = {
     "kubernetes-server": "kube-apiserver",
     "etcd": "etcd",
 }
-# Only slow tests need these, and they take over 2 GB of the disk.
-SLOW = ("llama.cpp", "kubernetes-server", "etcd", "openssh-server", "rsync", "iproute2", "slurm-wlm", "munge", *APART)
-SLOW += (PRETRAINED_MODEL,)
+# The tools of each tier. Those that only a release needs take over 2 GB of the disk.
+_QUICK = ("chromium", "redis-server", "prometheus", "valkey-server")
+TIERS = {
+    "quick": _QUICK,
+    "slow": (*_QUICK, "openssh-server", "rsync", "iproute2"),
+    "release": tuple(name for name in TOOLS if name not in ("chromium", "prometheus")),
+    "all": tuple(TOOLS),
+}
 
 
 @contextmanager
@@ -254,14 +259,14 @@ def _say(line: str) -> None:
     sys.stderr.write(f"tests.support.tools: {line}\n")
 
 
-def missing(*, slow: bool) -> list[str]:
-    """`slow`: also what only slow tests need."""
-    return [name for name, path in TOOLS.items() if (slow or name not in SLOW) and path() is None]
+def missing(tier: str) -> list[str]:
+    """Return the tools that the tests of this tier need and do not find."""
+    return [name for name in TIERS[tier] if TOOLS[name]() is None]
 
 
-def install(*, slow: bool) -> bool:
-    """Install what is missing if this process may; True when every tool is there afterwards."""
-    packages = missing(slow=slow)
+def install(tier: str) -> bool:
+    """Install what is missing if this process may; True when every tool of the tier is there afterwards."""
+    packages = missing(tier)
     if not packages:
         return True
     for name in (name for name in APART if name in packages):
@@ -285,7 +290,7 @@ def install(*, slow: bool) -> bool:
             _say(f"installing {', '.join(others)} from conda-forge")
             for package in others:
                 _conda_install(package)
-    if still := missing(slow=slow):
+    if still := missing(tier):
         _say(f"still missing: {', '.join(still)}; the tests that need them are skipped")
         return False
     return True
@@ -294,12 +299,12 @@ def install(*, slow: bool) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.tools", description=__doc__)
     parser.add_argument("--install", action="store_true", help="install what is missing, if possible")
-    parser.add_argument("--slow", action="store_true", help="also what only slow tests need")
+    parser.add_argument("--tier", choices=TIERS, default="quick", help="the tests whose tools are wanted")
     arguments = parser.parse_args()
     if arguments.install:
         rare_collections.install()
         warm_starts.install()
-    complete = install(slow=arguments.slow) if arguments.install else not missing(slow=arguments.slow)
+    complete = install(arguments.tier) if arguments.install else not missing(arguments.tier)
     if not arguments.install:
         for name, path in TOOLS.items():
             _say(f"{name}: {path() or 'missing'}")

@@ -33,6 +33,7 @@ def flaky(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
+@pytest.mark.release
 def test_every_kind_is_run_whatever_fails(tmp_path, monkeypatch):
     monkeypatch.delenv("TESTS_STALL", raising=False)
     done = flaky(tmp_path, "--runs", "5", "--seed", "7")

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from tests.support import tools
 from tests.support.tiers import COLLECTED
 from tests.support.wait import PATIENCE_S
 from tests.support.zygote import ROOT, run
@@ -30,6 +31,15 @@ def test_marked(): subprocess.run(["true"])
 
 def test_fixture(host): pass
 
+@pytest.mark.release
+def test_release(): subprocess.run(["true"])
+
+class TestLong:
+    def test_beside_long(self): pass
+
+    @pytest.mark.long
+    def test_long(self): pass
+
 def test_undeclared_fixture(silent_host): pass
 
 def test_undeclared_popen():
@@ -53,7 +63,7 @@ def run_suite(processes, tmp_path, monkeypatch):
     (tmp_path / "test_suite.py").write_text(SUITE)
     (tmp_path / "pytest.ini").write_text("[pytest]\nsmoke_tests = test_suite.py::test_smoke\n")
     command = [sys.executable, "-m", "pytest", "-p", "tests.support.tiers", "-v", str(tmp_path), "-m"]
-    return lambda marks: run([*command, marks], cwd=ROOT, text=True, timeout=PATIENCE_S)
+    return lambda marks, *words: run([*command, marks, *words], cwd=ROOT, text=True, timeout=PATIENCE_S)
 
 
 def outcomes(done):
@@ -63,14 +73,28 @@ def outcomes(done):
 def test_a_quick_test_fails_if_it_starts_a_process_without_declaring_it(run_suite):
     done = run_suite("not slow")
     undeclared = [f"undeclared_{way}" for way in ("fixture", "popen", "shell", "fork", "spawn", "asyncio")]
-    passed = dict.fromkeys(["smoke", "plain", "probe"], "PASSED")
+    passed = dict.fromkeys(["smoke", "plain", "probe", "beside_long", "long"], "PASSED")
     assert outcomes(done) == passed | dict.fromkeys(undeclared, "FAILED"), done.stdout + done.stderr
-    assert next(iter(outcomes(done))) == "smoke"
+    assert list(outcomes(done))[:4] == ["smoke", "beside_long", "long", "plain"]
     assert "started `true word` without declaring it. Mark it with `pytest.mark.processes`" in done.stdout
 
 
 def test_a_mark_or_a_fixture_puts_a_test_into_the_slow_tier(run_suite):
-    assert outcomes(run_suite("slow")) == {"marked": "PASSED", "fixture": "PASSED"}
+    assert outcomes(run_suite("slow and not release")) == {"marked": "PASSED", "fixture": "PASSED"}
+
+
+def test_a_release_test_counts_as_slow_and_its_file_is_timed(run_suite):
+    done = run_suite("slow and release", "--durations=1")
+    assert outcomes(done) == {"release": "PASSED"}
+    assert re.search(r"slowest files, of \d+s in all processes =+\n +\d+\.\ds \S*test_suite.py\n", done.stdout)
+
+
+def test_each_tier_installs_only_its_own_tools(monkeypatch):
+    monkeypatch.setattr(tools, "TOOLS", dict.fromkeys(tools.TOOLS, lambda: None))
+    in_ci = {*tools.missing("quick"), *tools.missing("slow")}
+    assert "openssh-server" in in_ci
+    assert not in_ci & {"slurm-wlm", "kubernetes-server", "llama.cpp", *tools.APART}
+    assert in_ci | set(tools.missing("release")) == set(tools.missing("all")) == set(tools.TOOLS)
 
 
 def test_the_smoke_tests_exist_and_are_few(pytestconfig):

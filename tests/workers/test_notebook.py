@@ -54,6 +54,7 @@ def weights(output):
     return json.loads(re.search(r"^weights (.*)", output, re.MULTILINE)[1])
 
 
+@pytest.mark.release
 @pytest.mark.processes
 def test_two_kernels_share_a_loop_and_each_edit_of_a_cell_is_a_new_job(tmp_path):
     environment = os.environ | {"PYTHONPATH": f"{ROOT}:{require(packages_path('jupyter'), 'jupyter')}"}

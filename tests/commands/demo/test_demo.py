@@ -111,6 +111,8 @@ def test_a_short_demo_with_a_worker_killed_in_the_middle(tmp_path: Path) -> None
     _sample(Path(summary["checkpoint"]))
 
 
+@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("warm")
 def test_a_model_that_people_know_learns_to_answer_briefly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

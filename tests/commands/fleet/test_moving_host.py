@@ -12,6 +12,8 @@ import pytest
 
 from tests.support.tools import require, system_path
 
+pytestmark = [pytest.mark.release, pytest.mark.long]
+
 #: The link through which the laptop reaches each machine, as seen from its nearer end.
 WAYS = {"gpu1": ("laptop", "gpu1"), "gpu2": ("jump", "gpu2")}
 RESTORED = "the job continues from the copied checkpoint"

@@ -13,6 +13,8 @@ from tests.support.documents import lines_of
 from tests.support.network.machines import ROOT
 from tests.support.wait import wait_until_sync
 
+pytestmark = pytest.mark.long
+
 TOKEN = "hf_0123456789abcdef"
 ARGUMENTS = [
     "--tag",
@@ -105,6 +107,7 @@ def test_a_killed_worker_is_restarted_and_an_added_machine_joins_both_without_an
     laptop.no_process_is_left()
 
 
+@pytest.mark.release
 def test_a_worker_comes_back_after_its_connection_was_cut(laptop):
     launch = laptop.launch("gpu2")
     launch.says("anabranch: step ")
@@ -121,6 +124,7 @@ def test_a_worker_comes_back_after_its_connection_was_cut(laptop):
     laptop.no_process_is_left()
 
 
+@pytest.mark.release
 def test_no_worker_outlives_a_killed_or_interrupted_launcher_and_the_same_command_continues(laptop):
     for on, number, status in (("gpu1,gpu2", signal.SIGKILL, -signal.SIGKILL), ("gpu1", signal.SIGINT, 130)):
         launch = laptop.launch(on)
@@ -183,6 +187,7 @@ def test_a_machine_without_room_for_the_project_says_so(laptop, small_disk):
     laptop.no_process_is_left()
 
 
+@pytest.mark.release
 def test_a_disk_that_fills_up_costs_only_its_machine(laptop, small_disk):
     laptop.variables["WRITE_BYTES"] = str(120_000_000)
     launch = laptop.launch("gpu1,gpu2", "--remote-dir", small_disk, "--env", "WRITE_BYTES")
@@ -226,6 +231,7 @@ def test_a_detached_job_finishes_without_the_laptop_and_a_changed_file_is_kept(l
     assert "has no launch that is running" in laptop.type(ATTACH).ends(2)
 
 
+@pytest.mark.release
 def test_each_gpu_gets_a_worker_and_a_detached_job_can_be_stopped(laptop):
     laptop.machines.set_gpus("gpu1", 0)
     laptop.machines.set_gpus("gpu2", 2)
@@ -243,6 +249,7 @@ def test_each_gpu_gets_a_worker_and_a_detached_job_can_be_stopped(laptop):
     laptop.no_process_is_left()
 
 
+@pytest.mark.release
 def test_the_users_own_host_on_loopback_serves_a_machine_that_cannot_reach_it(laptop):
     laptop.anabranch("up", "--dir", "runs/mine").says("join with:")
     launch = laptop.launch("local,gpu2", "runs/mine")

@@ -40,6 +40,7 @@ def home(machines):
         (folder / name).unlink(missing_ok=True)
 
 
+@pytest.mark.release
 def test_a_wrapper_trains_on_the_free_gpus_with_the_saved_options_of_the_manual(laptop, home):
     project, machines = laptop.project, laptop.machines
     rows = ["0, 580.65, 23500, 24000, 0", *(f"{index}, 580.65, 0, 24000, 0" for index in (1, 2, 3))]
@@ -90,6 +91,7 @@ def test_a_wrapper_trains_on_the_free_gpus_with_the_saved_options_of_the_manual(
     laptop.no_process_is_left()
 
 
+@pytest.mark.release
 def test_a_script_gets_all_gpus_and_its_checkpoint_once_it_needs_them_and_may_fail_after_its_job(laptop):
     laptop.machines.set_gpus("gpu1", 2)
     (laptop.project / "out").mkdir()

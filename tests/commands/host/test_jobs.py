@@ -15,7 +15,7 @@ from tests.support.up import up
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import Forked
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600), pytest.mark.long]
 
 
 @pytest.fixture
@@ -56,6 +56,7 @@ def test_another_rate_is_the_next_job_and_the_same_script_gets_its_result(launch
     assert f"anabranch export {run.directory}/jobs/1 weights" in command("jobs", run.directory)
 
 
+@pytest.mark.release
 def test_a_plain_up_serves_every_fold_and_waits_for_a_machine_that_is_still_loading(launch, tmp_path):
     folds = [{"fold": fold} for fold in range(3)]
     with up(tmp_path / "run", *SETTINGS) as run:
@@ -73,6 +74,7 @@ def test_a_plain_up_serves_every_fold_and_waits_for_a_machine_that_is_still_load
     assert [one["numbers"] for one in served] == [[], [], []]
 
 
+@pytest.mark.release
 def test_a_plain_up_waits_for_the_next_command_of_a_shell_loop(launch, tmp_path):
     with up(tmp_path / "run", *SETTINGS) as run:
         launch(run.url, "first").results()
@@ -82,6 +84,7 @@ def test_a_plain_up_waits_for_the_next_command_of_a_shell_loop(launch, tmp_path)
     assert second["weights"] == exported(run.directory, 2)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("why", ["has had 1 s (--linger-s)", "has done nothing"])
 def test_a_hung_program_does_not_keep_a_plain_up_for_ever(launch, tmp_path, monkeypatch, why):
     monkeypatch.setattr(Activity, "is_idle", lambda *_: "nothing" in why)
@@ -110,6 +113,7 @@ def test_an_invited_worker_that_restarts_in_stage_two_gets_the_best_model_of_sta
     assert [job["export"].endswith("--best") for job in jobs_in(run.directory)] == [True, False]
 
 
+@pytest.mark.release
 def test_another_experiment_waits_for_its_turn(launch, tmp_path):
     with up(tmp_path / "run", *SETTINGS, "--stay") as run:
         first = launch(run.url, "first", {"during": "go"})

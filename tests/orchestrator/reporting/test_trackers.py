@@ -25,6 +25,7 @@ ROOT = Path(__file__).parents[3]
 NAME = "loss/heldout"
 
 
+@pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", SINKS)
 def test_a_resumed_run_goes_on_in_the_same_place(kind: str, tmp_path: Path) -> None:

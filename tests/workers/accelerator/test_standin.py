@@ -10,6 +10,7 @@ HERE = Path(__file__).parent
 START = "import pytest; from tests.support.training.standin import install; install(); exit(pytest.main())"
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.timeout(600)  # This runs a whole suite, in which each case has the usual limit.
 def test_the_cases_pass_on_a_simulated_accelerator(tmp_path):

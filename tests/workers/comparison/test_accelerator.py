@@ -19,6 +19,7 @@ def test_a_fleet_does_what_the_script_does_alone(tmp_path):
     comparing.with_a_fleet(Options("transformers", device=DEVICE, accumulation=2, evaluation="epoch"), tmp_path)
 
 
+@pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "options",

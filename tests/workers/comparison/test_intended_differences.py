@@ -32,12 +32,14 @@ def survivors(options, folder):
     return stalled, late
 
 
+@pytest.mark.release
 def test_a_stop_after_a_batch_of_lightning_waits_for_a_batch_that_some_worker_trains(tmp_path):
     options = Options("lightning", evaluation="epoch", save="epoch", stop="after_a_batch", order="sequential")
     for worker in survivors(options, tmp_path):
         assert options.stop_step <= worker.result["step"] < options.steps
 
 
+@pytest.mark.release
 def test_lightning_skips_the_rest_of_an_epoch_from_a_batch_that_some_worker_trains(tmp_path):
     options = Options("lightning", evaluation="epoch", skip=True, order="sequential")
     cuts = []

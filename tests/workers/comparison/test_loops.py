@@ -13,7 +13,7 @@ from tests.workers.comparison import runs
 from tests.workers.comparison.runs import Script
 from tests.workers.comparison.scripts.with_loop import LoopOptions
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600), pytest.mark.long]
 
 LOOPS = {
     "epochs": LoopOptions(schedule="epoch", averaging="ema", size=62, optimizer="sgd", rate=0.06),

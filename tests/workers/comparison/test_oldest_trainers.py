@@ -14,13 +14,13 @@ from tests.support.zygote import ROOT, ForkedTrainer
 from tests.workers.comparison import comparing
 from tests.workers.comparison.matrix import draw, seeds
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.release, pytest.mark.long, pytest.mark.timeout(600)]
 TRAINERS = ["transformers", "lightning"]
 
 
 @pytest.fixture
 def packages():
-    return require(oldest_trainers_path(), "oldest-trainers (with --slow)")
+    return require(oldest_trainers_path(), "oldest-trainers")
 
 
 def drawn(trainer, number):

@@ -31,6 +31,8 @@ from tests.support.training.sessions import joined, run_model, train_step, train
 from tests.support.training.warm_start import adamw, known, optimize, stepping, warm_up
 from tests.support.wait import wait_until
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def troupe(processes: None) -> Iterator[list[tuple[Ranks, ExitStack]]]:
@@ -225,6 +227,7 @@ async def test_shares_of_an_optimizer_state_are_taken_over_on_all_ranks_or_on_no
     assert zero["threads"] == one["threads"] == [], "nobody waits for a joiner that is gone"
 
 
+@pytest.mark.release
 async def test_an_optimizer_state_goes_from_two_shares_to_two_replicas_of_two(
     run_url: str, run_name: str, ranks: Ranks, tmp_path: Path
 ) -> None:
@@ -290,6 +293,7 @@ async def test_an_island_packs_only_if_every_rank_can(nobody: str, ranks: Ranks,
     assert await ranks.play("choose_store", nobody, axis=axis) == [{"kind": kind, "mixed": False}] * 2
 
 
+@pytest.mark.release
 @pytest.mark.processes
 async def test_packed_shards_move_half_a_byte_between_device_and_host(nobody: str, tmp_path: Path) -> None:
     with started(tmp_path, 3) as ranks:  # The simulated device cannot be removed from a process.
@@ -347,6 +351,7 @@ async def test_a_rank_that_does_not_close_its_session_holds_up_nobody_for_long(
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
 
+@pytest.mark.release
 async def test_two_replicas_of_two_shares_are_one_worker(run_url: str, run_name: str, tmp_path: Path) -> None:
     """HSDP, which joins while nothing is merged: it begins with what a single process adopts."""
     model = tiny(3)
@@ -422,6 +427,7 @@ async def test_all_that_a_sharded_island_trains_is_merged(
         assert run.state.counts.get("ledger mismatches", 0) == 0
 
 
+@pytest.mark.release
 async def test_islands_of_each_size_and_kind_train_one_model(run_url: str, run_name: str, tmp_path: Path) -> None:
     """A single process, a model in four shares, and two replicas of one in two."""
     async with bench(run_url, spec_of(run_name, rounds=EVERYBODY, workers={"rebase_above": 0.0})) as run:

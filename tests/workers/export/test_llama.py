@@ -134,6 +134,7 @@ SETTINGS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("kind", "settings"),

@@ -119,6 +119,7 @@ def of_accelerate(where):
     }  # fmt: skip
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("trainer", [of_transformers, of_trl, of_lightning, of_accelerate])
 async def test_it_takes_part_as_the_page_says(run_url, run_name, tmp_path, trainer, monkeypatch):
     tools.require(tools.pretrained_model_path(), MODEL)

@@ -60,6 +60,7 @@ def test_one_launched_worker_trains_the_batches_and_rates_of_the_script_alone(wo
     assert launched["history"][0]["loss"] == pytest.approx(alone["history"][0]["loss"], rel=0.05)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("warm")
 def test_a_killed_worker_and_a_restarted_host_lose_no_example(workers, tmp_path):
@@ -108,6 +109,7 @@ def test_the_ranks_of_torchrun_are_one_worker_of_the_job(workers, tmp_path):
     assert (first["weights"], first["step"]) == (second["weights"], 26)
 
 
+@pytest.mark.release
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("warm")
 def test_two_trainers_with_fsdp2_end_on_one_model_that_is_as_good_as_alone(workers, tmp_path):

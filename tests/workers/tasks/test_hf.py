@@ -454,6 +454,7 @@ def test_it_learns(folder: Path, text: Path, options: dict[str, Any]) -> None:
     assert said == task.sample(model, "def ", 5, 0.0, 1)
 
 
+@pytest.mark.release
 async def test_workers_with_their_own_places_fine_tune_one_checkpoint(
     run_url: str, run_name: str, folder: Path, text: Path, tmp_path: Path
 ) -> None:

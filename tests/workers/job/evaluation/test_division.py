@@ -80,6 +80,7 @@ def test_the_part_of_a_worker_that_dies_is_done_again(job):
     check_metrics(history[1], common_weights(workers, STEPS[1], "ab"))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
 def test_an_evaluation_that_keeps_its_own_outputs_is_not_divided(job, kind):
     workers = job(kind, keeps=True)
@@ -88,6 +89,7 @@ def test_an_evaluation_that_keeps_its_own_outputs_is_not_divided(job, kind):
     assert "the evaluation is not divided among the workers, because it changes " in workers.log("a")
 
 
+@pytest.mark.release
 def test_one_worker_evaluates_predictions_that_are_too_large_and_the_other_trains_on(job):
     workers = job("trainer", width=70 * 1024)
     first, second = ([(one["step"], one["epoch"], one["eval_loss"]) for one in workers.result(name)] for name in "ab")
@@ -105,6 +107,7 @@ def test_the_job_ends_although_its_only_evaluator_has_died(job, tmp_path):
     assert f"the log lacks the evaluation at step {STEPS[1]}" in workers.log(survivor)
 
 
+@pytest.mark.release
 def test_the_setting_keeps_every_evaluation_whole(job):
     workers = job("trainer", "--set", "job.divide_evaluation=false")
     assert len(workers.result("a")) == len(workers.result("b")) == EPOCHS
