@@ -9,6 +9,8 @@ imports with their parameters, the page's routes and the settings. An entry that
 
 import inspect
 import json
+import subprocess
+import sys
 from functools import cache
 from importlib import import_module
 from pathlib import Path
@@ -16,6 +18,7 @@ from pathlib import Path
 import pytest
 import typer
 
+import anabranch
 from anabranch.cli import app
 from anabranch.orchestrator.web import app as page
 from anabranch.spec import RunSpec
@@ -120,6 +123,29 @@ def test_the_imports_of_a_release_are_still_offered(number):
     then = released(number, "api", "modules")
     modules = {name: {one: {} for one in vars(import_module(name))} for name in then["modules"]}
     assert list(breaks(then, {"api": api(then["api"]), "modules": modules})) == []
+
+
+def run_remote_program(words, request):
+    command = [sys.executable, "-m", *words]
+    finished = subprocess.run(command, input=json.dumps(request) + "\n", capture_output=True, text=True, check=True)
+    return json.loads(finished.stdout)
+
+
+@pytest.mark.processes
+def test_the_keeper_runs_under_the_name_that_release_0_12_gave_it(tmp_path):
+    request = {"place": str(tmp_path), "launch": "unknown", "offset": 0}
+    answer = run_remote_program(["anabranch.commands.fleet.remote.keeper"], request)
+    assert answer == {"end": {"status": None}}
+
+
+@pytest.mark.processes
+def test_the_folder_program_runs_under_the_name_that_release_0_12_gave_it():
+    request = {"hosts": [], "port": 1, "certificate": ""}
+    assert run_remote_program(["anabranch.commands.fleet.remote.folder", "reach"], request) == ""
+
+
+def test_the_optimizer_keeps_the_name_that_identifies_its_state_on_the_wire():
+    assert f"{anabranch.Muon.__module__}.{anabranch.Muon.__qualname__}" == "anabranch.workers.muon.Muon"
 
 
 OPTIONAL, REQUIRED = ({"kind": "POSITIONAL_OR_KEYWORD", "required": one} for one in (False, True))
