@@ -76,7 +76,7 @@ test-oldest: $(TOOLS)/bin/uv  ## core tests with the oldest dependencies that py
 	$(OLDEST)/bin/python -m tests.support.tools --install
 	PYTHONPATH=$(CURDIR) $(OLDEST)/bin/python -m pytest $(PYTEST) -m 'not soak' \
 	  tests/queue tests/merge tests/orchestrator tests/fundamentals tests/security tests/cli/test_cli.py tests/test_spec.py \
-	  tests/workers/distributed tests/workers/model tests/workers/session/test_session.py tests/workers/process/test_fit.py \
+	  tests/workers/distributed tests/workers/model tests/workers/session/test_session.py tests/frontends/task_runner/test_fit.py \
 	  --ignore tests/workers/model/test_hidden_matrices.py --ignore tests/orchestrator/web/test_page.py
 
 cases: $(STAMP)  ## run the scripts in the folders CASES, two at a time, and list the wrong ones

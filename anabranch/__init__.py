@@ -14,21 +14,31 @@ from typing import TYPE_CHECKING, Any
 from anabranch._version import VERSION as __version__
 
 if TYPE_CHECKING:
+    from anabranch.frontends.loop.interface import Loop
+    from anabranch.frontends.loop.share import share
+    from anabranch.frontends.notebook import connect
+    from anabranch.job.job import Job
     from anabranch.workers.evaluator import evaluator
-    from anabranch.workers.job.job import Job
     from anabranch.workers.joining import Session, join
-    from anabranch.workers.loop.interface import Loop
-    from anabranch.workers.loop.share import share
     from anabranch.workers.muon import Muon
-    from anabranch.workers.notebook import connect
     from anabranch.workers.session.participation import Participation
 
 __all__ = ["Job", "Loop", "Muon", "Participation", "Session", "__version__", "connect", "evaluator", "join", "share"]
 
+_MODULES = {
+    "Job": "anabranch.job.job",
+    "Loop": "anabranch.frontends.loop.interface",
+    "Muon": "anabranch.workers.muon",
+    "Participation": "anabranch.workers.session.participation",
+    "Session": "anabranch.workers.session",
+    "connect": "anabranch.frontends.notebook",
+    "evaluator": "anabranch.workers.evaluator",
+    "join": "anabranch.workers.joining",
+    "share": "anabranch.frontends.loop.share",
+}
+
 
 def __getattr__(name: str) -> Any:
-    modules = {"Job": "job.job", "Muon": "muon", "Participation": "session.participation", "Session": "session"}
-    modules |= {"join": "joining", "Loop": "loop.interface", "share": "loop.share", "connect": "notebook"}
-    if name in __all__:
-        return getattr(import_module(f"anabranch.workers.{modules.get(name, name)}"), name)
+    if name in _MODULES:
+        return getattr(import_module(_MODULES[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -312,7 +312,7 @@ class JobSpec(Section):
     scale_clipping: bool = True  # a higher limit on the gradient norm of such a part (`optimizer/clipping.py`)
     min_inner_steps: Annotated[int, Field(ge=1, le=8)] = 1  # the lowest automatic H (`rounds/short_interval.py`)
     spares: bool = True  # use fewer workers where the links are too slow for all (`core/job/spares.py`)
-    divide_evaluation: bool = True  # `workers/job/evaluation/`
+    divide_evaluation: bool = True  # `job/evaluation/`
 
 
 class EvaluationSpec(Section):

@@ -7,10 +7,10 @@ import pytest
 
 from anabranch import installation
 from anabranch.errors import UsageError
+from anabranch.frontends.task_runner.member_options import MemberOptions
+from anabranch.frontends.task_runner.prerequisites import prepare
 from anabranch.queue.client.url import RunUrl
 from anabranch.spec import TaskSpec, parse_spec
-from anabranch.workers.process.member_options import MemberOptions
-from anabranch.workers.process.prerequisites import prepare
 
 
 @pytest.mark.parametrize(

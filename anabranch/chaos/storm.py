@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from anabranch.admin.operate import status
 from anabranch.chaos.faults import OF_LINKS, Fault, Kind
 from anabranch.chaos.relay import Relay
 from anabranch.commands.children import Child, end, start
-from anabranch.commands.remote.operate import status
 from anabranch.errors import AnabranchError
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions

@@ -1,6 +1,6 @@
 """Finds the checkpoints of a run directory, which may have kept them in several locations over time.
 
-`commands/run_setup/remembered.py` writes the two files that name these locations.
+`host/run_setup/remembered.py` writes the two files that name these locations.
 """
 
 from __future__ import annotations

@@ -50,10 +50,10 @@ def invite(
 
     The credentials allow joining the run under the given name, and nothing else.
     """
-    from anabranch.commands.remote.invitations import invite as make
-    from anabranch.commands.remote.invitations import preparations
-    from anabranch.commands.remote.operate import has_task
-    from anabranch.commands.run_setup.remembered import Remembered
+    from anabranch.admin.invitations import invite as make
+    from anabranch.admin.invitations import preparations
+    from anabranch.admin.operate import has_task
+    from anabranch.host.run_setup.remembered import Remembered
 
     where = flag or url
     needs = run_async(preparations(running_url(where)))
@@ -81,7 +81,7 @@ def share(
 
     The server keeps a compressed copy of task.options.data and eval_data, which every invited member can read.
     """
-    from anabranch.commands.remote import dataset_upload
+    from anabranch.admin import dataset_upload
 
     if not stop:
         typer.echo("\n".join(run_async(dataset_upload.share(running_url(url), data))))
@@ -95,7 +95,7 @@ def share(
 @app.command()
 def revoke(words: UrlAndName) -> None:
     """Revoke an invitation, disconnecting and stopping its worker."""
-    from anabranch.commands.remote.invitations import revoke as end
+    from anabranch.admin.invitations import revoke as end
 
     url, name = where_and_what(words, "a member's name")
     _note(run_async(end(running_url(url), name)))
@@ -105,7 +105,7 @@ def revoke(words: UrlAndName) -> None:
 @app.command()
 def invitations(url: Url = "", as_json: AsJson = False) -> None:
     """List the run's invitations and their expiry times."""
-    from anabranch.commands.remote.invitations import invitations as read
+    from anabranch.admin.invitations import invitations as read
 
     found = run_async(read(running_url(url)))
     if as_json:
@@ -126,7 +126,7 @@ def acl(
     ] = False,
 ) -> None:
     """Print least-privilege ACL users for your own server."""
-    from anabranch.commands.remote.invitations import install_roles, role_lines
+    from anabranch.admin.invitations import install_roles, role_lines
 
     if not install:
         for line in role_lines(run_url(url)):

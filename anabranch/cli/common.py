@@ -59,7 +59,7 @@ def default_folder() -> str:
     """Return the folder of the project's newest launch, or "" if there is none or `RUN_DIR` exists."""
     if RUN_DIR.is_dir() or not Path(".anabranch").is_dir():
         return ""
-    from anabranch.commands.fleet.host_lookup import newest_launch
+    from anabranch.launch.ssh.host.host_lookup import newest_launch
 
     return newest_launch(Path.cwd())
 
@@ -112,7 +112,7 @@ def running_url(text: str) -> RunUrl:
     if (beside := _server_url(folder)) is not None and _listens(beside):
         return beside  # the TLS proxy is down, or this machine's address has changed
     if listens is False:
-        from anabranch.commands.run_setup.remembered import Remembered
+        from anabranch.host.run_setup.remembered import Remembered
 
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(max(item.stat().st_mtime for item in folder.iterdir())))
         again = "anabranch up" if folder == RUN_DIR else f"anabranch up --dir {shlex.quote(str(folder))}"
@@ -166,7 +166,7 @@ def located(text: str) -> str:
     is_job = folder.parent.name == "jobs" and _is_launch_folder(folder.parents[1])
     if not (is_job or _is_launch_folder(folder)):
         return text
-    from anabranch.commands.fleet.host_lookup import host_of
+    from anabranch.launch.ssh.host.host_lookup import host_of
 
     if not is_job:
         return host_of(folder)

@@ -18,7 +18,7 @@ from anabranch.cli.common import app, running_url
 from anabranch.errors import UsageError
 
 if TYPE_CHECKING:
-    from anabranch.commands.fleet.record import Record
+    from anabranch.launch.ssh.launch_folder import Record
 
 ANSWER_S = 10.0  # for a running launcher to take a request
 
@@ -149,11 +149,12 @@ def launch(
 ) -> int:
     """`alone` has the options that suit only a single worker, and `passed` those that each worker gets."""
     _check(options, where, alone, passed)
-    from anabranch.commands.fleet import launcher, planning, variables
-    from anabranch.commands.fleet.machine import LOCAL
-    from anabranch.commands.fleet.packages import Wishes
-    from anabranch.commands.fleet.record import Plan
-    from anabranch.commands.fleet.screen import Screen
+    from anabranch.launch.ssh import controller
+    from anabranch.launch.ssh.display.screen import Screen
+    from anabranch.launch.ssh.launch_folder import Plan
+    from anabranch.launch.ssh.machines.machine import LOCAL
+    from anabranch.launch.ssh.plan import planning, variables
+    from anabranch.launch.ssh.plan.packages import Wishes
 
     words = [name if value is True else f"{name}={value}" for name, value in passed.items() if value]
     plan = Plan(command=command, options=[*words, *(f"--ignore={name}" for name in ignore)], again=again)
@@ -184,7 +185,7 @@ def launch(
         ignored=ignore,
         sends_logins=options.send_logins,
     )
-    return asyncio.run(launcher.run(record, screen))
+    return asyncio.run(controller.run(record, screen))
 
 
 def _hide_outages() -> None:
@@ -218,7 +219,7 @@ def _names(options: Options) -> list[str]:
 
 
 def _checked_url(where: str, wait_s: float, *, several: bool) -> str:
-    from anabranch.commands.launcher.launch import await_run
+    from anabranch.launch.local.launch import await_run
 
     url = running_url(where)
     if url.invitation is not None and several:
@@ -236,9 +237,10 @@ def attach(
     stop: Annotated[bool, typer.Option("--stop", help="Stop the job. The same launch command continues it.")] = False,
 ) -> None:
     """Return to a job of `launch --on` from its project folder: show it, and fetch its files when it ends."""
-    from anabranch.commands.fleet import launcher, planning, release
-    from anabranch.commands.fleet.record import Record
-    from anabranch.commands.fleet.screen import Screen
+    from anabranch.launch.ssh import controller, release
+    from anabranch.launch.ssh.display.screen import Screen
+    from anabranch.launch.ssh.launch_folder import Record
+    from anabranch.launch.ssh.plan import planning
 
     if add and stop:
         raise UsageError("--add and --stop cannot be combined: choose one")
@@ -253,10 +255,10 @@ def attach(
     if record.plan().release != release.digest() and record.archive.exists():
         options = ["--stop"] if stop else [f"--add={add}"]
         release.hand_over(record.archive, ["attach", record.path.name, *options])
-    request = launcher.STOP if stop else add and f"{launcher.ADD} {add}"
+    request = controller.STOP if stop else add and f"{controller.ADD} {add}"
     if record.lock():
         _hide_outages()
-        raise typer.Exit(asyncio.run(launcher.run(record, Screen(), attaches=True, request=request)))
+        raise typer.Exit(asyncio.run(controller.run(record, Screen(), attaches=True, request=request)))
     if not request:
         raise UsageError(f"another terminal shows {record}. `anabranch attach --add` and --stop work from here too")
     _ask(record, request)

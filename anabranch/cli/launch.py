@@ -167,9 +167,9 @@ def launch(
         passed |= {"--warm-start": warm_start, "--offload-base": offload_base, "--wait-s": str(wait_s)}
         passed |= {"--max-upload": max_upload, "--max-download": max_download}
         raise typer.Exit(fleet.launch(machines, where, command, alone, passed, ignore or [], again=again))
-    from anabranch.commands.launcher import launch as program
-    from anabranch.commands.launcher.draws import draw_for, scheduler_group
-    from anabranch.commands.launcher.presence import present
+    from anabranch.launch.local import launch as program
+    from anabranch.launch.local.presence import present
+    from anabranch.launch.local.seeds import draw_for, scheduler_group
     from anabranch.queue.protocol.host import Notice
     from anabranch.workers.member.registration import Identity, default_name, name_for
     from anabranch.workers.spot import watch

@@ -99,8 +99,8 @@ class LeadFlags:
 
     def options_of_up(self, directory: Path, public_url: str | None) -> LeadOptions:
         """Like `options`, with the run directory's previous values for omitted flags."""
-        from anabranch.commands.run_setup.remembered import Remembered
-        from anabranch.commands.services.publishing import is_mapped_port, parse_public_url
+        from anabranch.host.run_setup.remembered import Remembered
+        from anabranch.host.services.publishing import is_mapped_port, parse_public_url
 
         before = Remembered(directory)
         published = parse_public_url(before.text("public-url", public_url))

@@ -56,8 +56,8 @@ def checkpoints(
     as_json: AsJson = False,
 ) -> None:
     """List a run's checkpoints with their held-out losses."""
+    from anabranch.admin.remote_checkpoints import list_remote
     from anabranch.checkpoints.listing import list_checkpoints
-    from anabranch.commands.remote.remote_checkpoints import list_remote
 
     where = located(where or default_folder() or str(RUN_DIR))
     found = run_async(list_remote(run_url(where))) if _is_run_url(where) else list_checkpoints(where)
@@ -79,9 +79,9 @@ def jobs(
     as_json: AsJson = False,
 ) -> None:
     """List the jobs of a run directory, with their results and export commands."""
-    from anabranch.commands.host.records import read_all
-    from anabranch.commands.output.tables import job_lines
-    from anabranch.commands.remote.operate import posted_jobs
+    from anabranch.admin.operate import posted_jobs
+    from anabranch.host.jobs.records import read_all
+    from anabranch.terminal.tables import job_lines
 
     directory = directory or default_folder() or str(RUN_DIR)
     found = folder_of(directory)
@@ -101,8 +101,8 @@ def scrub(directory: Annotated[Path, typer.Argument(help="Run directory.", metav
 
     Stop `up` first. The models and jobs stay, but the journals of `replay decisions` are deleted.
     """
-    from anabranch.commands.host.scrub import scrub as remove
-    from anabranch.commands.run_setup.definition import run_in
+    from anabranch.host.jobs.scrub import scrub as remove
+    from anabranch.host.run_setup.definition import run_in
 
     if (found := folder_of(str(directory))) is None or (run := run_in(found)) is None:
         raise UsageError(
@@ -124,7 +124,7 @@ def _is_run_url(where: str) -> bool:
 def _checkpoint(where: str, *, best: bool, current: bool = False) -> Iterator[str | Path]:
     """Yield a checkpoint to read during the block. With `current`, a run directory gives its current model."""
     from anabranch.checkpoints.listing import best_checkpoint
-    from anabranch.commands.remote import model_source
+    from anabranch.commands import model_source
 
     named = where
     where = located(named)
@@ -141,8 +141,8 @@ def _checkpoint(where: str, *, best: bool, current: bool = False) -> Iterator[st
 
 
 def _current(where: str, folder: Path, scratch: Path) -> str | Path:
-    from anabranch.commands.remote import model_source
-    from anabranch.commands.run_setup.definition import run_in
+    from anabranch.commands import model_source
+    from anabranch.host.run_setup.definition import run_in
 
     try:
         url = running_url(where)
@@ -187,7 +187,7 @@ def sample(
     best: Best = False,
 ) -> None:
     """Generate text from a checkpoint."""
-    from anabranch.commands.output.terminal import busy
+    from anabranch.terminal.console import busy
     from anabranch.workers.export.sample import sample_checkpoint
 
     options = task_options(model, None, lora)
@@ -229,7 +229,7 @@ def export(
     A live run first gets a checkpoint of the current model. With the run's URL, the model is downloaded to TMPDIR.
     A single argument is the output folder.
     """
-    from anabranch.commands.output.terminal import busy
+    from anabranch.terminal.console import busy
     from anabranch.workers.export.model_folder import ExportOptions, export_checkpoint
 
     if out is None:

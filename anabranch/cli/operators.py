@@ -24,10 +24,10 @@ from anabranch.cli.common import (
     typed_address,
     where_and_what,
 )
-from anabranch.commands.output.terminal import plain_console, print_line
 from anabranch.errors import UsageError
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.actions import ACTIONS, Action
+from anabranch.terminal.console import plain_console, print_line
 
 if TYPE_CHECKING:
     from anabranch.commands.doctor import Check
@@ -50,9 +50,9 @@ def status(
 
     With --watch --json, print one object per second.
     """
-    from anabranch.commands.output.status_screen import print_status
-    from anabranch.commands.remote.operate import status as read_status
+    from anabranch.admin.operate import status as read_status
     from anabranch.orchestrator.core.status.findings import addressed
+    from anabranch.terminal.status_screen import print_status
 
     try:
         where, typed = running_url(url), typed_address(url)
@@ -76,11 +76,11 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
     """Refresh until Ctrl-C. Without a terminal, print one line per second and each new finding."""
     from rich.live import Live
 
-    from anabranch.commands.output.status_screen import status_screen
-    from anabranch.commands.output.wording import sentence, summary_line
-    from anabranch.commands.remote.operate import status as read_status
+    from anabranch.admin.operate import status as read_status
     from anabranch.errors import ServerError
     from anabranch.orchestrator.core.status import findings
+    from anabranch.terminal.status_screen import status_screen
+    from anabranch.terminal.wording import sentence, summary_line
 
     console, shown, printed = plain_console(), dict[str, Any](), list[str]()
     draws = console.is_terminal and not as_json
@@ -113,10 +113,10 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
 @app.command()
 def workers(url: UrlOrLaunch = "", as_json: AsJson = False) -> None:
     """List current and departed members, those with findings first."""
-    from anabranch.commands.output.status_screen import gone_lines
-    from anabranch.commands.output.tables import members_table
-    from anabranch.commands.remote.operate import status as read_status
+    from anabranch.admin.operate import status as read_status
     from anabranch.orchestrator.core.status.view import needs_attention
+    from anabranch.terminal.status_screen import gone_lines
+    from anabranch.terminal.tables import members_table
 
     shown = run_async(read_status(running_url(url)))
     members = sorted(shown.get("members", []), key=lambda member: (not needs_attention(member), member["name"]))
@@ -135,8 +135,8 @@ def workers(url: UrlOrLaunch = "", as_json: AsJson = False) -> None:
 @app.command()
 def runs(url: UrlOrLaunch = "", as_json: AsJson = False) -> None:
     """List the runs on a server."""
-    from anabranch.commands.output.tables import runs_table
-    from anabranch.commands.remote.operate import runs as read_runs
+    from anabranch.admin.operate import runs as read_runs
+    from anabranch.terminal.tables import runs_table
 
     found = run_async(read_runs(running_url(url)))
     if as_json:
@@ -212,8 +212,8 @@ def checkpoint(
     if to is None:
         _command(url, "checkpoint", wait=wait)
         return
-    from anabranch.commands.run_setup.remembered import absolute
-    from anabranch.commands.services.local_socket import ask
+    from anabranch.host.run_setup.remembered import absolute
+    from anabranch.host.services.local_socket import ask
 
     if (folder := folder_of(url)) is None or not to or not wait:
         raise UsageError("--to needs a location and the run directory of `up` on this machine, and always waits")
@@ -262,11 +262,11 @@ def restore(
 
     Afterwards, continue the run with `orchestrator` or `up`.
     """
-    from anabranch.commands.output.terminal import busy
-    from anabranch.commands.run_setup.remembered import Remembered
-    from anabranch.commands.run_setup.run_directory import has_begun
-    from anabranch.commands.up import at_rest
+    from anabranch.host.run_setup.remembered import Remembered
+    from anabranch.host.run_setup.run_directory import has_begun
+    from anabranch.host.up import at_rest
     from anabranch.orchestrator.storage.restore import restore as put
+    from anabranch.terminal.console import busy
 
     there, folder = run_url(url), folder_of(url)
 
@@ -296,7 +296,7 @@ def remove(
 
     Checkpoints are kept, so `restore` can bring the run back.
     """
-    from anabranch.commands.remote.operate import remove as take_away
+    from anabranch.admin.operate import remove as take_away
 
     def agree(what: str) -> None:
         if not yes and not sys.stdin.isatty():
@@ -309,7 +309,7 @@ def remove(
 
 
 def _command(url: str, action: Action, *, wait: bool, **details: Any) -> None:
-    from anabranch.commands.remote.operate import command, obeyed
+    from anabranch.admin.operate import command, obeyed
 
     parsed = running_url(url)
     if wait:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from anabranch._util.loops import run_async
+from anabranch._util.signals import set_on_signals
 from anabranch._util.values import folder
 from anabranch.cli import job_flags, logs
 from anabranch.cli.common import (
@@ -33,16 +34,15 @@ from anabranch.cli.common import (
 )
 from anabranch.cli.errors import require
 from anabranch.cli.lead_flags import OMITTED, LeadFlags, PagePort, leads
-from anabranch.commands.allocator import keep_freed_memory
-from anabranch.commands.output.terminal import plain_console
-from anabranch.commands.signals import set_on_signals
 from anabranch.errors import AnabranchError, ServerError
+from anabranch.host.allocator import keep_freed_memory
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
 from anabranch.spec import ID_PATTERN, JOB
+from anabranch.terminal.console import plain_console
 
 if TYPE_CHECKING:
-    from anabranch.commands.host.host import Host
-    from anabranch.commands.up import Up
+    from anabranch.host.jobs.host import Host
+    from anabranch.host.up import Up
     from anabranch.orchestrator.options import LeadOptions
     from anabranch.spec import RunSpec
 
@@ -175,10 +175,10 @@ def up(
     The run directory remembers the options, except --init, --stay, --linger-s and --verbose. `none` resets
     --alert-url, --sink and --page-name.
     """
-    from anabranch.commands.run_setup.definition import named, run_in, warn_ignored
-    from anabranch.commands.run_setup.job_options import JobOptions, changes
-    from anabranch.commands.run_setup.remembered import Remembered
-    from anabranch.commands.run_setup.run_directory import has_begun
+    from anabranch.host.run_setup.definition import named, run_in, warn_ignored
+    from anabranch.host.run_setup.job_options import JobOptions, changes
+    from anabranch.host.run_setup.remembered import Remembered
+    from anabranch.host.run_setup.run_directory import has_begun
 
     job = JobOptions(model, data, lora, epochs, learning_rate, patience, prompt)
     typed = job.typed(spec, overrides or ())
@@ -223,11 +223,11 @@ class _Start:
 async def _keep_up(start: _Start) -> None:
     """Run until a signal arrives or the run stops, and the model is on disk. Raises `ServerError` if the embedded
     server exits."""
-    from anabranch.commands.host.host import Host
-    from anabranch.commands.run_setup.job_options import store_result
-    from anabranch.commands.services.local_socket import answering
-    from anabranch.commands.services.safekeeping import Safekeeping
-    from anabranch.commands.up import bring_up
+    from anabranch.host.jobs.host import Host
+    from anabranch.host.run_setup.job_options import store_result
+    from anabranch.host.services.local_socket import answering
+    from anabranch.host.services.safekeeping import Safekeeping
+    from anabranch.host.up import bring_up
 
     ending, printed = asyncio.Event(), dict[int, list[str]]()
     host = Host(start.directory, stays=start.stay, linger_s=start.linger_s)
@@ -250,7 +250,7 @@ async def _keep_up(start: _Start) -> None:
 
 def _print_closing(running: Up, host: Host, printed: dict[int, list[str]]) -> None:
     """Say how to get the model of a job that has ended, unless the same lines are already `printed` for it."""
-    from anabranch.commands.run_setup.job_options import closing_lines
+    from anabranch.host.run_setup.job_options import closing_lines
 
     synchronizer = running.synchronizer
     if synchronizer.stopped.is_set() and (lines := list(closing_lines(synchronizer))) != printed.get(host.job):
@@ -262,9 +262,9 @@ def _print_closing(running: Up, host: Host, printed: dict[int, list[str]]) -> No
 async def _lead(
     start: _Start, running: Up, ending: asyncio.Event, done: asyncio.Event, hosting: asyncio.Task[None]
 ) -> None:
-    from anabranch.commands.run_setup.job_options import applying
-    from anabranch.commands.run_setup.remembered import Remembered
-    from anabranch.commands.up import members_left, run_stored
+    from anabranch.host.run_setup.job_options import applying
+    from anabranch.host.run_setup.remembered import Remembered
+    from anabranch.host.up import members_left, run_stored
 
     synchronizer, works = running.synchronizer, (running.task, running.supervisor, hosting)
     # Print the join command only after the run exists on the server.
@@ -288,7 +288,7 @@ async def _lead(
 
 
 async def _share(running: Up, ending: asyncio.Event) -> None:
-    from anabranch.commands.remote.dataset_upload import share
+    from anabranch.admin.dataset_upload import share
 
     await _first_of(ending, running.synchronizer.loaded, running.task, running.supervisor)
     if (core := running.synchronizer.core) is not None:
@@ -298,8 +298,8 @@ async def _share(running: Up, ending: asyncio.Event) -> None:
 
 async def _awaits_script(start: _Start, running: Up) -> bool:
     """Whether no task was chosen, now or at an earlier start."""
-    from anabranch.commands.remote.operate import has_task
-    from anabranch.commands.run_setup.remembered import Remembered
+    from anabranch.admin.operate import has_task
+    from anabranch.host.run_setup.remembered import Remembered
 
     remembered = Remembered(start.directory)
     script = before = remembered.awaits_script()
@@ -313,7 +313,7 @@ async def _awaits_script(start: _Start, running: Up) -> bool:
 
 
 def _print_addresses(directory: Path, options: LeadOptions, running: Up, *, script: bool) -> None:
-    from anabranch.commands.services.publishing import is_mapped_port, public_page
+    from anabranch.host.services.publishing import is_mapped_port, public_page
 
     typer.echo(f"run directory: {directory}\nstatus page:   {running.page}")
     typer.echo(f"join with:     {join_line(joining_url(directory), script=script)}")
@@ -335,8 +335,8 @@ def url_(
     bare: Annotated[bool, typer.Option("--bare", help="Print only the URL, for scripts.")] = False,
 ) -> None:
     """Print the command that joins a run."""
-    from anabranch.commands.remote.operate import has_task
-    from anabranch.commands.run_setup.remembered import Remembered
+    from anabranch.admin.operate import has_task
+    from anabranch.host.run_setup.remembered import Remembered
 
     if where or directory is None:
         where = where or os.environ.get(URL_VARIABLE, "")
@@ -365,16 +365,16 @@ def orchestrator(
 ) -> None:
     """Run the synchronizer on your own Redis or Valkey server. Alias: `orchestrator`."""
     where = run_url(url) if url or not print_config else RunUrl("", "run")
-    from anabranch.commands.run_setup.definition import named, unless_begun
+    from anabranch.host.run_setup.definition import named, unless_begun
 
     settings = named(_settings(spec, overrides), where.run, "as given in the URL (?run=NAME)")
     if print_config:
         typer.echo(settings.to_toml(), nl=False)
         return
-    from anabranch.commands.run_setup.remembered import Remembered
-    from anabranch.commands.run_setup.run_directory import RunDirectory
-    from anabranch.commands.services.safekeeping import check_final_checkpoint
-    from anabranch.commands.up import lead
+    from anabranch.host.run_setup.remembered import Remembered
+    from anabranch.host.run_setup.run_directory import RunDirectory
+    from anabranch.host.services.safekeeping import check_final_checkpoint
+    from anabranch.host.up import lead
 
     options = flags.options(page=page)
 

@@ -15,8 +15,8 @@ from anabranch._util.loops import run_async
 from anabranch._util.recordings import Comparison
 from anabranch.cli.common import AsJson, Overrides, SpecPath, UrlOrLaunch, app, folder_of, running_url
 from anabranch.cli.reading import Commands
-from anabranch.commands.output.terminal import plain_console
 from anabranch.errors import UsageError
+from anabranch.terminal.console import plain_console
 
 
 @app.command()
@@ -134,9 +134,9 @@ def hours(
 ) -> None:
     """Export hourly cost, requests, latency and syncs of serving workers."""
     from anabranch._util.recordings import segments
-    from anabranch.commands.output.spreadsheets import write_rows
     from anabranch.orchestrator.replay.journal import FOLDER
     from anabranch.simulate.loads import by_hour, read_loads
+    from anabranch.terminal.spreadsheets import write_rows
 
     rows = by_hour(read_loads(segments(run / FOLDER)), price_per_hour)
     write_rows(out, rows)
@@ -158,9 +158,9 @@ def tape(
 
     The server has the recent events. A run directory has a longer history.
     """
-    from anabranch.commands.output.spreadsheets import write_events
-    from anabranch.commands.remote.operate import tape as read_tape
+    from anabranch.admin.operate import tape as read_tape
     from anabranch.orchestrator.reporting.tape import ROUTINE, events_in, parts
+    from anabranch.terminal.spreadsheets import write_events
 
     def show(event: dict[str, Any]) -> None:
         if as_json:
@@ -199,8 +199,8 @@ def report(
     out: Annotated[Path, typer.Option(help="Output file.", metavar="FILE")] = Path("report.html"),
 ) -> None:
     """Write a self-contained HTML report that compares one or more runs."""
-    from anabranch.commands.output.terminal import busy
     from anabranch.report import collect, render
+    from anabranch.terminal.console import busy
 
     with busy(f"reading {', '.join(runs)}"):
         out.write_text(render([section for run in runs for section in collect(run)]), encoding="utf-8")
@@ -257,8 +257,8 @@ def train(
     as_json: AsJson = False,
 ) -> None:
     """Retrain all workers on this CPU and verify their contributions bit for bit."""
+    from anabranch.frontends.task_runner.retrain import Retrained, retrain
     from anabranch.orchestrator.replay.archive import Index, replay_merges
-    from anabranch.workers.process.retrain import Retrained, retrain
 
     def progress(name: str, done: Retrained) -> None:
         if not as_json:

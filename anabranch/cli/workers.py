@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
+from anabranch._util.signals import call_on_signals
 from anabranch.cli.common import Url, app, run_url
-from anabranch.commands.signals import call_on_signals
 from anabranch.errors import UsageError
 
 if TYPE_CHECKING:
@@ -194,8 +194,8 @@ def worker(
     metrics_host: MetricsHost = "127.0.0.1",
 ) -> None:
     """Join a run and train."""
-    from anabranch.workers.process.member_options import MemberOptions
-    from anabranch.workers.process.run import run_worker
+    from anabranch.frontends.task_runner.member_options import MemberOptions
+    from anabranch.frontends.task_runner.run import run_worker
     from anabranch.workers.spot import watch
 
     source = _source(serving, pressure_file, serving_metrics, slo_s, yields)
@@ -239,8 +239,8 @@ def evaluator(
     drain_s: DrainS = 10.0,
 ) -> None:
     """Measure the global model's held-out loss, without training."""
-    from anabranch.workers.process.member_options import MemberOptions
-    from anabranch.workers.process.run import run_evaluator
+    from anabranch.frontends.task_runner.member_options import MemberOptions
+    from anabranch.frontends.task_runner.run import run_evaluator
 
     if device == "all":
         raise UsageError("--device all is for workers; an evaluator uses one device, such as auto or cuda:1")
@@ -280,7 +280,7 @@ def task_options(
 
 def _ending(drain_s: float, on_notice: str | None = None) -> Any:
     """Install signal handlers that request a graceful shutdown."""
-    from anabranch.workers.process.shutdown import Ending
+    from anabranch.frontends.task_runner.shutdown import Ending
 
     ending = Ending(drain_s, on_notice)
     call_on_signals(ending.ask)

@@ -18,12 +18,12 @@ from redis.utils import str_if_bytes
 
 from anabranch._util import values
 from anabranch._util.values import duration_text, rate_text, size_text
-from anabranch.commands import sizing
-from anabranch.commands.remote.operate import operator, status
-from anabranch.commands.run_setup.remembered import Remembered
-from anabranch.commands.run_setup.run_directory import has_begun
-from anabranch.commands.sizing import PROCESS_BYTES, folder_needed, memory_needed, merging_needed
+from anabranch.admin.operate import operator, status
 from anabranch.errors import AnabranchError, CommandRefused, UsageError
+from anabranch.host import sizing
+from anabranch.host.run_setup.remembered import Remembered
+from anabranch.host.run_setup.run_directory import has_begun
+from anabranch.host.sizing import PROCESS_BYTES, folder_needed, memory_needed, merging_needed
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.names import COARSE
 from anabranch.orchestrator.options import GB, WRITE_BUDGET_GB

@@ -14,7 +14,6 @@ from rich.text import Text
 
 from anabranch._util.recordings import segments
 from anabranch._util.values import brief
-from anabranch.commands.output.wording import quantity
 from anabranch.errors import UsageError
 from anabranch.orchestrator.replay.journal import FOLDER
 from anabranch.queue.client.url import bytes_per_s
@@ -28,6 +27,7 @@ from anabranch.simulate.published import CHIPS, UTILIZATION, bandwidth_table, go
 from anabranch.simulate.what_if import read_recording
 from anabranch.simulate.what_if import what_if as play_again
 from anabranch.spec import RunSpec
+from anabranch.terminal.wording import quantity
 
 SLOW_MERGE = 1.0  # cores that merging keeps busy
 HELPS = 50.0  # warn if a worker's tokens are worth less than this percentage of those from a fast link

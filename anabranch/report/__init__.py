@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from anabranch._util.loops import run_async
+from anabranch.admin.operate import curves, happened, status
 from anabranch.checkpoints.reading import read_checkpoint
-from anabranch.commands.remote.operate import curves, happened, status
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.orchestrator.core.status.view import ledger_rows, view
 from anabranch.orchestrator.core.stored_state import saved_at

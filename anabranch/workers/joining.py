@@ -9,12 +9,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from anabranch.launch.hook import marks
+from anabranch.launch.hook.options import launched, member_name, note_start, with_launch_options
 from anabranch.queue.client.url import RunUrl
 from anabranch.serving.readings import Hook, Source
 from anabranch.workers.common.arguments import whole
 from anabranch.workers.distributed.island import Island
-from anabranch.workers.launch import marks
-from anabranch.workers.launch.options import launched, member_name, note_start, with_launch_options
 from anabranch.workers.model.optimizer_copies import OnAdopt, Optimizers
 from anabranch.workers.model.selection import AlsoSync
 from anabranch.workers.session import Session as Session

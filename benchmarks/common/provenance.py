@@ -14,7 +14,7 @@ PACKAGE = Path(__file__).parents[2] / "anabranch"
 DECISIVE = (
     "spec.py", "merge", "orchestrator/core/rounds", "orchestrator/core/job", "orchestrator/core/members",
     "workers/member/versions/adoption.py", "workers/member/learner.py", "workers/member/steps",
-    "workers/job/optimizer", "simulate/merge_time.py", "simulate/world.py",
+    "job/optimizer", "simulate/merge_time.py", "simulate/world.py",
 )  # fmt: skip
 
 

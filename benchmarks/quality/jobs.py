@@ -17,15 +17,15 @@ import torch
 from torch.utils.data import DataLoader
 
 from anabranch._util.shuffle import Indices
+from anabranch.job.optimizer.fixed_scaling import can_boost
+from anabranch.job.optimizer.response import response_of
+from anabranch.job.optimizer.scaling import Scaling, noise_of
+from anabranch.job.optimizer.step import OptimizerStep, Part
+from anabranch.job.splitting import choose
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.model import merger_for
 from anabranch.queue.protocol.messages import Recipe
 from anabranch.simulate.merge_time import merge_seconds, typical_fragment
-from anabranch.workers.job.optimizer.fixed_scaling import can_boost
-from anabranch.workers.job.optimizer.response import response_of
-from anabranch.workers.job.optimizer.scaling import Scaling, noise_of
-from anabranch.workers.job.optimizer.step import OptimizerStep, Part
-from anabranch.workers.job.splitting import choose
 from anabranch.workers.member.steps.planner import StepPlanner
 from anabranch.workers.model.description import described
 from anabranch.workers.model.tensors import buffers_of, layout_of

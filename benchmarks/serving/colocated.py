@@ -20,7 +20,7 @@ from typing import Any
 import aiohttp
 
 from anabranch._util.loops import run_async
-from anabranch.commands.remote import operate
+from anabranch.admin import operate
 from anabranch.queue.client.url import RunUrl
 from anabranch.simulate.inference_server import Request
 from benchmarks.common.live import PATIENCE_S, Live, end, run_with, start, until

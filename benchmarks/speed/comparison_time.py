@@ -15,10 +15,10 @@ import pyarrow as pa
 import torch
 import transformers
 
-from anabranch.workers.experiment.comparison import differences
-from anabranch.workers.experiment.outline import outline_of
-from anabranch.workers.integrations.huggingface_script import script_of
-from anabranch.workers.job.choice import Choice, _first_batches
+from anabranch.frontends.huggingface.script import script_of
+from anabranch.identity.comparison import differences
+from anabranch.identity.outline import outline_of
+from anabranch.job.selection import Choice, _first_batches
 
 MODEL, TOKENS, BATCH = "HuggingFaceTB/SmolLM2-135M-Instruct", 64, 8
 

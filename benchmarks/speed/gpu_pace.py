@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import psutil
 
-from anabranch.commands.sizing import checkpoint_writes
+from anabranch.host.sizing import checkpoint_writes
 from anabranch.orchestrator.options import GB, WRITE_BUDGET_GB
 from anabranch.orchestrator.storage.checkpoint_schedule import DAY_S, interval_s
 from anabranch.spec import RunSpec

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import FileStore
 
 from anabranch._util.loops import run_async
-from anabranch.commands.remote.operate import status
+from anabranch.admin.operate import status
 from anabranch.queue.client.url import RunUrl
 from benchmarks.common import link, live, machine
 from benchmarks.common.tables import rewrite

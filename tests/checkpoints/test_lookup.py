@@ -7,8 +7,8 @@ import pytest
 
 from anabranch.checkpoints.listing import best_checkpoint, list_checkpoints
 from anabranch.checkpoints.reading import read_checkpoint
-from anabranch.commands.run_setup.remembered import Remembered
 from anabranch.errors import CheckpointError
+from anabranch.host.run_setup.remembered import Remembered
 from anabranch.orchestrator.storage.checkpoints import Checkpoints, take_snapshot
 from tests.support.checkpoints import LAYOUT, memory_url, snapshot, state, versions
 

@@ -28,15 +28,15 @@ from typer.testing import CliRunner
 
 from anabranch import cli
 from anabranch._version import VERSION
+from anabranch.admin import operate
 from anabranch.cli import common
 from anabranch.cli.errors import one_line
 from anabranch.cli.lead_flags import LeadFlags
 from anabranch.cli.reading import Commands
 from anabranch.cli.workers import task_options
-from anabranch.commands.remote import operate
-from anabranch.commands.run_setup.definition import run_in
-from anabranch.commands.run_setup.run_directory import RunDirectory
 from anabranch.errors import UsageError
+from anabranch.host.run_setup.definition import run_in
+from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.protocol.keys import Keys
 from anabranch.queue.protocol.records import RunRecord

@@ -25,6 +25,8 @@ from anabranch.commands.demo.run import DemoOptions
 from anabranch.commands.doctor import Check
 from anabranch.commands.simulate import TABLES, Shown
 from anabranch.errors import AnabranchError, ServerUnreachable
+from anabranch.frontends.task_runner.member_options import MemberOptions
+from anabranch.frontends.task_runner.retrain import Retrained
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
 from anabranch.orchestrator.replay.archive import Remerged
 from anabranch.orchestrator.replay.decisions import Replayed
@@ -34,8 +36,6 @@ from anabranch.serving.readings import Source
 from anabranch.simulate.estimate import Fleet
 from anabranch.spec import parse_spec
 from anabranch.workers.export.model_folder import ExportOptions
-from anabranch.workers.process.member_options import MemberOptions
-from anabranch.workers.process.retrain import Retrained
 
 URL = "redis://:secret@127.0.0.1:0/0?run=mine"  # no port: nothing is reached
 WHERE = RunUrl.parse(URL)
@@ -113,13 +113,16 @@ def ending(monkeypatch, stand_in):
     """What the first signal asks for."""
     made, asking = SimpleNamespace(ask=object()), []
     monkeypatch.setattr("anabranch.cli.workers.call_on_signals", asking.append)
-    calls = stand_in("anabranch.workers.process.shutdown.Ending", made)
+    calls = stand_in("anabranch.frontends.task_runner.shutdown.Ending", made)
     yield calls
     assert {*asking} == {made.ask}
 
 
 def test_worker(stand_in, ending):
-    ran, watched = stand_in("anabranch.workers.process.run.run_worker"), stand_in("anabranch.workers.spot.watch")
+    ran, watched = (
+        stand_in("anabranch.frontends.task_runner.run.run_worker"),
+        stand_in("anabranch.workers.spot.watch"),
+    )
     everything(
         "worker", URL, "--name=box", "--label=A100", "--device=cpu", "--threads=3", "--duty=0.5", "--task=synthetic",
         "--batch=auto", "--offload-base", "--own-data", "--warm-start", "--max-upload=20Mbit",
@@ -142,7 +145,7 @@ def test_worker(stand_in, ending):
 
 
 def test_worker_on_a_machine_that_says_how_busy_it_is(stand_in, ending):
-    ran = stand_in("anabranch.workers.process.run.run_worker")
+    ran = stand_in("anabranch.frontends.task_runner.run.run_worker")
     typed("worker", URL, "--pressure-file=f")
     assert ran[0][:2] == (WHERE, MemberOptions(serving=Source(Path("f"))))
     both = typed("worker", URL, "--pressure-file=f", "--serving=http://127.0.0.1:0/m", status=2).error
@@ -152,7 +155,7 @@ def test_worker_on_a_machine_that_says_how_busy_it_is(stand_in, ending):
 
 
 def test_evaluator(stand_in, ending):
-    ran = stand_in("anabranch.workers.process.run.run_evaluator")
+    ran = stand_in("anabranch.frontends.task_runner.run.run_evaluator")
     everything(
         "evaluator", URL, "--name=eval", "--label=home", "--device=cpu", "--threads=3", "--every-s=7", "--task=hf",
         "--model=m", "--data=d", "--column=c", "--no-lora", "--prompt=def", "--samples=s.jsonl", "--temperature=0.5",
@@ -219,7 +222,7 @@ def test_up(monkeypatch, stand_in, spec, caplog):
         (directory / "url").write_text(URL)
         yield running(ends)
 
-    monkeypatch.setattr("anabranch.commands.up.bring_up", bring_up)
+    monkeypatch.setattr("anabranch.host.up.bring_up", bring_up)
 
     @asynccontextmanager
     async def serving(host, synchronizer, _):
@@ -227,10 +230,10 @@ def test_up(monkeypatch, stand_in, spec, caplog):
             host.done.set()
         yield asyncio.get_running_loop().create_future()
 
-    monkeypatch.setattr("anabranch.commands.host.host.Host.serving", serving)
-    stand_in("anabranch.commands.remote.operate.has_task", later(True))
-    left = stand_in("anabranch.commands.up.members_left", later())
-    stand_in("anabranch.commands.services.safekeeping.Safekeeping", SimpleNamespace(finish=later(), move=None))
+    monkeypatch.setattr("anabranch.host.jobs.host.Host.serving", serving)
+    stand_in("anabranch.admin.operate.has_task", later(True))
+    left = stand_in("anabranch.host.up.members_left", later())
+    stand_in("anabranch.host.services.safekeeping.Safekeeping", SimpleNamespace(finish=later(), move=None))
     words = ["--dir=here", "--name=mine", *SETTINGS, "--host=127.0.0.3", "--port=7000", "--tls", *LEADS]
     job = ["--model", "--data", "--lora", "--epochs", "--learning-rate", "--patience", "--prompt"]  # test_job.py
     plainly = stand_in("anabranch.cli.logs.speak_plainly", None)
@@ -279,8 +282,8 @@ def test_orchestrator(monkeypatch, stand_in, spec):
         asked.append((where, given, folder and folder.path.name, options))
         yield running("stopped")
 
-    monkeypatch.setattr("anabranch.commands.up.lead", lead)
-    begun = stand_in("anabranch.commands.run_setup.definition.unless_begun", later())
+    monkeypatch.setattr("anabranch.host.up.lead", lead)
+    begun = stand_in("anabranch.host.run_setup.definition.unless_begun", later())
     said = everything("orchestrator", URL, "--dir=here", "--page", *SETTINGS, *LEADS, besides=["--print-config"])
     assert said.out == "status page: http://page\n"
     mine = spec.model_copy(update={"name": "mine"})
@@ -338,7 +341,7 @@ def test_status(stand_in, monkeypatch):
     """With advice that can be pasted; where there is no such run, the exit status says so, too."""
     finding = {"kind": "no evaluator", "says": "nobody measures", "remedy": "start one: anabranch evaluator URL"}
     shown = {"run": "mine", "phase": "training", "findings": [finding]}
-    stand_in("anabranch.commands.remote.operate.status", later(lambda url: shown))
+    stand_in("anabranch.admin.operate.status", later(lambda url: shown))
     assert typed("status", URL).out == "run mine: training\n! nobody measures; start one: anabranch evaluator URL\n"
     monkeypatch.setenv("ANABRANCH_URL", URL)
     told = json.loads(everything("status", "--json", besides=["--watch"]).out)
@@ -364,7 +367,7 @@ def test_status_is_watched_through_an_outage(as_json, monkeypatch):
         if len(slept) == 4:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("anabranch.commands.remote.operate.status", look)
+    monkeypatch.setattr("anabranch.admin.operate.status", look)
     monkeypatch.setattr("anabranch.cli.operators.time", SimpleNamespace(sleep=sleep, strftime=lambda _: "12:00:00"))
     lines = typed("status", URL, "--watch", *["--json"] * as_json).out.splitlines()
     if as_json:
@@ -398,7 +401,7 @@ def test_status_is_drawn_on_a_terminal(monkeypatch, stand_in):
     def look(url):
         return dict(shown)
 
-    stand_in("anabranch.commands.remote.operate.status", later(look))
+    stand_in("anabranch.admin.operate.status", later(look))
     monkeypatch.setattr("anabranch.cli.operators.time", SimpleNamespace(sleep=sleep))
     assert typed("status", URL, "--watch").out == ""
     drawn = re.sub(r"\x1b\[[\d;?]*\w", "", out.getvalue())
@@ -407,26 +410,26 @@ def test_status_is_drawn_on_a_terminal(monkeypatch, stand_in):
     def nobody(url):
         raise ServerUnreachable("Redis does not answer")
 
-    stand_in("anabranch.commands.remote.operate.status", later(nobody))
+    stand_in("anabranch.admin.operate.status", later(nobody))
     assert typed("status", URL, "--watch", status=2).error == "Redis does not answer"
 
 
 def test_workers(stand_in):
     """Those first who need attention."""
     shown = {"members": [HERE, BAD, GONE], "departed": [{"name": "old", "gone": "old left"}]}
-    stand_in("anabranch.commands.remote.operate.status", later(shown))
+    stand_in("anabranch.admin.operate.status", later(shown))
     told = json.loads(everything("workers", URL, "--json").out)
     assert told == {"members": [BAD, GONE, HERE], "departed": shown["departed"]}
     lines = typed("workers", URL).out.splitlines()
     assert [line.split()[0] for line in lines[:3]] == ["member", "slow", "box"]
     assert lines[3:] == ["! slow is stuck", "gone: away: no heartbeat for 3.0 s", "gone: old left"]
-    stand_in("anabranch.commands.remote.operate.status", later({**shown, "members": []}))
+    stand_in("anabranch.admin.operate.status", later({**shown, "members": []}))
     assert typed("workers", URL).out.splitlines()[1:] == ["gone: old left"], "also when nobody is there any more"
 
 
 def test_runs(stand_in):
     run = {"run": "mine", "phase": "paused", "leader": True, "live": 3, "tokens": 5, "parameters": 7, "bytes": None}
-    stand_in("anabranch.commands.remote.operate.runs", later(lambda url: [run] if url == WHERE else []))
+    stand_in("anabranch.admin.operate.runs", later(lambda url: [run] if url == WHERE else []))
     assert json.loads(everything("runs", URL, "--json").out) == [run]
     assert "mine  paused" in typed("runs", URL).out
     assert typed("runs", f"{URL}s").out == "no run on this server; start one with: anabranch orchestrator URL\n"
@@ -462,10 +465,8 @@ def test_actions(action, stand_in):
         "member": (["box"], {"key": "box"}),
         "setting": (["rounds.quorum = 3"], {"key": "rounds.quorum", "value": 3}),
     }[takes]
-    obeyed = stand_in(
-        "anabranch.commands.remote.operate.obeyed", later(lambda url, action, say, **_: say("it is done"))
-    )
-    sent = stand_in("anabranch.commands.remote.operate.command", later())
+    obeyed = stand_in("anabranch.admin.operate.obeyed", later(lambda url, action, say, **_: say("it is done")))
+    sent = stand_in("anabranch.admin.operate.command", later())
     assert typed(action, URL, *words).out == "it is done\n"
     assert [call[:2] + call[3:] for call in obeyed] == [(WHERE, action, *([details] if details else []))]
     assert everything(action, URL, *words, "--no-wait", besides=["--to"]).out == f"{action}: sent to run mine\n"
@@ -485,7 +486,7 @@ def test_remove(stand_in):
         agree("it is large")
         return f"{url.run} is removed"
 
-    removed = stand_in("anabranch.commands.remote.operate.remove", later(remove))
+    removed = stand_in("anabranch.admin.operate.remove", later(remove))
     assert everything("remove", URL, "--payloads=7001", "--yes").out == "it is large\nmine is removed\n"
     assert [(call[0], call[2]) for call in removed] == [(WHERE, "7001")]
 
@@ -494,11 +495,9 @@ def test_remove(stand_in):
 
 
 def test_invitations(stand_in):
-    stand_in("anabranch.commands.remote.invitations.preparations", later([]))
-    stand_in("anabranch.commands.remote.operate.has_task", later(True))
-    made = stand_in(
-        "anabranch.commands.remote.invitations.invite", later((Invitation("mine", "ada"), "pass", ["it forgets"]))
-    )
+    stand_in("anabranch.admin.invitations.preparations", later([]))
+    stand_in("anabranch.admin.operate.has_task", later(True))
+    made = stand_in("anabranch.admin.invitations.invite", later((Invitation("mine", "ada"), "pass", ["it forgets"])))
     joins = "ANABRANCH_URL='redis://mine~ada:pass@127.0.0.1:0/0?run=mine' anabranch worker\n"
     said = everything("invite", "--name=ada", f"--url={URL}", "--expires=2h")
     assert said.out == joins == typed("invite", "--name=ada", URL).out
@@ -512,7 +511,7 @@ def test_invitations(stand_in):
     assert said.out == joins.replace("redis://", "rediss://"), "our certificate is not for others"
     assert "ada also needs a client certificate: add &ssl_certfile=FILE&ssl_keyfile=FILE to that URL" in said.err
 
-    ended = stand_in("anabranch.commands.remote.invitations.revoke", later(["it forgets"]))
+    ended = stand_in("anabranch.admin.invitations.revoke", later(["it forgets"]))
     said = typed("revoke", URL, "ada")
     assert (said.out, said.err) == ("revoked the invitation of ada\n", "note: it forgets\n")
     assert ended == [(WHERE, "ada")]
@@ -521,7 +520,7 @@ def test_invitations(stand_in):
         {"name": "ada", "until": None, "ends": "until it ends"},
         {"name": "bo", "until": 5, "ends": "soon"},
     ]
-    stand_in("anabranch.commands.remote.invitations.invitations", later(lambda url: there))
+    stand_in("anabranch.admin.invitations.invitations", later(lambda url: there))
     assert json.loads(everything("invitations", URL, "--json").out) == there
     assert typed("invitations", URL).out == "ada  until it ends\nbo   soon\n"
     there.clear()
@@ -529,10 +528,10 @@ def test_invitations(stand_in):
 
 
 def test_acl(stand_in):
-    lines = stand_in("anabranch.commands.remote.invitations.role_lines", ["ACL SETUSER a", "ACL SETUSER b"])
+    lines = stand_in("anabranch.admin.invitations.role_lines", ["ACL SETUSER a", "ACL SETUSER b"])
     assert typed("acl", URL).out == "ACL SETUSER a\nACL SETUSER b\n"
     made = stand_in(
-        "anabranch.commands.remote.invitations.install_roles",
+        "anabranch.admin.invitations.install_roles",
         later(({"reader": WHERE, "worker": WHERE}, ["it forgets"])),
     )
     said = everything("acl", URL, "--install")
@@ -627,7 +626,7 @@ def test_tape(of, stand_in):
         for event in EVENTS:
             yield event
 
-    asked, where = stand_in("anabranch.commands.remote.operate.tape", from_server), URL
+    asked, where = stand_in("anabranch.admin.operate.tape", from_server), URL
     if of == "folder":
         Path("run").mkdir()
         Path("run/tape.jsonl").write_text("".join(f"{json.dumps(event)}\n" for event in EVENTS))
@@ -651,7 +650,7 @@ def test_tape(of, stand_in):
         yield EVENTS[0]
         raise KeyboardInterrupt
 
-    stand_in("anabranch.commands.remote.operate.tape", until_ctrl_c)
+    stand_in("anabranch.admin.operate.tape", until_ctrl_c)
     assert typed("tape", URL, "--follow").out == f"{at}  joined         box joined\n"
 
 
@@ -666,7 +665,7 @@ REPLAYED = {
     "decisions": ("orchestrator.replay.decisions.replay_decisions", 2, Replayed(events=5000, decisions=7),
                   "1: 5,000 events, 7 decisions so far"),
     "merges": ("orchestrator.replay.archive.replay_merges", 2, Remerged(merges=7), "1: 7 merges so far"),
-    "train": ("workers.process.retrain.retrain", 4, Retrained(steps=5000, contributions=7),
+    "train": ("frontends.task_runner.retrain.retrain", 4, Retrained(steps=5000, contributions=7),
               "1: 5,000 steps, 7 contributions so far"),
 }  # fmt: skip
 

@@ -25,7 +25,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from anabranch.commands.remote.operate import status
+from anabranch.admin.operate import status
 from anabranch.queue.client.url import RunUrl
 from anabranch.queue.server.embedded import free_port
 from tests.conftest import ServerFactory
@@ -42,11 +42,11 @@ NOT_RUN = {  # the beginning of a line: why it is not run here
     "python3 -m venv": "test_quick_start.py installs the package",
     ".venv/bin/pip install": "the same",
     "export PATH=": "the same",
-    "anabranch launch --on": "tests/commands/fleet/test_over_ssh.py types them, or test_quick_start.py",
+    "anabranch launch --on": "tests/launch/ssh/test_over_ssh.py types them, or test_quick_start.py",
     "anabranch attach": "the same",
     "ssh ": "there is nobody to log in at",
     "anabranch calibrate": "it needs ten minutes of a recording; tests/simulate/test_calibrate.py has simulated ones",
-    "anabranch status --watch": "it goes on until Ctrl-C; tests/commands/output/test_terminal.py has what it shows",
+    "anabranch status --watch": "it goes on until Ctrl-C; tests/terminal/test_terminal.py has what it shows",
 }
 GRANTED = {  # document, beginning of a line: what is typed before it, since the text takes it for granted
     ("operating.md", "anabranch stop"): [

@@ -12,7 +12,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "anabranch"
 COMMON = {"errors", "_version", "_util", "locks", "values", "toml_files"}
-ENTRY_POINTS = {"cli", "commands", "settings", "chaos", "report", "__main__", "__init__"}
+ENTRY_POINTS = {"cli", "commands", "chaos", "report", "__main__", "__init__"}
+FORWARDING = "anabranch.workers.integrations"
 
 
 def table() -> dict[str, tuple[set[str], set[str]]]:
@@ -36,7 +37,7 @@ MODULES = modules()
 
 @cache
 def imports(path: Path) -> tuple[str, ...]:
-    """Everything that is imported anywhere in a file, lazily or for types only, too."""
+    """Everything that is imported anywhere in a file, also lazily, by its name or for types only."""
     return tuple(_imports(path))
 
 
@@ -48,6 +49,13 @@ def _imports(path: Path) -> Iterator[str]:
             for alias in node.names:
                 full = f"{node.module}.{alias.name}"
                 yield full if full in MODULES else node.module
+        elif isinstance(node, ast.Call) and _calls_import_module(node):
+            yield from (one.value for one in node.args if isinstance(one, ast.Constant))
+
+
+def _calls_import_module(call: ast.Call) -> bool:
+    """This also finds `asyncio.to_thread(import_module, name)`."""
+    return any(getattr(one, "id", getattr(one, "attr", "")) == "import_module" for one in (call.func, *call.args))
 
 
 def layer_of(module: str) -> str:
@@ -64,13 +72,15 @@ def test_every_module_has_a_layer() -> None:
     assert not unassigned
 
 
-FREE = {"loops", "faults", "recordings", "shuffle"}  # they import nothing of ours but errors
+FREE = {"loops", "faults", "recordings", "shuffle", "signals", "launch"}  # they import nothing of ours but errors
 
 
 def test_modules_import_what_their_layers_may() -> None:
     wrong = []
-    for module in sorted(name for name in MODULES if layer_of(name) not in ENTRY_POINTS):
+    for module in sorted(MODULES):
         layer = layer_of(module)
+        if layer in ENTRY_POINTS or module.startswith(FORWARDING):
+            continue
         allowed, never = LAYERS.get(layer, (set(), {"torch"}))
         for name in imports(MODULES[module]):
             if name in MODULES or name.startswith("anabranch."):
@@ -78,7 +88,7 @@ def test_modules_import_what_their_layers_may() -> None:
                     wrong.append(f"{module} imports {name}, of {there}")
             elif name.split(".")[0] in never:
                 wrong.append(f"{module} imports {name}")
-    assert not wrong
+    assert not wrong, "\n".join(wrong)
 
 
 def test_a_part_of_the_workers_imports_only_from_earlier_levels() -> None:

@@ -14,11 +14,11 @@ import pytest
 from typer.testing import CliRunner
 
 from anabranch.cli import app
+from anabranch.frontends.task_runner.member_options import MemberOptions
+from anabranch.frontends.task_runner.run import run_worker
+from anabranch.frontends.task_runner.shutdown import Ending
 from anabranch.settings import load_spec
 from anabranch.spec import RoundsSpec
-from anabranch.workers.process.member_options import MemberOptions
-from anabranch.workers.process.run import run_worker
-from anabranch.workers.process.shutdown import Ending
 from tests.support.harness import bench
 from tests.support.training.examples import EXAMPLES, in_process, spec_of
 from tests.support.wait import wait_until

@@ -14,12 +14,12 @@ import pytest
 import torch
 
 import anabranch
+from anabranch.frontends.task_runner.member_options import MemberOptions
+from anabranch.frontends.task_runner.run import run_worker
+from anabranch.frontends.task_runner.shutdown import Ending
 from anabranch.model import unflatten
 from anabranch.workers.export.sample import sample_checkpoint
 from anabranch.workers.model.tensors import trainable
-from anabranch.workers.process.member_options import MemberOptions
-from anabranch.workers.process.run import run_worker
-from anabranch.workers.process.shutdown import Ending
 from tests.support.harness import Bench, bench, process
 from tests.support.training.examples import EXAMPLES, TORCHRUN, example, in_process, output, spec_of
 from tests.support.wait import wait_until

@@ -32,7 +32,7 @@ async def test_theta_moves_by_exactly_the_outer_step(run_url: str, run_name: str
 
 
 async def test_below_quorum_nothing_is_ever_merged(run_url: str, run_name: str) -> None:
-    from anabranch.commands.remote.operate import status
+    from anabranch.admin.operate import status
     from tests.support.wait import wait_until
 
     spec = make_spec(run_name, rounds={"quorum": 2, "deadline_min_s": 0.5})

@@ -52,7 +52,7 @@ async def test_with_rebase_no_step_is_too_long(run_url: str, run_name: str) -> N
 
 
 async def test_a_step_longer_than_h_paced_steps_is_shown_and_not_waited_for(run_url: str, run_name: str) -> None:
-    from anabranch.commands.remote.operate import status
+    from anabranch.admin.operate import status
 
     spec = make_spec(run_name, rounds={"fragments": 2, "inner_steps": 4}, workers={"adoption": "overwrite"})
     async with bench(run_url, spec) as run:

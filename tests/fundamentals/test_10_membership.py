@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 import anabranch
-from anabranch.commands.remote.operate import status
+from anabranch.admin.operate import status
 from anabranch.queue.client.url import RunUrl
 from anabranch.workers.member.synthetic import Pace, SyntheticWorker
 from tests.support.harness import Bench, bench, make_spec

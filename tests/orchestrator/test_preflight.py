@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession
 
-from anabranch.commands.remote.operate import command
-from anabranch.commands.remote.operate import status as read_status
+from anabranch.admin.operate import command
+from anabranch.admin.operate import status as read_status
 from anabranch.errors import CommandRefused, ServerChanged, ServerUnreachable, UnsuitableServer
 from anabranch.orchestrator import synchronizer as module
 from anabranch.orchestrator.options import PageOptions

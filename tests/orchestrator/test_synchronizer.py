@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from anabranch._util.faults import POINTS, InjectedFault, armed
-from anabranch.commands.remote.operate import tape
+from anabranch.admin.operate import tape
 from anabranch.errors import CheckpointError, SpecError, UnsuitableServer, UrlError
 from anabranch.orchestrator import synchronizer as module
 from anabranch.orchestrator.core.port import Core

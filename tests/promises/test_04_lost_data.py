@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from redis.asyncio import Redis
 
-from anabranch.commands.remote.operate import tape
+from anabranch.admin.operate import tape
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.orchestrator.storage.restore import restore
 from anabranch.queue.client.connection import connect

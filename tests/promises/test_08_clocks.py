@@ -43,19 +43,19 @@ REMARKS = {
     ("cli/operators.py", "_watch"),  # beside each line, for people
     ("cli/studies.py", "chaos"),  # the same
     ("cli/studies.py", "show"),  # an event's own time, as people read it
-    ("commands/host/summary.py", "follow"),  # when a job began and how long it took, for people
-    ("workers/launch/file_stamps.py", "stamp"),  # whether a file has changed; compared on its own machine only
-    ("commands/fleet/host_copy.py", "_has"),  # likewise
-    ("commands/fleet/remote/host_files.py", "send"),  # likewise
+    ("host/jobs/summary.py", "follow"),  # when a job began and how long it took, for people
+    ("launch/hook/file_stamps.py", "stamp"),  # whether a file has changed; compared on its own machine only
+    ("launch/ssh/host/host_copy.py", "_has"),  # likewise
+    ("launch/ssh/remote/host_files.py", "send"),  # likewise
     ("commands/doctor.py", "_clock"),  # how far the server's is from it
     ("queue/client/url.py", "ends"),  # when an invitation ends, as people read it; the server's clock ends it
     ("serving/observer.py", "read"),  # whether a file was written again; compared with itself only
     ("workers/data/tokens.py", "_key"),  # whether a file is still the one that was tokenized, on this machine
     ("workers/data/chat_tokens.py", "_key"),  # the same, for conversations
-    ("workers/integrations/huggingface_checkpoints.py", "_complete"),  # whether a checkpoint was written again
-    ("workers/integrations/huggingface_checkpoints.py", "_lock_of"),  # the age of a file that stands in for a lock
-    ("workers/experiment/names.py", "is_clock_reading"),  # whether a variable of the script holds this machine's time
-    ("workers/experiment/snapshot.py", "_read_clocks"),  # the same
+    ("frontends/huggingface/checkpoints.py", "_complete"),  # whether a checkpoint was written again
+    ("frontends/huggingface/checkpoints.py", "_lock_of"),  # the age of a file that stands in for a lock
+    ("identity/names.py", "is_clock_reading"),  # whether a variable of the script holds this machine's time
+    ("identity/trials/snapshot.py", "_read_clocks"),  # the same
 }
 WALL_CLOCKS = {
     "time": {"time", "time_ns", "localtime", "gmtime", "ctime", "asctime", "strftime", "clock_gettime"},

@@ -21,7 +21,7 @@ from playwright.async_api import Browser
 from prometheus_client.parser import text_string_to_metric_families
 
 from anabranch._util.loops import end_tasks
-from anabranch.commands.remote.operate import status
+from anabranch.admin.operate import status
 from anabranch.orchestrator.options import PageOptions
 from anabranch.orchestrator.web import app as page
 from anabranch.orchestrator.web.app import serve_page

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from anabranch._util.loops import INLINE_BYTES
+from anabranch.admin.invitations import invitations
+from anabranch.admin.operate import remove, runs, status
 from anabranch.commands.doctor import examine
-from anabranch.commands.remote.invitations import invitations
-from anabranch.commands.remote.operate import remove, runs, status
 from anabranch.errors import ServerUnreachable, UnsuitableServer
 from anabranch.queue.client.cluster import spread_slots
 from anabranch.queue.client.connection import at_slot, connect, extra_slots_of

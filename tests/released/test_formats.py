@@ -16,9 +16,9 @@ from typing import NamedTuple
 import pytest
 
 from anabranch.checkpoints.listing import best_checkpoint
-from anabranch.commands.run_setup.definition import named
-from anabranch.commands.run_setup.remembered import Remembered
-from anabranch.commands.up import bring_up
+from anabranch.host.run_setup.definition import named
+from anabranch.host.run_setup.remembered import Remembered
+from anabranch.host.up import bring_up
 from anabranch.orchestrator.core.status.view import view
 from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.storage.restore import restore

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.commands.host.machines import command, jobs_in
+from tests.host.jobs.machines import command, jobs_in
 from tests.support.canaries import found_below
 from tests.support.up import up
 

@@ -13,14 +13,14 @@ import pyarrow.parquet as pq
 import pytest
 from typer.testing import CliRunner
 
+from anabranch.admin.operate import happened, obeyed, tape
 from anabranch.cli import app
-from anabranch.commands.output.spreadsheets import EVENT_COLUMNS, write_events
-from anabranch.commands.remote.operate import happened, obeyed, tape
 from anabranch.errors import UsageError
 from anabranch.orchestrator.reporting import history
 from anabranch.orchestrator.reporting.tape import ROUTINE, events_in
 from anabranch.queue.client.url import RunUrl
 from anabranch.report import EVENTS_SHOWN, _section, collect, render
+from anabranch.terminal.spreadsheets import EVENT_COLUMNS, write_events
 from anabranch.workers.member.registration import Identity
 from anabranch.workers.member.synthetic import Pace
 from tests.support.browser import EVIL, launched, opened

@@ -12,12 +12,12 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from anabranch.commands.remote.operate import status
-from anabranch.commands.run_setup.remembered import Remembered
-from anabranch.commands.run_setup.run_directory import LOOPBACK, RunDirectory
-from anabranch.commands.services import encryption
-from anabranch.commands.services.encryption import Front
+from anabranch.admin.operate import status
 from anabranch.errors import ServerError, UrlError, WrongCertificate
+from anabranch.host.run_setup.remembered import Remembered
+from anabranch.host.run_setup.run_directory import LOOPBACK, RunDirectory
+from anabranch.host.services import encryption
+from anabranch.host.services.encryption import Front
 from anabranch.orchestrator.web.answers import health
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.url import RunUrl

@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 import pytest
 import redis as redis_py
 
-from anabranch.commands.remote import invitations as module
-from anabranch.commands.remote.invitations import invitations, revoke
+from anabranch.admin import invitations as module
+from anabranch.admin.invitations import invitations, revoke
 from anabranch.errors import CommandRefused, InvitationOver, UsageError
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import Invitation, RunUrl

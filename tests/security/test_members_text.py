@@ -7,9 +7,9 @@ import io
 
 import pytest
 
-from anabranch.commands.output.status_screen import print_status, status_screen
-from anabranch.commands.output.terminal import plain_console
 from anabranch.orchestrator.core.status.view import ledger_rows, view
+from anabranch.terminal.console import plain_console
+from anabranch.terminal.status_screen import print_status, status_screen
 from tests.support.core.bench import Bench, make_spec
 
 #: A style that was never opened ends a program that reads it as one.

@@ -10,9 +10,9 @@ from urllib.parse import urlencode
 import pytest
 from cryptography import x509
 
+from anabranch.admin.invitations import install_roles, invite, role_lines
+from anabranch.admin.operate import command, status
 from anabranch.commands.doctor import examine
-from anabranch.commands.remote.invitations import install_roles, invite, role_lines
-from anabranch.commands.remote.operate import command, status
 from anabranch.errors import CommandRefused, ServerUnreachable
 from anabranch.queue.client.preflight import check_server
 from anabranch.queue.client.url import RunUrl

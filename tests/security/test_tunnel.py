@@ -12,10 +12,10 @@ import aiohttp
 import psutil
 import pytest
 
-from anabranch.commands.remote.invitations import revoke
-from anabranch.commands.services.publishing import parse_public_url
-from anabranch.commands.up import bring_up
+from anabranch.admin.invitations import revoke
 from anabranch.errors import InvitationOver, UrlError, UsageError, WrongCertificate
+from anabranch.host.services.publishing import parse_public_url
+from anabranch.host.up import bring_up
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.url import RunUrl

@@ -11,7 +11,6 @@ from typing import Any
 import pyarrow.parquet as pq
 import pytest
 
-from anabranch.commands.output.spreadsheets import write_rows
 from anabranch.errors import UsageError
 from anabranch.orchestrator.core.events import Received
 from anabranch.queue.protocol.messages import Load, Progress
@@ -21,6 +20,7 @@ from anabranch.simulate.calibrate import calibrate
 from anabranch.simulate.fleet import Machine, Serves, play
 from anabranch.simulate.loads import Loads, Look, Watcher, by_hour
 from anabranch.spec import parse_spec
+from anabranch.terminal.spreadsheets import write_rows
 from benchmarks.serving.policies import SPEEDS
 from benchmarks.serving.policies import load as requests_of
 

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from anabranch.commands import simulate
-from anabranch.commands.output.terminal import plain_console
 from anabranch.commands.simulate import sweep
 from anabranch.errors import SpecError, UsageError
 from anabranch.orchestrator.core.state import DEPARTED_KEPT
@@ -18,6 +17,7 @@ from anabranch.simulate import plan
 from anabranch.simulate.fleet import Machine, play
 from anabranch.simulate.plan import Plan, play_day, read_plan
 from anabranch.spec import RunSpec, parse_spec
+from anabranch.terminal.console import plain_console
 
 STEPS = 120.0
 

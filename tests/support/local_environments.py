@@ -1,6 +1,6 @@
 """Descriptions of a laptop's Python environment, for tests of `launch --on`."""
 
-from anabranch.commands.fleet.local_environment import Environment
+from anabranch.launch.ssh.plan.local_environment import Environment
 
 
 def environment(path=(), has_torch=True, **more):

@@ -52,12 +52,12 @@ TRAINS = {
     "worker",
 }
 # The modules that a zygote imports for its children. The first are for programs without torch.
-LIGHT = "uvloop anabranch.cli anabranch.commands.remote.operate anabranch.commands.up anabranch.commands.host.host"
-HEAVY = f"""{LIGHT} torch._dynamo anabranch.workers.evaluator anabranch.workers.process.run
-    anabranch.workers.export.sample anabranch.workers.loop.launched"""
-WITH_TRAINERS = f"""{HEAVY} transformers.trainer pytorch_lightning anabranch.workers.integrations.attach
-    anabranch.workers.integrations.huggingface anabranch.workers.integrations.huggingface_job
-    anabranch.workers.integrations.lightning anabranch.workers.integrations.lightning_job"""
+LIGHT = "uvloop anabranch.cli anabranch.admin.operate anabranch.host.up anabranch.host.jobs.host"
+HEAVY = f"""{LIGHT} torch._dynamo anabranch.workers.evaluator anabranch.frontends.task_runner.run
+    anabranch.workers.export.sample anabranch.frontends.loop.launched"""
+WITH_TRAINERS = f"""{HEAVY} transformers.trainer pytorch_lightning anabranch.frontends.attach
+    anabranch.frontends.huggingface.callback anabranch.frontends.huggingface.shared_training
+    anabranch.frontends.lightning.callback anabranch.frontends.lightning.shared_training"""
 
 
 # --- in the test's process ------------------------------------------------------------------------------------

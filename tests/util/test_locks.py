@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from anabranch._util import locks
-from anabranch.commands.run_setup.run_directory import RunDirectory
 from anabranch.errors import UsageError
+from anabranch.host.run_setup.run_directory import RunDirectory
 from anabranch.queue.server.embedded import EmbeddedServer, ServerOptions
 
 

@@ -10,10 +10,10 @@ import torch
 
 import anabranch
 from anabranch.errors import UsageError
+from anabranch.launch.hook.options import VARIABLE, LaunchOptions
 from anabranch.serving.readings import Source
 from anabranch.workers import evaluator as evaluator_module
 from anabranch.workers import joining
-from anabranch.workers.launch.options import VARIABLE, LaunchOptions
 from anabranch.workers.member.registration import Identity
 from anabranch.workers.session import Session
 from anabranch.workers.session.participation import Companion

@@ -16,8 +16,8 @@ from rich.progress_bar import ProgressBar
 from rich.text import Text
 
 from anabranch.commands.demo.adapter import question
-from anabranch.commands.output.tables import ledger_table, members_table
-from anabranch.commands.output.wording import loss_text, quantity
+from anabranch.terminal.tables import ledger_table, members_table
+from anabranch.terminal.wording import loss_text, quantity
 
 _MOST_SHOWN = 200  # characters of an answer
 LINE_EVERY_S = 10.0  # without a terminal: one line of progress

@@ -19,13 +19,13 @@ from typing import Any
 from aiohttp import ClientError, ClientSession, ClientTimeout
 
 from anabranch._util.loops import end_tasks
+from anabranch.admin.operate import command
 from anabranch.commands.children import Child, end, start
 from anabranch.commands.demo.adapter import ASKED, adapter_task, question, write_questions
 from anabranch.commands.demo.display import DemoState
-from anabranch.commands.remote.operate import command
-from anabranch.commands.services.safekeeping import check_final_checkpoint
-from anabranch.commands.up import Up, bring_up
 from anabranch.errors import AnabranchError
+from anabranch.host.services.safekeeping import check_final_checkpoint
+from anabranch.host.up import Up, bring_up
 from anabranch.orchestrator.core.status.view import LEDGER
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
 from anabranch.orchestrator.web.answers import current_status

@@ -1,1 +1,1 @@
-"""`anabranch launch --on`: runs one command as a worker on several machines, over SSH."""
+"""The names under which releases up to 0.13 ran their programs on a machine. See `launch/ssh/remote/`."""

@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
 from anabranch._util.loops import run_async
+from anabranch.admin.operate import command
 from anabranch.commands import children
 from anabranch.commands.demo.run import whole_tokens
 from anabranch.commands.gpu_check.bench import GPTS, Bench, Figures, Outcome, ratio
 from anabranch.commands.gpu_check.runs import POLL_S, SCRIPT, failure
-from anabranch.commands.remote.operate import command
-from anabranch.commands.up import Up, bring_up, members_left
 from anabranch.errors import AnabranchError
+from anabranch.host.up import Up, bring_up, members_left
 from anabranch.orchestrator.core.status.view import LEDGER
 from anabranch.orchestrator.options import LeadOptions
 from anabranch.orchestrator.web.answers import current_status

@@ -22,9 +22,9 @@ from torch.utils.data import DataLoader, StackDataset
 import anabranch
 from anabranch.commands.gpu_check.runs import meet_the_others, save_result
 from anabranch.errors import UsageError
+from anabranch.frontends.task_runner.fit import choose_device, describe, make_current
 from anabranch.queue.client.url import URL_VARIABLE
 from anabranch.workers.model.devices import memory_of
-from anabranch.workers.process.fit import choose_device, describe, make_current
 
 BATCH, VOCABULARY = 32, 32
 NOISE = 0.2  # the share of random labels, which gives the loss a floor

@@ -20,6 +20,7 @@ import torch
 from anabranch.commands.gpu_check.bench import GPTS, Figures, ratio
 from anabranch.commands.gpu_check.runs import save_result
 from anabranch.errors import AnabranchError
+from anabranch.frontends.task_runner.fit import make_current
 from anabranch.merge.codecs import Codec, decode, encode
 from anabranch.model import Float32
 from anabranch.queue.protocol.messages import Call, Verdict
@@ -34,7 +35,6 @@ from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.store_choice import verify
 from anabranch.workers.model.tensors import layout_of
 from anabranch.workers.model.torch_store import TorchStore
-from anabranch.workers.process.fit import make_current
 from anabranch.workers.tasks.gpt import GPTTask
 
 WARM_UP = 3  # steps that are not timed

@@ -126,7 +126,7 @@ def _claims(version: Version) -> list[list[Any]]:
 
 @dataclass
 class Index:
-    """Each fragment's last Θ, and the payloads that workers received and sent (for `workers/process/retrain.py`)."""
+    """Each fragment's last Θ, and the payloads that workers received and sent (for `task_runner/retrain.py`)."""
 
     thetas: dict[int, Float32] = field(default_factory=dict)
     worker_weights: dict[bytes, tuple[str, Payload]] = field(default_factory=dict)

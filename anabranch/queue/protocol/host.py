@@ -63,7 +63,7 @@ class Notice(_Model):
     """Says that a host serves this run."""
 
     first_job: Count  # the first job that is not finished
-    salt: Text = ""  # of the host's random draws (`commands/launcher/draws.py`)
+    salt: Text = ""  # of the host's random draws (`launch/local/seeds.py`)
     draws: dict[int, Count] = {}  # of the latest jobs, by number
     running_draw: Count = 0  # of the job that has workers now
     spent_draws: list[Count] = []  # that no further launch gets. Before release 0.13, a host lists none.
@@ -87,10 +87,10 @@ class Input(_Model):
 
 
 class Outline(_Model):
-    """What a call of `train` would train (`workers/experiment/outline.py`). It is sealed before it is sent."""
+    """What a call of `train` would train (`identity/outline.py`). It is sealed before it is sent."""
 
     revision: Count = 0
-    key: Text = ""  # identifies the key of its digests, once it is sealed (`workers/disclosure/outlines.py`)
+    key: Text = ""  # identifies the key of its digests, once it is sealed (`identity/disclosure/outlines.py`)
     has_users_key: bool = False
     group: Text = ""  # `launch --group`
     draw: Count = 0  # from which the launch has seeded the program's generators

@@ -13,21 +13,9 @@ from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
+from anabranch._util.signals import is_for_a_fork
+
 log = logging.getLogger("anabranch.worker")
-
-
-def is_for_a_fork(number: int, owner: int) -> bool:
-    """Handle a signal in a fork of `owner`, such as a DataLoader worker. Returns False in `owner` itself.
-
-    SIGTERM kills the fork, as its parent expects. Terminal signals are ignored: they also reach the parent, which
-    needs the fork until it has shut down.
-    """
-    if os.getpid() == owner:
-        return False
-    if number == signal.SIGTERM:
-        signal.signal(number, signal.SIG_DFL)
-        signal.raise_signal(number)
-    return True
 
 
 class Notice:

@@ -1,3 +1,1 @@
-"""Joining a run from other libraries' training loops."""
-
-ATTACH = f"{__name__}.attach"  # The launcher names this module to its program, without importing torch itself.
+"""The documented import paths of the trainers' callbacks. Their code is in `frontends/`."""

@@ -13,8 +13,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from anabranch.launch.hook.options import launched
 from anabranch.merge.fragments import Fragment, Layout, TensorSpec
-from anabranch.workers.launch.options import launched
 from anabranch.workers.member.versions.adoption import Float32
 from anabranch.workers.model.buffers import FragmentBuffers
 from anabranch.workers.model.devices import accelerators, forked_rng

@@ -16,8 +16,8 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
+from anabranch.launch.hook.startup.sitecustomize import IN_TRAINING
 from anabranch.workers.data_order import derive_seed, reseed_globals, restored_globals
-from anabranch.workers.launch.startup.sitecustomize import IN_TRAINING
 
 #: Seeds that a library has given to torch, although the script has chosen none.
 default_seeds: set[int] = set()

@@ -19,6 +19,7 @@ from typing import Literal, Self, SupportsInt, TypeVar, cast
 import torch
 
 from anabranch.errors import AnabranchError, LayoutMismatch, MemberRefused, UsageError
+from anabranch.launch.hook.options import launched, with_launch_options
 from anabranch.merge.codecs import encoded_bytes
 from anabranch.merge.fragments import Layout
 from anabranch.queue.client.url import URL_VARIABLE, RunUrl
@@ -31,7 +32,6 @@ from anabranch.workers.common.notice import Notice
 from anabranch.workers.data.datasets import Shards
 from anabranch.workers.data.trace import Diary
 from anabranch.workers.export.adapters import check_adapters
-from anabranch.workers.launch.options import launched, with_launch_options
 from anabranch.workers.member.client import Client, farewell_s
 from anabranch.workers.member.incarnation import Incarnation
 from anabranch.workers.member.log_lines import part_of

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from anabranch.commands.remote.operate import status
+from anabranch.admin.operate import status
 from anabranch.orchestrator.core.rounds.grace import Averages
 from anabranch.orchestrator.model.backend import LocalBackend
 from anabranch.orchestrator.reporting.bottleneck import Bottleneck

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from anabranch.commands.remote.operate import status
+from anabranch.admin.operate import status
 from anabranch.orchestrator.reporting.replicas import LATELY_S, Replicas
 from anabranch.orchestrator.web.answers import address, current_status, health
 from anabranch.queue.client.connection import connect

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from redis.asyncio import Redis
 
-from anabranch.commands.remote.operate import status
+from anabranch.admin.operate import status
 from anabranch.errors import CheckpointError
 from anabranch.orchestrator.storage.restore import restore
 from anabranch.orchestrator.synchronizer import Synchronizer

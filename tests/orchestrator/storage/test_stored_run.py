@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from anabranch.commands.remote.operate import status
+from anabranch.admin.operate import status
 from anabranch.errors import MalformedMessage, SpecError
 from anabranch.orchestrator.core.state import DEPARTED_KEPT, Departed
 from anabranch.orchestrator.core.stored_state import core_record

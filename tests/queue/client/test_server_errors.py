@@ -16,8 +16,8 @@ from redis._parsers.base import BaseParser
 from redis.exceptions import AuthenticationError, MovedError, NoPermissionError, ReadOnlyError, ResponseError
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from anabranch.commands.remote.operate import command
-from anabranch.commands.remote.operate import status as read_status
+from anabranch.admin.operate import command
+from anabranch.admin.operate import status as read_status
 from anabranch.errors import AnabranchError, CommandRefused, ServerUnreachable
 from anabranch.orchestrator.synchronizer import Synchronizer
 from anabranch.queue.client.connection import ServerInstance, at_once, connect, plainly

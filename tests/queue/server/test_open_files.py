@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from anabranch.commands.run_setup.run_directory import LOOPBACK
-from anabranch.commands.services.encryption import Front
-from anabranch.commands.services.publishing import Gateway
+from anabranch.host.run_setup.run_directory import LOOPBACK
+from anabranch.host.services.encryption import Front
+from anabranch.host.services.publishing import Gateway
 from anabranch.queue.server.embedded import watchdog_command
 from tests.support.wait import wait_until
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
 async def test_the_soft_limit_is_raised_and_a_shortage_is_named(tmp_path, monkeypatch, gateway):
     limited = ["sh", "-c", 'ulimit -Sn 100 && ulimit -Hn 200 && exec "$@"', "sh"]
     monkeypatch.setattr(
-        "anabranch.commands.services.encryption.watchdog_command", lambda argv: limited + watchdog_command(argv)
+        "anabranch.host.services.encryption.watchdog_command", lambda argv: limited + watchdog_command(argv)
     )
     (tmp_path / "token").write_text("token")
     front = Gateway(tmp_path, (LOOPBACK, 0), 0, []) if gateway else Front(tmp_path, LOOPBACK, [(None, 0)])

@@ -25,7 +25,7 @@ from typing import Any
 import numpy as np
 from redis.exceptions import RedisError
 
-from anabranch.commands.remote.operate import status
+from anabranch.admin.operate import status
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.streams import send_command
 from anabranch.queue.client.url import RunUrl

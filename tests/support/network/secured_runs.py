@@ -10,8 +10,8 @@ from typing import Any
 
 from redis.asyncio import Redis
 
-from anabranch.commands.remote.invitations import invite
-from anabranch.commands.up import Up, bring_up
+from anabranch.admin.invitations import invite
+from anabranch.host.up import Up, bring_up
 from anabranch.orchestrator.options import MEMORY, LeadOptions, PageOptions
 from anabranch.queue.client.connection import connect
 from anabranch.queue.client.url import RunUrl

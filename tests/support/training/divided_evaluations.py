@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import torch
 
-from anabranch.workers.job.evaluation import division, meeting, parts
+from anabranch.job.evaluation import division, meeting, parts
 
 _PART = re.compile(r", (claim|part) \w+ (\d+)$")
 FIRST, SECOND = 1, 2

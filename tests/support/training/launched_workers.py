@@ -5,8 +5,8 @@ import subprocess
 import sys
 from collections import Counter
 
-from anabranch.workers.integrations import ATTACH
-from anabranch.workers.launch.options import LaunchOptions
+from anabranch.frontends import ATTACH
+from anabranch.launch.hook.options import LaunchOptions
 from tests.support.training import job_scripts
 from tests.support.wait import wait_until_sync
 from tests.support.zygote import ForkedTrainer
@@ -30,7 +30,7 @@ class Workers:
             launch = LaunchOptions(
                 str(self.folder / f"{name}.started"), name, id=name, ignore=["4"], integration=ATTACH
             )
-            command = [sys.executable, "-m", "tests.workers.comparison.launched", self.script.__name__, *script[2:]]
+            command = [sys.executable, "-m", "tests.frontends.comparison.launched", self.script.__name__, *script[2:]]
             process = ForkedTrainer(command, env=launch.environment(url), stdout=log, stderr=log)
         else:
             process = subprocess.Popen(command, stdout=log, stderr=log)

@@ -8,11 +8,11 @@ import torch
 from torch.utils.data import DataLoader
 
 from anabranch.errors import BlobMissing
+from anabranch.identity.disclosure.schema import check_fact
+from anabranch.job.optimizer.step import OptimizerStep
+from anabranch.job.worker import Place
 from anabranch.queue.protocol.messages import pack, unpack
 from anabranch.workers.common.notice import Notice
-from anabranch.workers.disclosure.schema import check_fact
-from anabranch.workers.job.optimizer.step import OptimizerStep
-from anabranch.workers.job.worker import Place
 
 FINAL = 7.0  # every weight of the final model
 

@@ -84,6 +84,6 @@ def give_every_worker(monkeypatch, *, part):
 def measure_pure_noise(monkeypatch):
     """Make each measurement find that gradients are all noise, so that half of a batch has √2 times the norm."""
     monkeypatch.setattr(
-        "anabranch.workers.job.optimizer.gradient_noise.GradientNoise._measure",
+        "anabranch.job.optimizer.gradient_noise.GradientNoise._measure",
         lambda noise, *_: setattr(noise, "scale", 1e9),
     )

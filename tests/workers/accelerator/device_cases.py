@@ -8,14 +8,14 @@ import torch
 
 from anabranch.cli.errors import one_line
 from anabranch.errors import UsageError
+from anabranch.frontends.task_runner import fit
+from anabranch.frontends.task_runner.member_options import MemberOptions
+from anabranch.frontends.task_runner.run import build
 from anabranch.spec import parse_spec
 from anabranch.workers.data.conversations import Conversations
 from anabranch.workers.model.devices import forked_rng
 from anabranch.workers.model.tensors import layout_of
 from anabranch.workers.model.torch_store import TorchStore
-from anabranch.workers.process import fit
-from anabranch.workers.process.member_options import MemberOptions
-from anabranch.workers.process.run import build
 from anabranch.workers.tasks.hf import HFTask
 from tests.support.harness import bench
 from tests.support.training.sessions import joined, spec_of, tiny

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from anabranch.workers.process.run import train_step
+from anabranch.frontends.task_runner.run import train_step
 from anabranch.workers.tasks.hf import HFConfig, HFTask, TokenBatch
 from tests.support.training.tiny_llama import save_llama
 

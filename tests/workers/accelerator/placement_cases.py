@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from anabranch.job.step_clock import StepClock
 from anabranch.merge.codecs import encode
-from anabranch.workers.job.step_clock import StepClock
 from anabranch.workers.member.updates.packed import PackedVersion
 from anabranch.workers.model.packed_store import PackedStore
 from anabranch.workers.model.placement import FIRST_STEPS, Placement

@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.workers.process import fit
-from anabranch.workers.process.member_options import MemberOptions
-from anabranch.workers.process.replicas import replicate
-from anabranch.workers.process.run import run_worker, train_step
-from anabranch.workers.process.shutdown import Ending
+from anabranch.frontends.task_runner import fit
+from anabranch.frontends.task_runner.member_options import MemberOptions
+from anabranch.frontends.task_runner.replicas import replicate
+from anabranch.frontends.task_runner.run import run_worker, train_step
+from anabranch.frontends.task_runner.shutdown import Ending
 from anabranch.workers.shards import TokenWindows
 from tests.support.harness import bench, make_spec
 from tests.support.training.tiny_task import TinyTask

@@ -21,7 +21,7 @@ from typer.testing import CliRunner
 
 from anabranch.checkpoints.listing import Listed
 from anabranch.cli import app
-from anabranch.commands.remote import model_source
+from anabranch.commands import model_source
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.spec import RunSpec, parse_spec
 from anabranch.workers.export.model_folder import CONFIG, INDEX, WEIGHTS, ExportOptions, _as_saved, export_checkpoint

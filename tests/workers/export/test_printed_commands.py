@@ -7,13 +7,13 @@ from contextlib import ExitStack
 import pytest
 from safetensors.torch import load_file
 
-from tests.commands.host.machines import command
+from tests.frontends.comparison import runs
+from tests.frontends.comparison.scripts.options import Options
+from tests.frontends.comparison.scripts.recording import digest
+from tests.frontends.comparison.scripts.with_loop import LoopOptions
+from tests.host.jobs.machines import command
 from tests.support.up import up
 from tests.support.wait import PATIENCE_S
-from tests.workers.comparison import runs
-from tests.workers.comparison.scripts.options import Options
-from tests.workers.comparison.scripts.recording import digest
-from tests.workers.comparison.scripts.with_loop import LoopOptions
 
 
 @pytest.mark.processes

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.workers.process import fit
-from anabranch.workers.process.fit import choose_device, describe
+from anabranch.frontends.task_runner import fit
+from anabranch.frontends.task_runner.fit import choose_device, describe
 
 
 def only(monkeypatch: pytest.MonkeyPatch, *kinds: str) -> None:

@@ -7,6 +7,9 @@ import pytest
 import torch
 import transformers
 
+from anabranch.frontends.task_runner.member_options import MemberOptions
+from anabranch.frontends.task_runner.run import run_worker
+from anabranch.frontends.task_runner.shutdown import Ending
 from anabranch.orchestrator.core.status.view import ledger_rows, view
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.spec import TaskSpec
@@ -15,9 +18,6 @@ from anabranch.workers.export.sample import load_checkpoint_model
 from anabranch.workers.model.description import described
 from anabranch.workers.model.revision import with_revision
 from anabranch.workers.model.tensors import layout_of, trainable
-from anabranch.workers.process.member_options import MemberOptions
-from anabranch.workers.process.run import run_worker
-from anabranch.workers.process.shutdown import Ending
 from anabranch.workers.session import Session
 from anabranch.workers.tasks.hf import HFTask
 from tests.support.checkpoints import save_model

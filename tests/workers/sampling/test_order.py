@@ -8,9 +8,9 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampler
 
 from anabranch.errors import UsageError
+from anabranch.job.optimizer.fixed_scaling import fixed_factors
+from anabranch.job.splitting import choose
 from anabranch.queue.protocol.messages import Recipe
-from anabranch.workers.job.optimizer.fixed_scaling import fixed_factors
-from anabranch.workers.job.splitting import choose
 from anabranch.workers.sampling.order import BatchOrder
 from anabranch.workers.sampling.sources import DatasetSource
 

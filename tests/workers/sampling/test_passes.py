@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, RandomSampler, Sampler
 
+from anabranch.job.verification import check_order
 from anabranch.queue.protocol.messages import Recipe
-from anabranch.workers.job.verification import check_order
 from anabranch.workers.sampling import passes
 from anabranch.workers.sampling.order import BatchOrder, is_stream
 from anabranch.workers.sampling.streams import StreamSource

@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
+from anabranch.frontends.huggingface.own_seed import note_seed
+from anabranch.identity.script import Script
+from anabranch.launch.hook.startup import sitecustomize
 from anabranch.workers.data_order import restored_globals
-from anabranch.workers.experiment.script import Script
-from anabranch.workers.integrations.own_seed import note_seed
-from anabranch.workers.launch.startup import sitecustomize
 from anabranch.workers.session import generators
 from anabranch.workers.session.generators import new_data_seed, reseed_unseeded, training_draws
 

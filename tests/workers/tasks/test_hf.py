@@ -21,6 +21,10 @@ import transformers
 from safetensors.torch import load_file
 
 from anabranch.errors import CheckpointError, LayoutMismatch, SpecError, UsageError
+from anabranch.frontends.task_runner import fit
+from anabranch.frontends.task_runner.member_options import MemberOptions
+from anabranch.frontends.task_runner.run import run_evaluator, run_worker
+from anabranch.frontends.task_runner.shutdown import Ending
 from anabranch.model import unflatten
 from anabranch.queue.protocol.records import RunRecord
 from anabranch.spec import parse_spec
@@ -32,10 +36,6 @@ from anabranch.workers.export.sample import load_checkpoint_model, sample_checkp
 from anabranch.workers.model.description import described
 from anabranch.workers.model.tensors import layout_of, trainable
 from anabranch.workers.muon import Muon
-from anabranch.workers.process import fit
-from anabranch.workers.process.member_options import MemberOptions
-from anabranch.workers.process.run import run_evaluator, run_worker
-from anabranch.workers.process.shutdown import Ending
 from anabranch.workers.session import Session
 from anabranch.workers.tasks import hf
 from anabranch.workers.tasks.base import SharedTask

@@ -9,10 +9,10 @@ from typer.testing import CliRunner
 
 from anabranch.cli import app
 from anabranch.errors import UsageError
+from anabranch.frontends.task_runner.member_options import another_task
 from anabranch.spec import parse_spec
 from anabranch.workers.data.conversations import Conversations
 from anabranch.workers.model.precision import LossScale, compute_dtype
-from anabranch.workers.process.member_options import another_task
 from anabranch.workers.tasks.gradients import compute_gradients, micro_batches
 from anabranch.workers.tasks.hf import HFTask
 from tests.support.training.tiny_llama import save_llama
@@ -117,7 +117,9 @@ def test_four_bits_name_their_library(folder, monkeypatch):
 def test_a_worker_with_its_own_memory_flags_may_start_the_run(nobody, monkeypatch):
     given = []
     monkeypatch.setattr("anabranch.cli.workers.call_on_signals", lambda ask: None)
-    monkeypatch.setattr("anabranch.workers.process.run.run_worker", lambda url, options, _: given.append(options))
+    monkeypatch.setattr(
+        "anabranch.frontends.task_runner.run.run_worker", lambda url, options, _: given.append(options)
+    )
     flags = ["--4bit", "--dtype=float16", "--no-gradient-checkpointing", "--micro-batch-tokens=9"]
     assert CliRunner().invoke(app, ["worker", nobody, *flags]).exit_code == 0
     wanted = {"load_in_4bit": True, "dtype": "float16", "gradient_checkpointing": False, "micro_batch_tokens": 9}

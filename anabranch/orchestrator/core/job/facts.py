@@ -1,6 +1,6 @@
 """Stores what all workers of a job must agree on, such as an evaluation's result. The first value of a key wins.
 
-The run does not interpret facts (`workers/disclosure/schema.py` lists them). It keeps them in pages, so that a new
+The run does not interpret facts (`identity/disclosure/schema.py` lists them). It keeps them in pages, so that a new
 fact changes little of the stored state, and a page fits into one message. The transient facts by which
 workers divide an evaluation are kept only in memory.
 """

@@ -2,9 +2,9 @@
 
 import pytest
 
+from anabranch.job import spares as notices
 from anabranch.orchestrator.core.job import equal_loss
 from anabranch.spec import RunSpec, parse_stored
-from anabranch.workers.job import spares as notices
 from benchmarks.quality import job_world
 from tests.support.core.job_fleet import Fleet
 

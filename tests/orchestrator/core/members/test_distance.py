@@ -2,7 +2,6 @@
 
 import pytest
 
-from anabranch.commands.output.tables import network_lines
 from anabranch.orchestrator.core import instructions as do
 from anabranch.orchestrator.core.members.distance import limit_s
 from anabranch.orchestrator.core.rounds import eligibility
@@ -10,6 +9,7 @@ from anabranch.orchestrator.core.status.announcements import own
 from anabranch.orchestrator.core.status.diagnosis import complaint, findings
 from anabranch.orchestrator.core.status.view import view
 from anabranch.queue.protocol.messages import Abandoned, Call, Load, Merged, Resend, Verdicts
+from anabranch.terminal.tables import network_lines
 from tests.support.core.bench import Bench, digest, make_spec, note, notes, one, only, told, told_one
 
 FAR_S = 2.0  # of a fragment; a round is due every 0.25 s

@@ -1,0 +1,191 @@
+"""The `Trainer`'s checkpoints in a shared job, also where several workers have one `output_dir`.
+
+A lock file lets one worker at a time write, rotate or resume from the folder's checkpoints. The first worker that
+reaches a step saves it, and the others go on training. At the end, the best checkpoint holds the run's best weights.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+from weakref import WeakSet
+
+from filelock import BaseFileLock, FileLock, SoftFileLock, Timeout
+
+from anabranch._util import locks
+from anabranch.errors import CheckpointError
+from anabranch.job.worker import JobWorker
+from anabranch.workers.common.notes import is_rank_0, show
+from anabranch.workers.common.patching import wrap, wrap_class
+
+log = logging.getLogger("anabranch.worker")
+
+LOCK = "_anabranch.lock"  # `push_to_hub` leaves out names that begin with an underscore.
+WAIT_S = 600.0  # for another worker's save
+_COMPLETE = "trainer_state.json"  # the last file of a checkpoint
+
+
+_sharing: WeakSet[Any] = WeakSet()  # the Trainers that have shared a job
+
+
+@contextmanager
+def _locked(folder: Path, *, waits: bool = True) -> Iterator[bool]:
+    """Hold the folder's lock on rank 0. Yields False if another worker has it, and this one never `waits`."""
+    lock = _lock_of(folder) if is_rank_0() else FileLock(folder / LOCK)
+    try:
+        if is_rank_0():
+            lock.acquire(WAIT_S * waits)
+    except Timeout:
+        if waits:
+            log.warning("another worker has been writing to %s for %.0f s: continuing without it", folder, WAIT_S)
+    try:
+        yield lock.is_locked or waits
+    finally:
+        lock.release()
+
+
+def _lock_of(folder: Path) -> BaseFileLock:
+    """Where the file system has no locks, a file exists for as long as a worker writes."""
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / LOCK).open("a") as file:
+        if os.name != "posix" or locks.take(file.fileno()) is not None:
+            return FileLock(folder / LOCK)
+    marker = folder / f"{LOCK}.held"
+    with suppress(FileNotFoundError):
+        if time.time() - marker.stat().st_mtime > WAIT_S:  # Its worker was killed.
+            marker.unlink()
+    return SoftFileLock(marker)
+
+
+def save_in_turn(trainer: Any) -> None:
+    """Let the script's own `save_model` take the lock too, since all workers reach it at the same time."""
+    from transformers.trainer import Trainer
+
+    _sharing.add(trainer)
+    wrap_class(Trainer, "save_model", _save_model)
+
+
+def _save_model(save: partial[None], trainer: Any) -> None:
+    is_after_job = trainer in _sharing and not trainer.is_in_train and not save.keywords.get("_internal_call")
+    with _locked(Path(trainer.args.output_dir)) if is_after_job else nullcontext():
+        save()
+
+
+def resuming(train: partial[Any], trainer: Any, stack: ExitStack) -> partial[Any]:
+    """Keep other workers from writing or deleting the checkpoint that `train` resumes from, until `stack` closes."""
+    folder = Path(trainer.args.output_dir)
+    if not (checkpoint := train.keywords.get("resume_from_checkpoint", train.args[1:2] and train.args[1])):
+        return train
+    if (folder / LOCK).exists():
+        stack.enter_context(_locked(folder))
+    trainer.accelerator.wait_for_everyone()
+    is_ours = not isinstance(checkpoint, bool) and Path(checkpoint).resolve().parent == folder.resolve()
+    if is_ours and (folder / LOCK).exists() and _complete(folder) and not Path(checkpoint).exists():
+        show(f"another worker has replaced {checkpoint}, so this script resumes from the newest checkpoint")
+        if "resume_from_checkpoint" in train.keywords:
+            return partial(train, resume_from_checkpoint=True)
+        return partial(train.func, train.args[0], True, *train.args[2:], **train.keywords)
+    return train
+
+
+def _complete(folder: Path) -> dict[int, int]:
+    """Return the time at which each complete checkpoint was written, by step."""
+    found = {}
+    for file in folder.glob(f"checkpoint-*/{_COMPLETE}"):
+        if step := re.fullmatch(r"checkpoint-(\d+)", file.parent.name):
+            try:
+                found[int(step[1])] = file.stat().st_mtime_ns
+            except FileNotFoundError:  # Another worker is deleting it.
+                continue
+    return found
+
+
+class Checkpoints:
+    def __init__(self, trainer: Any, worker: JobWorker, step: Callable[[], int], stack: ExitStack) -> None:
+        self._trainer, self._worker, self._step = trainer, worker, step
+        self._folder = Path(trainer.args.output_dir)
+        self._before = _complete(self._folder)  # Earlier runs' checkpoints are overwritten, as they are alone.
+        self.has_trained = False  # since the last checkpoint
+        self.has_saved = False  # the last checkpoint
+        state = trainer.state
+        best = re.search(r"checkpoint-(\d+)$", state.best_model_checkpoint or "")
+        # The step of the best checkpoint, whoever has saved it. The Trainer forgets a folder that this machine lacks.
+        self._best: int | None = int(best[1]) if best else state.best_global_step
+        self._resumed = {self._best: state.best_model_checkpoint} if best else {}
+        wrap(stack, trainer, "_save_checkpoint", self._save)
+
+    def _save(self, original: Callable[..., None], *args: Any, **named: Any) -> None:
+        state, worker = self._trainer.state, self._worker
+        if state.best_global_step == state.global_step:
+            self._best = state.global_step
+        self.has_saved, is_due, self.has_trained = False, self.has_trained or worker.finished, False
+        if not is_due:  # A worker that catches up would save the same weights under many steps.
+            return
+        with worker.paused(), _locked(self._folder, waits=worker.finished) as is_held:
+            self.has_saved = worker.on_rank_0(lambda: is_held and not self._was_saved_by_another(state.global_step))
+            # The Trainer protects this checkpoint when it deletes old ones.
+            state.best_model_checkpoint = self._best_folder()
+            if self.has_saved:
+                worker.note_checkpoint(self._step())
+                original(*args, **named)
+
+    def _was_saved_by_another(self, step: int) -> bool:
+        written = _complete(self._folder).items()
+        return any(one >= step and self._before.get(one) != at for one, at in written)
+
+    def _best_folder(self) -> str | None:
+        own = None if self._best is None else str(self._folder / f"checkpoint-{self._best}")
+        return self._resumed.get(self._best) or own
+
+    def hide_best(self) -> None:
+        """Keep the Trainer from loading the best checkpoint and deleting the others, which `settle_best` does."""
+        self._trainer.state.best_model_checkpoint = None
+
+    def settle_best(self, has_missed_some: bool) -> None:
+        """Write the run's best weights into the best checkpoint, and keep them with `load_best_model_at_end`."""
+        trainer, worker, keeps = self._trainer, self._worker, self._trainer.args.load_best_model_at_end
+        if self._best is None and not (keeps and has_missed_some):
+            return
+        trainer.state.best_model_checkpoint = folder = self._best_folder()
+        is_last = self._best == trainer.state.global_step == worker.total_steps
+        if self._best is not None and self._best <= min(worker.first_step, worker.script.start):
+            missing = "it was saved before the job began"
+        else:
+            missing = "" if is_last else worker.load_best()
+        if folder is not None:
+            with _locked(self._folder):
+                self._settle_files(folder, missing)
+        if missing and keeps and folder is None:
+            raise CheckpointError(f"load_best_model_at_end: the best checkpoint cannot be loaded ({missing})")
+        if not missing and keeps:
+            show("the model has the weights of the run's best checkpoint")
+        elif not missing and not is_last:
+            worker.reload_final()
+
+    def _settle_files(self, folder: str, missing: str) -> None:
+        trainer, args = self._trainer, self._trainer.args
+        if not missing:
+            trainer.save_model(folder, _internal_call=True)
+        elif self._worker.on_rank_0(Path(folder).is_dir):
+            log.warning("the run has no best checkpoint to give (%s), so this worker uses its own", missing)
+            if args.load_best_model_at_end:
+                trainer._load_best_model()
+        elif not args.load_best_model_at_end:
+            log.warning("the best checkpoint is neither in %s nor available from the run (%s)", folder, missing)
+            trainer.state.best_model_checkpoint = None
+            return
+        else:
+            raise CheckpointError(
+                f"the best checkpoint is neither in {folder} nor available from the run ({missing})"
+            )
+        if args.should_save and args.save_total_limit == 1:
+            for step in _complete(self._folder).keys() - {self._best}:
+                shutil.rmtree(self._folder / f"checkpoint-{step}", ignore_errors=True)

@@ -1,0 +1,208 @@
+"""Gives the `Trainer` of every worker the same result for each of the job's evaluations.
+
+The events of an evaluation are held back until the run has chosen a result, and are then given to the callbacks with
+that result. A worker that comes after the choice does not evaluate at all.
+
+The workers divide an evaluation (`huggingface_predictions.py`). If they cannot, and nothing depends on its result,
+one of them makes it while the others train on. Those log the result when it arrives.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import re
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from typing import Any, NamedTuple
+
+from anabranch.frontends.huggingface.predictions import divide_predictions
+from anabranch.identity.disclosure.schema import is_needed_metric
+from anabranch.job.metrics import shareable
+from anabranch.job.worker import JobWorker
+from anabranch.workers.common.patching import replace, wrap
+
+log = logging.getLogger("anabranch.worker")
+
+_ARGUMENT = {"on_log": "logs", "on_evaluate": "metrics"}  # of the events that carry results
+POLL_S = 0.05
+#: The `Trainer`'s methods that only compute or load something. Any other may read the latest evaluation.
+_BLIND_METHODS = re.compile(r"__init__|compute_loss|prediction_step|create_\w+|_?get_\w+_(dataloader|sampler)")
+
+
+class _Delegated(NamedTuple):
+    key: str
+    evaluator: int
+    step: int
+    epoch: float | None
+
+
+class Evaluations:
+    def __init__(
+        self,
+        trainer: Any,
+        worker: JobWorker,
+        step: Callable[[], int],
+        stop_if_asked: Callable[[Any], None],
+        stack: ExitStack,
+    ) -> None:
+        self._trainer, self._worker, self._step, self._stop_if_asked = trainer, worker, step, stop_if_asked
+        self.has_trained = False  # since the last evaluation
+        self.has_missed_some = worker.first_step > worker.script.start
+        self._events: list[tuple[str, dict[str, Any]]] | None = None  # while they are held back
+        self._own: list[tuple[str, dict[str, Any]]] | None = None  # of this worker's last evaluation
+        self._is_evaluating = False
+        name = trainer.args.metric_for_best_model
+        self._metric = name and (name if name.startswith("eval_") else f"eval_{name}")
+        self._delegated: list[_Delegated] = []
+        self._has_plain_methods = _has_plain_methods(trainer)
+        wrap(stack, trainer, "evaluate", self._evaluate)
+        if worker.division is not None:
+            divide_predictions(trainer, worker.division, stack)
+
+    def defers(self, event: str, named: Mapping[str, Any]) -> bool:
+        if self._events is None or event not in _ARGUMENT:
+            return False
+        self._events.append((event, named[_ARGUMENT[event]]))
+        return True
+
+    def _evaluate(self, original: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        if self._is_evaluating:  # one of several datasets, or a callback's own evaluation
+            return original(*args, **named)
+        self._is_evaluating = True
+        try:
+            with ExitStack() as stack:
+                if args or named.keys() - {"ignore_keys"}:  # A callback evaluates other data for itself.
+                    stack.enter_context(self._worker.paused())
+                    return original(*args, **named)
+                metrics = self._evaluate_for_the_job(lambda: original(**named), stack)
+        finally:
+            self._is_evaluating = False
+        self._stop_if_asked(self._trainer.control)
+        return metrics
+
+    def _evaluate_for_the_job(self, evaluate: Callable[[], Any], stack: ExitStack) -> dict[str, Any]:
+        worker, step, control = self._worker, self._step(), self._trainer.control
+        key, own_data = f"evaluation at {worker.point(step)}", worker.script.own_data
+        # The Trainer ranks neither `eval_on_start`, nor a model that it does not save.
+        is_ranked = control.should_evaluate and (control.should_save or self._saves_after_every_evaluation())
+        results, own = worker.known(key), None
+        if results is None and self._only_logs() and (evaluator := worker.delegate(key)) is not None:
+            state, control.should_evaluate = self._trainer.state, False
+            self._delegated.append(_Delegated(key, evaluator, state.global_step, state.epoch))
+            return {}
+        self.announce_delegated(waits=worker.finished)
+        is_needed = results is None or (own_data and (self.has_trained or self._own is None))
+        if is_needed:
+            worker.prepare_evaluation(key, step, ranked=is_ranked)
+            is_needed = own_data or (results := worker.known(key)) is None
+        if is_needed:
+            stack.enter_context(worker.evaluating())
+            own = self._measure(evaluate)
+            self._own = [(event, dict(values)) for event, values in own]
+            ours = [(event, shareable(self._needed(values), self._metric, len(own))) for event, values in own]
+            if own_data and not self._metric:  # Nothing depends on the result, so each site keeps its own.
+                worker.propose(key, results := ours)
+            else:
+                results = worker.agree(key, ours, comparable_only=True)
+        elif own_data and self._own is not None:  # The job's result lacks most metrics, which callbacks may read.
+            own = [(event, mine | its) for (event, mine), (_, its) in zip(self._own, results, strict=False)]
+        self.has_trained = False
+        metrics = self._announce(results, own)
+        if self._metric and self._metric not in results[-1][1] and self._metric in metrics:  # A callback added it.
+            metrics |= worker.agree(f"{key}, by callbacks", shareable(self._needed(metrics), self._metric))
+        if is_ranked:
+            self._rank(step, metrics)
+        return metrics
+
+    def _only_logs(self) -> bool:
+        """Whether no decision and no code of the script can read an evaluation's result before the training ends."""
+        trainer = self._trainer
+        if self._metric or trainer.hp_search_backend is not None or not trainer.control.should_evaluate:
+            return False
+        callbacks = [type(one) for one in trainer.callback_handler.callbacks]
+        return self._has_plain_methods and all(map(_is_of_library, callbacks))
+
+    def announce_delegated(self, *, waits: bool = False) -> None:
+        """Give the callbacks the results that other workers have computed meanwhile, under their own steps."""
+        while self._delegated:
+            key, evaluator, step, epoch = self._delegated[0]
+            may_come = self._worker.may_deliver(evaluator, waits=waits)
+            if (results := self._worker.known(key)) is not None:
+                with ExitStack() as stack:
+                    replace(stack, self._trainer.state, "global_step", step)
+                    replace(stack, self._trainer.state, "epoch", epoch)
+                    replace(stack, self._trainer, "control", copy.copy(self._trainer.control))
+                    self._announce(results, None)
+            elif not may_come:
+                log.warning("the log lacks the evaluation at step %d, because its worker has left or hangs", step)
+            elif waits:
+                time.sleep(POLL_S)
+                continue
+            else:
+                return
+            del self._delegated[0]
+
+    def _needed(self, metrics: Mapping[str, Any]) -> dict[str, Any]:
+        is_site = self._worker.script.own_data
+        return {name: one for name, one in metrics.items() if not is_site or is_needed_metric(name, [self._metric])}
+
+    def _saves_after_every_evaluation(self) -> bool:
+        args, state = self._trainer.args, self._trainer.state
+        return (
+            not args.load_best_model_at_end or args.save_strategy != "steps" or state.save_steps == state.eval_steps
+        )
+
+    def _measure(self, evaluate: Callable[[], Any]) -> list[tuple[str, dict[str, Any]]]:
+        """Return the events that the callbacks have yet to get, and then the result."""
+        history = self._trainer.state.log_history
+        length, events = len(history), list[tuple[str, dict[str, Any]]]()
+        self._events = events
+        try:
+            result = evaluate()
+        finally:
+            self._events = None
+        del history[length:]
+        return [*events, ("result", result or {})]
+
+    def _announce(self, results: list[Any], own: list[tuple[str, dict[str, Any]]] | None) -> dict[str, Any]:
+        trainer, handler, state = self._trainer, self._trainer.callback_handler, self._trainer.state
+        events = [(event, dict(values)) for event, values in results]
+        if own is not None and [event for event, _ in own] == [event for event, _ in events]:
+            # Values that could not be shared stay, and so do the logs of a site's own held-out data.
+            keeps = {"on_log"} if self._worker.script.own_data else set()
+            events = [
+                (e, mine if e in keeps else mine | its) for (e, mine), (_, its) in zip(own, events, strict=True)
+            ]
+        metrics: dict[str, Any] = events.pop()[1]
+        for event, values in events:
+            values.update({"epoch": state.epoch} if "epoch" in values else {})
+            if event == "on_log":
+                state.log_history.append({**values, "step": state.global_step})
+            before = dict(values)
+            trainer.control = getattr(handler, event)(trainer.args, state, trainer.control, values)
+            metrics |= {name: value for name, value in values.items() if before.get(name) is not value}
+        return metrics
+
+    def _rank(self, step: int, metrics: Mapping[str, Any]) -> None:
+        sign, best = -1 if self._trainer.args.greater_is_better else 1, self._trainer.state.best_metric
+        score = sign * metrics[self._metric] if self._metric in metrics else None
+        if self._saves_after_every_evaluation() or score is None or best is None or score < sign * best:
+            losses = (
+                metrics[name] for name in ("eval_loss", self._metric) if name in metrics and name.endswith("loss")
+            )
+            self._worker.report(step, next(losses, None), score)
+
+
+def _is_of_library(value: object) -> bool:
+    function = getattr(value, "func", value)  # of a `partial`
+    return str(getattr(function, "__module__", "")).partition(".")[0] in ("transformers", "trl", "anabranch")
+
+
+def _has_plain_methods(trainer: Any) -> bool:
+    """Whether the script has left alone all methods of the `Trainer` that could read an evaluation's result."""
+    from transformers.trainer import Trainer
+
+    methods = (name for name, method in vars(Trainer).items() if callable(method))
+    return all(_is_of_library(getattr(trainer, name)) for name in methods if not _BLIND_METHODS.fullmatch(name))

@@ -1,0 +1,1 @@
+"""The front end for PyTorch Lightning's `Trainer`."""

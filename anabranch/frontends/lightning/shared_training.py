@@ -1,0 +1,340 @@
+"""Runs a Lightning `Trainer` as a worker of the run's job.
+
+Lightning's epoch loop passes through every batch of the job, so its hooks for epochs and validations, its schedulers
+and its counters are as they are alone. Lightning trains the batches that are this worker's own. The others are only
+counted, and come first within a step, so that the optimizer still steps at the step's last batch.
+
+Two kinds of step lie outside that sequence:
+
+- An *extra* step trains a worker that is ahead of the job. It leaves the counters and schedulers as they were.
+- A *rehearsal* runs one batch through all hooks without stepping the optimizer. A module gets one if it would
+  otherwise end an epoch without outputs, or miss a batch at which it steps its own scheduler.
+"""
+
+from __future__ import annotations
+
+import copy
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import is_dataclass
+from importlib import import_module
+from typing import Any
+
+import torch
+
+from anabranch.errors import UsageError
+from anabranch.frontends.lightning.checks import callbacks_of_kind
+from anabranch.frontends.lightning.monitors import Monitors
+from anabranch.frontends.lightning.script import optimizer_steps, steps_done
+from anabranch.identity.script import Script
+from anabranch.job.worker import JobWorker, Place
+from anabranch.workers.common.patching import replace, wrap
+from anabranch.workers.session.generators import training_draws
+
+LATE_STEPS = 2  # by which the job may be further when a worker still trains an epoch's last step
+
+_SCHEDULED = {"lr", "momentum", "betas"}
+
+
+class _Fetcher:
+    """Hands Lightning one batch."""
+
+    def __init__(self, batch: Any, *, is_last: bool) -> None:
+        self._batch, self.done = batch, is_last
+
+    def __next__(self) -> tuple[Any, int, int]:
+        return self._batch, 0, 0
+
+
+class SharedLoop:
+    """Takes over the epoch loop until `stack` closes."""
+
+    def __init__(self, trainer: Any, callback: Any, script: Script, stack: ExitStack) -> None:
+        self._trainer, self._callback, self._loop = trainer, callback, trainer.fit_loop.epoch_loop
+        self._module, session = trainer.lightning_module, callback.session
+        self._is_manual = not self._module.automatic_optimization
+        self._per_step, self._trackers = optimizer_steps(trainer), self._progress()
+        self._step = steps_done(trainer)  # the job's steps that Lightning has passed
+        self.is_training = False  # whether Lightning's current batch is work for the job
+        self._gradient_factor, self._has_batch = 1.0, False
+        self._compares_rates = True  # Leaving an epoch at another step than the job shifts this worker's schedule.
+        self._scheduler_steps: set[tuple[int, ...]] = set()  # how a manual module has stepped each one in a batch
+        stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
+        stack.enter_context(training_draws(session.data_seed, reseed=callback.reseed, own_data=script.own_data))
+        self.worker = worker = JobWorker(session, script, stack)
+        self._monitors = Monitors(trainer, worker, lambda: self._step, stack)
+        self._leave_if_necessary()
+        if self._step:
+            self._resume()
+        wrap(stack, self._loop, "run", self._run)
+        wrap(stack, trainer.fit_loop, "on_run_end", self._end)
+
+    def _resume(self) -> None:
+        """Continue with the step after the checkpoint's, in whichever hook that was saved."""
+        fit_loop, place = self._trainer.fit_loop, self.worker.place(self._step)
+        if not (place.index and fit_loop.restarted_mid_epoch):
+            for tracker in (fit_loop.epoch_progress.current, fit_loop.epoch_progress.total):
+                tracker.ready = tracker.started = tracker.processed = tracker.completed = place.epoch
+            fit_loop.on_iteration_done()
+        for loop in (self._loop, self._loop.val_loop):
+            loop.on_iteration_done()
+        total, accumulated = self._loop.batch_progress.total, self._loop.batch_progress.current.ready
+        unfinished = accumulated % self.worker.script.accumulation if place.index else 0
+        total.ready = total.started = total.processed = total.completed = total.ready - unfinished
+        self._loop._batches_that_stepped = self._step
+        self._monitors.catch_up_plateaus()
+
+    # --- an epoch -----------------------------------------------------------------------------------------
+
+    def _run(self, original: Callable[[Any], None], fetcher: Any) -> None:
+        trainer, loop, worker = self._trainer, self._loop, self.worker
+        if worker.finished:  # The epoch in which an average gets its BatchNorm statistics.
+            self._monitors.is_for_job = False
+            return original(fetcher)
+        if trainer.accumulate_grad_batches != worker.script.accumulation:
+            raise UsageError(
+                f"accumulate_grad_batches has changed from {worker.script.accumulation} to "
+                f"{trainer.accumulate_grad_batches}, but a job has one batch size: keep it constant"
+            )
+        loop.reset()
+        worker.begin_epoch()
+        self._has_batch, place = False, worker.place(self._step)
+        self._set_batch(place.index * worker.script.accumulation)
+        try:
+            while not self._stops():
+                self._pass_step(place := worker.place(self._step), fetcher)
+                if place.is_last:
+                    break
+        except StopIteration:  # `on_train_batch_start` has returned -1.
+            self._skip_rest_of_epoch(place)
+        return None
+
+    def _set_batch(self, index: int) -> None:
+        tracker = self._loop.batch_progress.current
+        tracker.ready = tracker.started = tracker.processed = tracker.completed = index
+
+    def _skip_rest_of_epoch(self, place: Place) -> None:
+        worker = self.worker
+        if self._trainer.max_steps > 0:
+            raise UsageError(
+                "on_train_batch_start returned -1, which a job can follow only if its length is in epochs: set "
+                "max_epochs instead of max_steps"
+            )
+        if worker.agree(f"end of epoch {place.epoch}", worker.point(self._step)) != worker.point(self._step):
+            self._compares_rates = False
+        cut, self._step = self._step, (place.epoch + 1) * worker.epoch_steps
+        worker.skip(cut, self._step)
+        for batches in worker.extra_steps(self._step):
+            self._train_extra(batches, None)
+        self._leave_if_necessary()
+
+    def _stops(self) -> bool:
+        """End the job if the script asks for that, and the script if the job has ended."""
+        trainer, worker = self._trainer, self.worker
+        asks = trainer.should_stop and trainer.fit_loop._can_stop_early
+        if asks and not worker.finished and self._own_reason_to_stop() is None:
+            worker.stop(self._step, "a callback asked for it")
+        self._leave_if_necessary()
+        if worker.finished and self._step < worker.total_steps:
+            self._callback._stop(trainer)
+        return bool(asks or worker.finished)
+
+    def _own_reason_to_stop(self) -> str | None:
+        """Return why only this machine stops, if that is so."""
+        remaining = [timer.time_remaining() for timer in callbacks_of_kind(self._trainer, "Timer")]
+        if self.worker.on_rank_0(lambda: any(seconds is not None and seconds <= 0 for seconds in remaining)):
+            return "this machine has reached its max_time"
+        return "a signal" if self.worker.is_signalled else None
+
+    # --- a step -------------------------------------------------------------------------------------------
+
+    def _pass_step(self, place: Place, fetcher: Any) -> None:
+        trainer, loop, worker = self._trainer, self._loop, self.worker
+        batches, is_rehearsal = self._batches_of(place)
+        others, before, optimized = place.size - len(batches), self._counters(), trainer.global_step
+        self._monitors.index = self._step
+        if batches and others and not self._is_manual:  # Lightning clears the gradients at a step's first batch.
+            self._module.optimizer_zero_grad(trainer.current_epoch, loop.batch_idx + 1, trainer.optimizers[0])
+        for number in range(place.size):
+            ends_step = number == place.size - 1
+            if number < others:
+                self._count_batch(ends_step=ends_step, is_last=ends_step and place.is_last)
+            else:
+                with self._rehearsal() if is_rehearsal else self._own_work(place.size / len(batches)):
+                    self._train(batches[number - others], is_last=ends_step and place.is_last)
+            if ends_step:
+                self._end_step(before, trainer.global_step - optimized, is_own=bool(batches) and not is_rehearsal)
+            for saver in trainer.checkpoint_callbacks:
+                saver.on_train_batch_end(trainer, self._module, None, None, loop.batch_idx)
+            stops = trainer.should_stop and trainer.fit_loop._can_stop_early
+            self._monitors.is_for_job = worker.finished or not stops
+            loop.on_advance_end(fetcher)
+
+    def _batches_of(self, place: Place) -> tuple[list[Any], bool]:
+        """Return this worker's batches of the step, and whether they are a rehearsal."""
+        worker = self.worker
+        cut = worker.known(f"end of epoch {place.epoch}")
+        if cut is not None and worker.point(self._step) >= cut:  # Another worker's hook has returned -1 here.
+            self._loop.batch_progress.is_last_batch = True
+            self._loop.update_lr_schedulers("step", update_plateau_schedulers=False)
+            self._loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+            raise StopIteration
+        if worker.has_turn(self._step, place.size, late=LATE_STEPS * place.is_last):
+            return worker.take(), False
+        self._leave_if_necessary()
+        ends = place.is_last or cut is not None or (worker.complete and self._step + 1 >= worker.step)
+        steps_schedulers = self._is_manual and self._trainer.lr_scheduler_configs
+        is_irregular = steps_schedulers and (place.is_last or len(self._scheduler_steps) != 1)
+        if (ends and not self._has_batch) or is_irregular:
+            return [worker.sample()], True
+        return [], False
+
+    def _end_step(self, before: Any, optimized: int, *, is_own: bool) -> None:
+        worker = self.worker
+        if optimized != self._per_step and self._trainer.max_steps > 0:
+            raise UsageError(
+                f"max_steps counts optimizer steps, and a batch made {optimized} instead of {self._per_step}, "
+                "so the job's length is unknown: set max_epochs and limit_train_batches instead"
+            )
+        self._per_step = optimized or self._per_step
+        if is_own and self._compares_rates:
+            worker.compare_rates(self._step)
+        self._step += 1
+        for batches in worker.extra_steps(self._step):
+            self._train_extra(batches, before)
+        self._stops()
+
+    def _train(self, batch: Any, *, is_last: bool) -> None:
+        """Let Lightning run a batch. The checkpoint callbacks get it later, after any extra steps."""
+        trainer, savers = self._trainer, self._trainer.checkpoint_callbacks
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        before = [getattr(scheduler, "last_epoch", 0) for scheduler in schedulers]
+        with ExitStack() as stack:
+            for saver in savers:
+                replace(stack, saver, "on_train_batch_end", lambda *_: None)
+            self._callback.begin_batch(batch)
+            self._loop.advance(_Fetcher(batch, is_last=is_last))
+        self._has_batch = True
+        if self._is_manual and not is_last:
+            after = [getattr(scheduler, "last_epoch", 0) for scheduler in schedulers]
+            self._scheduler_steps.add(tuple(b - a for a, b in zip(before, after, strict=True)))
+
+    @contextmanager
+    def _own_work(self, gradient_factor: float) -> Iterator[None]:
+        self.is_training, self._gradient_factor, self._monitors.has_trained = True, gradient_factor, True
+        try:
+            yield
+        finally:
+            self.is_training, self._gradient_factor = False, 1.0
+
+    def scale_gradients(self) -> None:
+        """Lightning has divided the losses as if this worker had all batches of the step."""
+        if self._gradient_factor != 1:
+            self.worker.optimizer_step.scale_gradients(self._gradient_factor)
+
+    @contextmanager
+    def _rehearsal(self) -> Iterator[None]:
+        """Let the optimizers only run their closures, and restore the buffers, such as BatchNorm's statistics."""
+        # The matrices of integers are quantized weights, which do not change.
+        changing = (one for one in self._module.buffers() if one.is_floating_point() or one.ndim < 2)
+        buffers = [(buffer, buffer.to("cpu", copy=True)) for buffer in changing]
+        with self.worker.optimizer_step.held(self._trainer.optimizers):
+            yield
+        with torch.no_grad():
+            for buffer, value in buffers:
+                buffer.copy_(value)
+        self._module.zero_grad()
+
+    def _count_batch(self, *, ends_step: bool, is_last: bool) -> None:
+        """Do what Lightning does around a batch that another worker has trained."""
+        trainer, loop = self._trainer, self._loop
+        loop.batch_progress.increment_by(1, is_last_batch=is_last)
+        if not ends_step:
+            return
+        with self.worker.optimizer_step.held(self._trainer.optimizers):
+            if self._is_manual:
+                loop.manual_optimization.optim_step_progress.increment_by(self._per_step)
+                counts = next(iter(self._scheduler_steps), ())
+                for config, count in zip(trainer.lr_scheduler_configs, counts, strict=False):
+                    for _ in range(count):
+                        config.scheduler.step()
+            else:  # A module may set its rates in this hook.
+                self._module.optimizer_step(
+                    trainer.current_epoch, loop.batch_idx, trainer.optimizers[0], lambda: None
+                )
+                loop.automatic_optimization.optim_progress.optimizer.step.increment_by(1)
+        loop.update_lr_schedulers("step", update_plateau_schedulers=False)
+        if is_last:
+            loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+
+    def _progress(self) -> list[Any]:
+        """List the objects that hold counters. Their `state_dict` is too slow for every step."""
+        loop = self._loop
+        found = [
+            loop.batch_progress,
+            loop.automatic_optimization.optim_progress,
+            loop.manual_optimization.optim_step_progress,
+        ]
+        for progress in found:
+            found += filter(is_dataclass, vars(progress).values())
+        return found
+
+    def _counters(self) -> list[Any]:
+        """Return the counters, and then the scheduled values of each parameter group."""
+        scheduled = [{key: copy.copy(group[key]) for key in group.keys() & _SCHEDULED} for group in self._groups()]
+        return [*(vars(progress).copy() for progress in self._trackers), scheduled]
+
+    def _groups(self) -> list[dict[str, Any]]:
+        return [group for optimizer in self._trainer.optimizers for group in optimizer.param_groups]
+
+    def _load_counters(self, counters: list[Any]) -> None:
+        for progress, state in zip(self._trackers, counters[:-1], strict=True):
+            vars(progress).update(state)
+        for group, scheduled in zip(self._groups(), counters[-1], strict=False):
+            group.update(scheduled)
+
+    def _train_extra(self, batches: list[Any], counters: list[Any] | None) -> None:
+        """Train a step under the `counters` and rates of the one that has just been passed."""
+        trainer, loop = self._trainer, self._loop
+        with ExitStack() as stack:
+            stack.callback(self._load_counters, self._counters())
+            for config in trainer.lr_scheduler_configs if self._is_manual else ():
+                stack.callback(config.scheduler.load_state_dict, copy.deepcopy(config.scheduler.state_dict()))
+            if counters is not None:
+                self._load_counters(counters)
+            # Lightning clears the gradients where the batch index is a multiple of the accumulation.
+            index = loop.batch_progress.current.ready if counters is not None else 0
+            self._set_batch(index - index % len(batches))
+            replace(stack, trainer, "accumulate_grad_batches", len(batches))
+            replace(stack, loop, "update_lr_schedulers", lambda *_, **__: None)
+            replace(stack, loop, "_num_ready_batches_reached", lambda: False)
+            with self._own_work(1.0):
+                for batch in batches:
+                    self._train(batch, is_last=False)
+
+    # --- the end ------------------------------------------------------------------------------------------
+
+    def _leave_if_necessary(self) -> None:
+        if self.worker.must_leave:
+            self._leave(None)
+
+    def _leave(self, reason: str | None) -> None:
+        exit_with = SystemExit
+        if self._trainer.received_sigterm:  # Lightning's callbacks know this exception.
+            package = type(self._loop).__module__.partition(".loops")[0]
+            exit_with = import_module(f"{package}.utilities.exceptions").SIGTERMException
+        self._callback.leave_job(self.worker, reason, exit_with)
+
+    def _end(self, original: Callable[[], None]) -> None:
+        worker = self.worker
+        if not worker.finished:
+            if reason := self._own_reason_to_stop():
+                self._leave(reason)
+            worker.stop(self._step, "the script's last epoch has ended")
+        self._leave_if_necessary()
+        worker.announce_end(self._step)
+        worker.share_average()
+        self._monitors.settle_checkpoints()
+        with self._callback.ending(worker):
+            original()

@@ -1,0 +1,177 @@
+"""Feeds Lightning's validation loop with what `validation_step` has logged on all workers together.
+
+A batch's result is the list of its calls of `self.log` and of the module's torchmetrics. The loop gets placeholders
+instead of batches, and repeats these calls in their order. The metrics change only then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from importlib import import_module
+from inspect import signature
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_map_only
+
+from anabranch.identity.disclosure.predictions import on_device, tensor_bytes
+from anabranch.identity.trials.reachable import IfNamed
+from anabranch.job.evaluation.division import MOST_BYTES, CannotDivide, Division, Unevaluated
+from anabranch.workers.common.library_types import is_a
+from anabranch.workers.common.patching import replace, wrap
+
+_BATCH_HOOKS = ("on_validation_batch_start", "on_validation_batch_end")
+_PACKAGES = ("pytorch_lightning.", "lightning.pytorch.")
+_METRIC, _COLLECTION = "torchmetrics.metric.Metric", "torchmetrics.collections.MetricCollection"
+
+
+def divide_validation(trainer: Any, division: Division, stack: ExitStack) -> None:
+    """Apply the `division` to the validation that runs before `stack` closes."""
+    loop, package = trainer.fit_loop.epoch_loop.val_loop, type(trainer.fit_loop).__module__.partition(".loops")[0]
+    hooks = (getattr(one, name) for one in (trainer.lightning_module, *trainer.callbacks) for name in _BATCH_HOOKS)
+    loop.setup_data()
+    if loop.skip or not loop._is_sequential or loop.restarting:
+        return
+    if "dataloader_iter" in signature(trainer.lightning_module.validation_step).parameters:
+        return
+    if not all(str(getattr(hook, "__module__", "")).startswith(_PACKAGES) for hook in hooks):
+        return  # The script's own hooks expect every batch.
+    loaders = list(loop._combined_loader.flattened)
+    for index, limit in enumerate(loop.max_batches):
+        step = _Step(trainer, index, package, loaders)
+        if (
+            found := division.results(loaders[index], step, None if limit == float("inf") else int(limit))
+        ) is not None:
+            loaders[index] = _Placeholder(step, *found)
+    wrap(stack, loop, "reset", partial(_reset, loop, type(loop._combined_loader)(loaders, "sequential")))
+    wrap(stack, loop, "_evaluation_step", partial(_evaluation_step, trainer))
+
+
+class _Placeholder:
+    """Stands for a loader, and for each of its batches."""
+
+    def __init__(self, step: _Step, count: int, results: Iterator[Any]) -> None:
+        self.step, self._count, self.results = step, count, results
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[_Placeholder]:
+        return iter([self] * self._count)
+
+
+def _reset(loop: Any, loaders: Any, original: Callable[[], None]) -> None:
+    """Only the loop's fetcher gets the placeholders. The script may read `trainer.val_dataloaders`."""
+    with ExitStack() as stack:
+        replace(stack, loop, "_combined_loader", loaders)
+        original()
+
+
+def _evaluation_step(trainer: Any, original: Callable[..., None], batch: Any, *more: Any) -> None:
+    if not isinstance(batch, _Placeholder):
+        original(batch, *more)
+        return
+    result = next(batch.results)
+    if isinstance(result, Unevaluated):
+        original(result.batch, *more)
+        return
+    with ExitStack() as stack:
+        replace(stack, trainer.lightning_module, "_on_before_batch_transfer", lambda one, **_: one)
+        replace(stack, trainer.strategy, "batch_to_device", lambda one, **_: one)
+        replace(stack, trainer.strategy, "validation_step", lambda *_: batch.step.repeat(result))
+        original(batch, *more)
+
+
+class _Step:
+    """Runs `validation_step`, and records its calls instead of making them."""
+
+    def __init__(self, trainer: Any, index: int, package: str, loaders: list[Any]) -> None:
+        self._trainer, self._index, self._module = trainer, index, trainer.lightning_module
+        own_callbacks = [one for one in trainer.callbacks if not type(one).__module__.startswith(_PACKAGES)]
+        self.holds = {
+            "the module": self._module,
+            "the data module": IfNamed("datamodule", trainer.datamodule),
+            "the callbacks": IfNamed("callbacks", own_callbacks),
+        }
+        self.without = [getattr(loader, "dataset", None) for loader in (*loaders, trainer.train_dataloader)]
+        self._batch_size = import_module(f"{package}.utilities.data").extract_batch_size
+        self._metrics = {name: one for name, one in self._module.named_modules() if is_a(one, _METRIC, _COLLECTION)}
+        self._is_within = False
+
+    def __call__(self, number: int, batch: Any) -> list[Any]:
+        trainer, module, index, calls = self._trainer, self._module, self._index, list[Any]()
+        loop = trainer.fit_loop.epoch_loop.val_loop
+        batch = module._on_before_batch_transfer(trainer.precision_plugin.convert_input(batch), dataloader_idx=index)
+        batch = trainer.strategy.batch_to_device(batch, dataloader_idx=index)
+        named = loop._build_kwargs(batch, number, index if loop.num_dataloaders > 1 else None)
+        with ExitStack() as stack:
+            wrap(stack, module, "log", partial(self._log, calls, batch))
+            for name, metric in self._metrics.items():
+                for method in ("forward", "update", "compute", "reset"):
+                    wrap(stack, metric, method, partial(self._call, calls, name, method))
+            trainer.strategy.validation_step(*loop._build_step_args_from_hook_kwargs(named, "validation_step"))
+        return calls
+
+    def _log(self, calls: list[Any], batch: Any, original: Callable[..., None], *args: Any, **named: Any) -> None:
+        given = dict(signature(original).bind(*args, **named).arguments)
+        if is_a(given["value"], _METRIC):
+            names = (name for name, one in self._module.named_modules() if one is given["value"])
+            given["value"] = next(names, given["value"])
+        elif given.get("batch_size") is None and given.get("on_epoch") is not False:
+            with suppress(Exception):  # Lightning raises the same error later, if it needs the size.
+                given["batch_size"] = self._batch_size(batch)
+        calls.append(("", "log", (), _copied(given)))
+
+    def _call(
+        self, calls: list[Any], name: str, method: str, original: Callable[..., Any], *args: Any, **named: Any
+    ) -> Any:
+        if self._is_within:
+            return original(*args, **named)
+        if method in ("compute", "reset"):
+            raise CannotDivide(f"validation_step calls {name}.{method}()")
+        calls.append((name, method, *_copied((args, named))))
+        if method == "update":
+            return None
+        self._is_within = True
+        try:
+            with _on_copied_states(self._metrics[name]):
+                return original(*args, **named)  # `forward` returns the metric of this batch alone.
+        finally:
+            self._is_within = False
+
+    def repeat(self, calls: list[Any]) -> None:
+        for name, method, args, named in calls:
+            if method == "log":
+                value = named["value"]
+                self._module.log(
+                    **named | {"value": self._module.get_submodule(value) if type(value) is str else value}
+                )
+            else:
+                with self._trainer.precision_plugin.val_step_context():
+                    getattr(self._metrics[name], method)(*args, **named)
+
+
+def _copied(arguments: Any) -> Any:
+    """The step may overwrite a tensor after the call. Tensors that are too large to send are not worth a copy."""
+    if tensor_bytes(arguments) > MOST_BYTES:
+        return arguments
+    return tree_map_only(torch.Tensor, lambda tensor: on_device(tensor, tensor.device), arguments)
+
+
+@contextmanager
+def _on_copied_states(metric: torch.nn.Module) -> Iterator[None]:
+    """Let the block change only copies of the declared states, and restore all members' attributes afterwards."""
+    members: list[Any] = [one for one in metric.modules() if is_a(one, _METRIC, _COLLECTION)]
+    before = [dict(vars(member)) for member in members]
+    for member in members:
+        if is_a(member, _METRIC):
+            for name, state in member.metric_state.items():
+                vars(member)[name] = state.clone() if isinstance(state, torch.Tensor) else list(state)
+    try:
+        yield
+    finally:
+        for member, attributes in zip(members, before, strict=True):
+            vars(member).clear()
+            vars(member).update(attributes)

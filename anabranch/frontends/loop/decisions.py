@@ -1,0 +1,29 @@
+"""The values on which the workers of a loop agree, named by the point of the loop at which each was given."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+from anabranch.identity.disclosure.values import storable
+from anabranch.job.worker import JobWorker
+
+
+class Decisions:
+    def __init__(self, worker: JobWorker) -> None:
+        self._worker, self._point = worker, "the start"
+        self._calls: Counter[str] = Counter()
+
+    def move_to(self, point: str) -> None:
+        self._point = point
+        self._calls.clear()
+
+    def agree(self, name: str, value: Any) -> Any:
+        self._calls[name] += 1
+        key = f"{name} at {self._point}, call {self._calls[name]}"
+        return self._worker.agree(key, [storable(name, value)], comparable_only=True)[0]
+
+    def is_writer(self, name: str) -> bool:
+        """A script that gets a finished job may be the only one that runs."""
+        worker = self._worker
+        return (worker.complete and not worker.has_trained) or worker.agree(f"writer at {self._point}", name) == name

@@ -1,0 +1,181 @@
+"""The tensors that a loop keeps beside its synchronized ones: copies of the weights, and other modules.
+
+A copy is recognized by the names or shapes of its tensors, whether it is a module, a dictionary or a list.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from anabranch.errors import UsageError
+from anabranch.frontends.loop.plan import Plan
+from anabranch.frontends.loop.samples import is_dense, on_host, overwrite, sample, spread
+from anabranch.frontends.loop.state.variables import Found, Path, Variables, shown
+from anabranch.queue.protocol.messages import pack, unpack
+from anabranch.workers.common.notes import is_rank_0
+from anabranch.workers.model.optimizer_copies import inner
+from anabranch.workers.model.tensors import is_sharded, local, persistent_buffers, plain_name, reshard, unwrapped
+
+Tensors = dict[str, torch.Tensor]
+
+SAMPLED = 16  # tensors of each holder
+
+
+@dataclass
+class Holder:
+    """A module, dictionary or list of tensors."""
+
+    kind: str
+    tensors: Tensors
+    originals: dict[str, str]  # for a copy of the weights: the model's name of each tensor
+    attributes: dict[str, Any] = field(default_factory=dict)  # of the object that may count an average's updates
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        return {name: one for name, one in self.attributes.items() if type(one) in (int, float)}
+
+    @property
+    def is_sendable(self) -> bool:
+        return not any(map(is_sharded, self.tensors.values()))
+
+
+def _parameters(module: torch.nn.Module) -> Tensors:
+    return {plain_name(name): one for name, one in unwrapped(module).named_parameters()}
+
+
+def _buffers(module: torch.nn.Module) -> Tensors:
+    return {name: one for name, _, one in persistent_buffers(module)}
+
+
+def _address(tensor: torch.Tensor) -> int:
+    return (local(tensor) if is_sharded(tensor) else tensor).data_ptr() if is_dense(tensor) else 0
+
+
+def _paired(own: Tensors, model: Tensors) -> dict[str, str]:
+    is_alike = len(own) == len(model) and all(
+        not torch.nn.parameter.is_lazy(a) and a.shape == b.shape
+        for a, b in zip(own.values(), model.values(), strict=True)
+    )
+    return dict(zip(own, model, strict=True)) if is_alike else {}
+
+
+class Copies:
+    """`synchronized` has the names of the run's tensors, once the worker has joined."""
+
+    def __init__(self, plan: Plan, variables: Variables) -> None:
+        self._plan, self._variables = plan, variables
+        self._trained = [name for name, one in _parameters(plan.model).items() if one.requires_grad]
+        self.synchronized: Container[str] = ()
+        self.weights: Tensors = {}  # the model's, as of the last search
+
+    def holders(self, found: Found) -> dict[Path, Holder]:
+        reshard(model := self._plan.model)
+        parameters, buffers = _parameters(model), _buffers(model)
+        self.weights = parameters | buffers
+        trained = {name: parameters[name] for name in self._trained if name in parameters}
+        taken = {0, *(_address(one) for name, one in self.weights.items() if name in self.synchronized)}
+        for group in (group for one in self._plan.optimizers for group in inner(one).param_groups):
+            taken.update(map(_address, group["params"]))
+        taken.update(_address(one) for p in trained.values() for one in (p, p.grad) if one is not None)
+        candidates = self._modules(found, parameters, buffers)
+        for path, value in found.items():
+            if issubclass(type(value), dict | list) and (holder := self._container(value, [trained, parameters])):
+                candidates[path] = holder
+        holders = {}
+        for path, holder in candidates.items():
+            holder.tensors = {name: one for name, one in holder.tensors.items() if _address(one) not in taken}
+            holder.originals = {name: one for name, one in holder.originals.items() if name in holder.tensors}
+            if holder.tensors:
+                # Two names of one dictionary may part again, as `latest` and `best` do.
+                taken.update(map(_address, holder.tensors.values() if holder.kind == "module" else ()))
+                holders[path] = holder
+                if path[0] == "ema":
+                    holder.attributes = getattr(found[path[:2]], "__dict__", {})
+        return holders
+
+    def _modules(self, found: Found, parameters: Tensors, buffers: Tensors) -> dict[Path, Holder]:
+        holders, covered, ours = dict[Path, Holder](), set[int](), set(map(id, self.weights.values()))
+        for path, module in found.items():
+            if not issubclass(type(module), torch.nn.Module) or id(module) in covered:
+                continue
+            covered.update(map(id, module.modules()))
+            if path == ("model",):
+                holders[path] = Holder("module", dict(self.weights), {})
+                continue
+            own, theirs = _parameters(module), _buffers(module)
+            # A wrapper may hold the model itself beside its copy, and its own buffers come first.
+            others = {name: one for name, one in own.items() if id(one) not in ours}
+            if originals := _paired(own, parameters) or _paired(others, parameters):
+                originals |= _paired(dict(list(theirs.items())[len(theirs) - len(buffers) :]), buffers)
+            holders[path] = Holder("module", own | theirs, originals, module.__dict__ if originals else {})
+        return holders
+
+    def _container(self, value: Any, orders: list[Tensors]) -> Holder | None:
+        items = dict.values(value) if isinstance(value, dict) else value
+        if not 0 < len(items) <= 8 * len(self.weights) or not all(isinstance(one, torch.Tensor) for one in items):
+            return None
+        if not isinstance(value, dict):
+            tensors = {str(place): one for place, one in enumerate(value)}
+            originals = next(filter(None, (_paired(tensors, order) for order in orders)), {})
+            return Holder("list", tensors, originals) if originals else None
+        tensors = {key: one for key, one in value.items() if isinstance(key, str)}
+        originals = {
+            key: name
+            for key, one in tensors.items()
+            for name in (plain_name(key).removeprefix("module."), plain_name(key))
+            if name in self.weights and self.weights[name].shape == one.shape
+        }
+        originals = originals or _paired(tensors, orders[0])
+        return Holder("dict", tensors, originals) if originals else None
+
+    def sample(self, holder: Holder, *, of_model: bool = False) -> torch.Tensor:
+        """Sample a copy where the model is trained, or the model at the same places."""
+        own = {original: name for name, original in holder.originals.items()}
+        names = spread([name for name in self._trained if name in own] or list(own), SAMPLED)
+        return on_host([sample(self.weights[name] if of_model else holder.tensors[own[name]]) for name in names])
+
+    def pairs(self, holder: Holder) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Return each tensor of a copy with the model's."""
+        return [(holder.tensors[name], self.weights[original]) for name, original in holder.originals.items()]
+
+    # --- transfer -----------------------------------------------------------------------------------------
+
+    def packed(self, holder: Holder, *, only_buffers: bool) -> bytes:
+        """Leave out what every worker has, such as a frozen base model."""
+        entries, trained = dict[str, Any](), set(self._trained)
+        for name, tensor in holder.tensors.items():
+            if only_buffers and isinstance(tensor, torch.nn.Parameter):
+                continue
+            values, original = tensor.detach().cpu(), holder.originals.get(name, "")
+            is_frozen = original and original not in trained and original not in self.synchronized
+            is_known = is_frozen and torch.equal(values, self.weights[original].detach().cpu().to(values.dtype))
+            data = original if is_known else values.contiguous().view(-1).view(torch.uint8).numpy().data
+            entries[name] = [str(values.dtype).removeprefix("torch."), list(values.shape), tensor.is_cpu, data]
+        return pack([holder.kind, entries, holder.counters])
+
+    def install(self, path: Path, data: bytes, *, is_moving: bool) -> bool:
+        """Put what another worker has `packed` into this script's holder. Returns whether it has one now."""
+        kind, entries, counters = unpack(data)
+        tensors = {name: self._tensor(dtype, shape, values) for name, (dtype, shape, _, values) in entries.items()}
+        found = self._variables.find()
+        has_other_names = kind != "module" and sum(one is found.get(path) for one in found.values()) > 1
+        if (holder := self.holders(found).get(path)) is None or (has_other_names and not is_moving):
+            if kind == "module" or (is_moving and not is_rank_0()):  # A script may have its average on rank 0 only.
+                return False
+            device = self.weights[self._trained[0]].device
+            own = {name: one.to("cpu" if entries[name][2] else device) for name, one in tensors.items()}
+            return self._variables.assign(found, path, own if kind == "dict" else list(own.values()))
+        if any(name not in holder.tensors or holder.tensors[name].shape != tensors[name].shape for name in tensors):
+            raise UsageError(f"`{shown(path)}` has other tensors on another worker: create them all before the loop")
+        overwrite((holder.tensors[name], one) for name, one in tensors.items())
+        holder.attributes.update({name: one for name, one in counters.items() if name in holder.attributes})
+        return True
+
+    def _tensor(self, dtype: str, shape: list[int], values: str | bytes) -> torch.Tensor:
+        if isinstance(values, str):
+            return self.weights[values].detach().to("cpu", getattr(torch, dtype), copy=True)
+        return torch.frombuffer(bytearray(values), dtype=getattr(torch, dtype)).view(shape)

@@ -1,0 +1,1 @@
+"""What the front ends for transformers and Lightning have in common."""

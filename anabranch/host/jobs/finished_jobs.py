@@ -1,0 +1,91 @@
+"""Serves an earlier job again, as a run of its own, to a script that passes through that stage.
+
+The script then gets what a late worker gets: the final or best model, the evaluations and the average. Nothing in
+the job's folder changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextvars import ContextVar
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from anabranch.checkpoints.lookup import location_of
+from anabranch.errors import CheckpointError
+from anabranch.host.jobs import averages
+from anabranch.host.jobs.records import STATE
+from anabranch.orchestrator.options import LeadOptions
+from anabranch.orchestrator.storage.checkpoints import Checkpoints, Restored, Snapshot
+from anabranch.orchestrator.synchronizer import Synchronizer
+from anabranch.queue.client.runs import remove_run
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.payloads.blobs import RedisBlobs
+from anabranch.queue.protocol.keys import Keys
+
+if TYPE_CHECKING:
+    from redis.asyncio import Redis
+
+_is_earlier = ContextVar("is_earlier", default=False)
+
+
+def run_name(run: str, number: int) -> str:
+    return f"{run[:48]}.job{number}"
+
+
+def _is_news(record: logging.LogRecord) -> bool:
+    """Loading an earlier job would look like the recovery of a lost run."""
+    return not _is_earlier.get() or record.levelno >= logging.ERROR
+
+
+class _Kept(Checkpoints):
+    """An earlier job's checkpoints, which are only read."""
+
+    def __init__(self, folder: Path, run: str, served_as: str) -> None:
+        super().__init__(location_of(folder), 1, folder, run)
+        self._folder, self._served_as = folder, served_as
+
+    async def newest(self) -> Restored:
+        if (copy := await super().newest()) is None:
+            raise CheckpointError(f"{self._folder} has no checkpoint")
+        self.latest = copy.location
+        spec = {**copy.manifest["spec"], "name": self._served_as}
+        manifest = {**copy.manifest, "run": self._served_as, "spec": spec}
+        return replace(copy, manifest=manifest, state=(self._folder / STATE).read_bytes())
+
+    async def write(self, snapshot: Snapshot) -> str:
+        return self.latest or ""
+
+    async def score(self, tokens: int, loss: float | None, score: float | None = None) -> None:
+        """The ranking is final."""
+
+
+class EarlierJob:
+    def __init__(self, redis: Redis, url: RunUrl, folder: Path, number: int) -> None:
+        self.run = run_name(url.run, number)
+        self._redis, self._folder = redis, folder
+        self.synchronizer = Synchronizer(replace(url, run=self.run), options=LeadOptions(page=None, stay=True))
+        self.synchronizer.checkpoints = _Kept(folder, url.run, self.run)
+        self.failure = ""
+        self._task = asyncio.create_task(self._serve(), name=f"serve job {number}")
+
+    @property
+    def is_ready(self) -> bool:
+        return self.synchronizer.has_stored and not self.failure
+
+    async def _serve(self) -> None:
+        _is_earlier.set(True)
+        logging.getLogger("anabranch.synchronizer").addFilter(_is_news)
+        try:
+            await remove_run(self._redis, Keys(self.run))
+            await averages.restore(RedisBlobs(self._redis, Keys(self.run)), self._folder)
+            await self.synchronizer.run()
+        except Exception as error:  # The current job goes on, and the script is told.
+            self.failure = str(error) or type(error).__name__
+
+    async def end(self) -> None:
+        self.synchronizer.end()
+        await self._task
+        await remove_run(self._redis, Keys(self.run))

@@ -1,0 +1,119 @@
+"""Replaces the run on the server by the next job's, under the same name, so that URLs and invitations stay valid."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from anabranch.checkpoints import listing
+from anabranch.checkpoints.location import open_place
+from anabranch.checkpoints.lookup import location_of
+from anabranch.errors import CheckpointError, MalformedMessage
+from anabranch.host.jobs import averages, records
+from anabranch.host.jobs.finished_jobs import run_name
+from anabranch.host.jobs.records import JobRecord
+from anabranch.orchestrator.synchronizer import Synchronizer
+from anabranch.queue.client.runs import clear_run, remove_run, run_names
+from anabranch.queue.payloads.blobs import RedisBlobs
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.protocol.records import RunRecord, read_run
+from anabranch.spec import AUTO, RunSpec, parse_stored
+
+if TYPE_CHECKING:
+    from redis.asyncio import Redis
+
+
+async def close(redis: Redis, directory: Path, job: JobRecord, synchronizer: Synchronizer) -> JobRecord:
+    """Store everything that the job needs without the server, and return its closed record. A failure changes
+    nothing."""
+    term, checkpoints = synchronizer.term, synchronizer.checkpoints
+    assert checkpoints is not None
+    if term is None:
+        raise CheckpointError("the synchronizer does not lead the run")
+    state, stored = term.core.state, b""
+    if state.initialized:
+        await term.checkpoint()
+        if checkpoints.failure is not None or (snapshot := term.snapshot()) is None:
+            raise CheckpointError(f"its final checkpoint cannot be written: {checkpoints.failure or 'it is merging'}")
+        stored = snapshot.state
+        await averages.save(RedisBlobs(redis, synchronizer.keys), state, records.folder_of(directory, job.number))
+    exported = job.exported or ("newest" if state.initialized else "")
+    ended = "finished" if job.state == "finished" else "stopped"
+    spec = _inherited(state.spec, parse_stored(job.spec) if job.spec else state.spec).model_dump(mode="json")
+    for_next: dict[str, Any] = {"spec": spec, "dropped": list(state.dropped), "closed": True}
+    for_next["interrupted"] = job.state == "training" and state.initialized and bool(job.outlines)
+    closed = job.model_copy(update={"state": ended, "exported": exported, **for_next})
+    await asyncio.to_thread(records.close, directory, closed, stored)
+    return closed
+
+
+def _inherited(last: RunSpec, first: RunSpec) -> RunSpec:
+    """Keep what an operator has set, but not what the run has chosen for its model and workers."""
+    if last.rounds.adaptive and first.rounds.adaptive:
+        last = last.paced(first.rounds.inner_steps)
+    return last.changed("merge.weighting", AUTO) if first.merge.weighting == AUTO != last.merge.weighting else last
+
+
+async def advance(redis: Redis, keys: Keys, directory: Path, closed: JobRecord, following: JobRecord) -> None:
+    """Make room for the `following` job while no synchronizer runs. This can be repeated after an interruption."""
+    await asyncio.to_thread(records.move_files, directory, closed.number)
+    following.spec, following.dropped = closed.spec, closed.dropped
+    await _begin_run(redis, keys, following)
+    await asyncio.to_thread(records.write, directory, following)
+    await asyncio.to_thread(_bring_checkpoints, directory, following)
+
+
+def _bring_checkpoints(directory: Path, job: JobRecord) -> None:
+    """Copy the best and the last checkpoint of the interrupted job. The synchronizer restores the last."""
+    if not job.awaits_checkpoints:
+        return
+    folder, target = records.folder_of(directory, job.continues), open_place(location_of(directory))
+    try:
+        kept = listing.listed(source := open_place(location_of(folder)))
+        for one in (one for one in kept if one.best or one is kept[-1]):
+            listing.copy(source, one, target, (folder / records.STATE).read_bytes() if one is kept[-1] else None)
+    except OSError as error:
+        raise CheckpointError(
+            f"the checkpoints of job {job.continues} could not be copied to {target.where}: {error}. Nothing is "
+            "lost: fix that and start `up` again"
+        ) from None
+    job.awaits_checkpoints = False
+    records.write(directory, job)
+
+
+def has_checkpoint(directory: Path, number: int) -> bool:
+    with suppress(OSError):
+        return bool(listing.listed(open_place(location_of(records.folder_of(directory, number)))))
+    return False
+
+
+async def _begin_run(redis: Redis, keys: Keys, job: JobRecord) -> None:
+    spec = parse_stored({**(job.spec or {}), "name": keys.run})
+    await clear_run(redis, keys)
+    await redis.set(keys.spec, RunRecord(spec, None, job=job.number, dropped=tuple(job.dropped)).pack())
+
+
+async def recover(redis: Redis, keys: Keys, directory: Path) -> list[JobRecord]:
+    """Bring the server into line with the run directory before the synchronizer starts, and return the jobs."""
+    jobs = await asyncio.to_thread(records.read_all, directory)
+    served = run_name(keys.run, 0).removesuffix("0")
+    for run in await run_names(redis, served):
+        if run.removeprefix(served).isdecimal():
+            await remove_run(redis, Keys(run))
+    try:
+        record = await read_run(redis, keys)
+    except MalformedMessage:  # The synchronizer restores it.
+        return jobs or [JobRecord(number=1)]
+    stored = 0 if record is None else record.job
+    if not jobs or stored > jobs[-1].number + jobs[-1].closed:  # The user has removed the current job's summary.
+        return [*jobs, JobRecord(number=max(1, stored))]
+    if jobs[-1].closed:
+        jobs.append(JobRecord(number=jobs[-1].number + 1))
+        if stored < jobs[-1].number:
+            await advance(redis, keys, directory, jobs[-2], jobs[-1])
+    elif stored < jobs[-1].number > 1:  # The server has lost its last writes. Checkpoints restore the rest.
+        await _begin_run(redis, keys, jobs[-1])
+    await asyncio.to_thread(_bring_checkpoints, directory, jobs[-1])
+    return jobs

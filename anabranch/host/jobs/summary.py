@@ -1,0 +1,56 @@
+"""Keeps the current job's record up to date with its run."""
+
+from __future__ import annotations
+
+import math
+import time
+
+from anabranch.host.jobs.records import JobRecord, Metric
+from anabranch.orchestrator.core.job import progress
+from anabranch.orchestrator.reporting.history import RUN
+from anabranch.orchestrator.synchronizer import Synchronizer
+from anabranch.orchestrator.term import Term
+
+POINTS = 60  # of a curve
+MOST_WORKERS = 64
+
+
+def follow(job: JobRecord, synchronizer: Synchronizer, term: Term, passed_s: float) -> None:
+    """`passed_s` is the time since the last call."""
+    state, checkpoints = term.core.state, synchronizer.checkpoints
+    finished = state.job is not None and state.job.stage == "trained"
+    if job.state == "training":
+        names = [member.name for member in state.members.values() if member.is_worker]
+        job.workers = list(dict.fromkeys([*job.workers, *names]))[:MOST_WORKERS]
+        job.task = job.task or next((m.register.task for m in state.members.values() if m.register.task), "")
+        if job.began is None and names:
+            job.began = time.time()
+        job.seconds = None if job.began is None else max(0.0, time.time() - job.began)
+    job.state = "finished" if finished else "stopped" if state.stopped else "training"
+    if state.job is not None and state.job.stage == "training" and (now := progress.speedup(state, state.job)):
+        job.sampled_s += passed_s
+        job.speedup = now if job.speedup is None else job.speedup + (now - job.speedup) * passed_s / job.sampled_s
+    listed = checkpoints.listed if checkpoints is not None else []
+    # The export should be the model that the scripts have ended on. A new leader forgets that they loaded the best.
+    wants_best = not job.outlines or job.exported == "best" or state.job_end.best != "unwanted"
+    job.exported = "best" if wants_best and any(one.best for one in listed) else "newest" if listed else job.exported
+    columns = term.history.run.columns(RUN)
+    length = progress.length(state, state.job) if state.job is not None else None
+    done = min(1.0, state.job.done / length) if state.job is not None and length and not finished else 1.0
+    job.curve = _curve(list(zip(columns["tokens"], columns["loss"], strict=True)), state.tokens, done)
+    job.heldout = _curve(list(state.heldout), state.tokens, done)
+    scores = [one.score for one in listed if one.score is not None]
+    if job.heldout:
+        job.metric = Metric(name="held-out loss", value=job.heldout[-1][1])
+    elif scores:
+        job.metric = Metric(name="score", value=scores[-1])
+    elif job.curve:  # One step's loss is noisy.
+        last = [loss for _, loss in job.curve[-max(1, len(job.curve) // 10) :]]
+        job.metric = Metric(name="training loss", value=sum(last) / len(last))
+
+
+def _curve(points: list[tuple[int, float | None]], tokens: int, done: float) -> list[tuple[float, float]]:
+    """Thin out the points, and replace their tokens by the share of the job, of which `tokens` are `done`."""
+    last = {at: loss for at, loss in points if loss is not None and math.isfinite(loss)}
+    known = [(round(min(1.0, at / max(1, tokens)) * done, 4), loss) for at, loss in last.items()]
+    return known[:: -math.ceil(len(known) / POINTS)][::-1] if known else []

@@ -1,0 +1,253 @@
+"""Summarizes a script's training data: all of it where that is quick, and otherwise an evenly spread sample.
+
+Integers and text are hashed. Floats differ in their last bits between machines, so they are reduced to a few random
+projections, whose distance estimates that of the data.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any
+
+import numpy as np
+import torch
+from blake3 import blake3
+from numpy.typing import NDArray
+from torch.utils.data import Subset, TensorDataset
+
+from anabranch.identity.captured_values import Held, attributes
+from anabranch.identity.machine import is_path, short_digest
+from anabranch.identity.trials.state_restore import can_be_undone, same_draws, undone
+from anabranch.workers.common.library_types import is_a
+from anabranch.workers.sampling.examples import digest, exact_values, float_summary, row_digest
+from anabranch.workers.sampling.generators import seeded
+
+log = logging.getLogger("anabranch.worker")
+
+READ_S = 3.0
+FEWEST = 8  # examples, which are read however long they take
+SAMPLED = 512  # examples that pass through a table's transform, once the whole table has been read
+MOST_FIELDS = 8  # of floats that are kept apart, so that large inputs do not hide a changed label
+MOST_INDEXED = 1 << 23  # elements of a tensor that the loop indexes
+TABLE_ROWS = 8192  # that are read at a time
+SORTED = 4096  # examples up to which a message can say that only their order differs
+
+_WIDTH, _PROJECTIONS, _DEEPEST = 1 << 14, 6, 5
+
+
+@dataclass
+class Summary:
+    """Its keys say which examples were read, because a slower machine reads fewer."""
+
+    digests: dict[str, str] = field(default_factory=dict)
+    sketches: dict[str, list[float]] = field(default_factory=dict)  # the norm, and then the projections
+    values: list[list[float]] = field(default_factory=list)
+    is_complete: bool = False
+
+    def add(self, name: str, content: Content, again: Content | None = None) -> bool:
+        """Keep what a second reading has confirmed, and return whether that is everything."""
+        again = again or content
+        if is_stable := content.digest() == again.digest():
+            self.digests[name] = content.digest()
+        sketches, others = content.sketches(), again.sketches()
+        self.sketches |= {f"{name}: {key}": one for key, one in sketches.items() if others.get(key) == one}
+        return is_stable and sketches == others
+
+
+@cache
+def _directions() -> NDArray[np.float64]:
+    return np.random.RandomState(0).standard_normal((_WIDTH, _PROJECTIONS))
+
+
+class _Sketch:
+    def __init__(self) -> None:
+        self._parts: list[Any] = []
+        self._size, self._square, self._sums = 0, 0.0, np.zeros(_PROJECTIONS)
+        self._draws = np.random.RandomState(1)
+
+    def add(self, values: NDArray[Any]) -> None:
+        self._parts.append(values.ravel())
+        self._size += values.size
+        if self._size >= 16 * _WIDTH:
+            self.result()
+
+    def result(self) -> list[float]:
+        if self._size:
+            values = np.concatenate([*self._parts, np.zeros(-self._size % _WIDTH)])
+            values[~(np.abs(values) < 1e30)] = 0  # Masks and missing values would drown the rest.
+            rows = values.reshape(-1, _WIDTH) @ _directions()
+            self._sums += (rows * self._draws.choice([-1, 1], rows.shape)).sum(axis=0)
+            self._parts, self._size, self._square = [], 0, self._square + float(values @ values)
+        return [float(f"{one:.10g}") for one in (math.sqrt(self._square), *self._sums)]
+
+
+class Content:
+    """The values of some examples, batches or columns."""
+
+    def __init__(self, values: Iterable[Any] = ()) -> None:
+        self._hash, self._floats = blake3(), defaultdict[str, _Sketch](_Sketch)
+        self.is_readable = True
+        for value in values:
+            self.add(value)
+
+    def digest(self) -> str:
+        return self._hash.hexdigest()[:16]
+
+    def sketches(self) -> dict[str, list[float]]:
+        return {short_digest(name): sketch.result() for name, sketch in self._floats.items()}
+
+    def add(self, value: Any, name: str = "", depth: int = _DEEPEST) -> None:
+        if isinstance(value, str):
+            # Machines keep their files in different folders.
+            text = os.path.basename(value) if is_path(value) else value
+            self._hash.update(text.encode(errors="backslashreplace") + b"\0")
+        elif value is None or isinstance(value, int | bytes):
+            self._hash.update(value if isinstance(value, bytes) else f"{value},".encode())
+        elif isinstance(value, torch.Tensor):
+            self._add_array((value.float() if value.dtype == torch.bfloat16 else value).numpy(force=True), name)
+        elif isinstance(value, float) or hasattr(type(value), "__array_interface__"):
+            self._add_array(np.asarray(value), name)
+        elif isinstance(value, os.PathLike):
+            self.add(os.path.basename(value))
+        elif depth and isinstance(value, list | tuple):
+            if len(value) > MOST_FIELDS and set(map(type, value)) in ({int}, {float}):
+                return self._add_array(np.asarray(value), name)
+            for place, part in enumerate(value):
+                self.add(part, f"{name}.{min(place, 2)}", depth - 1)
+        elif depth and (isinstance(value, Mapping) or (value := attributes(value))):
+            for key in sorted(value, key=str):
+                self.add(value[key], f"{name}.{key}", depth - 1)
+        else:
+            self.is_readable = False
+        return None
+
+    def _add_array(self, values: NDArray[Any], name: str) -> None:
+        self._hash.update(str(values.shape).encode())
+        is_image = values.dtype == np.uint8 and values.ndim > 2  # Decoders round differently.
+        if values.dtype.kind == "f" or is_image:
+            self._floats[name if name in self._floats or len(self._floats) < MOST_FIELDS else ""].add(values)
+        elif values.dtype.kind in "OU":
+            for value in values.ravel().tolist():
+                self.add(value, name, 2)
+        else:
+            self._hash.update(values.tobytes())
+
+    def add_column(self, column: Any, name: str) -> None:
+        """Add an Arrow array, whatever its layout in memory."""
+        column = getattr(column, "storage", column)
+        if hasattr(column, "value_lengths"):
+            self.add(column.value_lengths().fill_null(-1).to_numpy(), name)
+            self.add_column(column.flatten(), name)
+        elif column.type.num_fields:
+            for place, part in enumerate(column.flatten()):
+                self.add_column(part, f"{name}.{place}")
+        else:
+            self.add(column.to_numpy(zero_copy_only=False), name)
+
+
+def summary_of(dataset: Any, held: Held, arrays: Mapping[str, Any], *, is_drawn: bool) -> Summary:
+    """`held` is the dataset's state, and `arrays` are those of the rest of the script. The examples of a dataset
+    that `is_drawn` are random batches."""
+    summary, until = Summary(), time.monotonic() + READ_S
+    is_stored = type(dataset) in (list, tuple, range, TensorDataset)  # Reading it runs none of the script's code.
+    is_safe = is_stored or can_be_undone(held)
+    try:
+        with undone(held) if is_safe and not is_stored else nullcontext():
+            if (table := _table(dataset, until - READ_S / 4)) is not None:
+                summary.add("the table", table)
+            most = FEWEST if is_drawn or not is_safe else len(dataset) if table is None else SAMPLED
+            summary.is_complete = _read_examples(dataset, held, summary, most, until) or table is not None
+            with same_draws(held):
+                if is_safe and not is_drawn and time.monotonic() < until:
+                    _add_first_format(dataset, summary)
+                if is_safe and not is_drawn and len(dataset) <= SORTED:
+                    _add_rows_in_any_order(dataset, summary, min(until, time.monotonic() + READ_S / 10))
+                if isinstance(dataset[0], int | np.integer):
+                    _add_indexed(arrays, len(dataset), summary)
+    except Exception as error:  # A custom sampler may use other keys, or avoid examples that cannot be read.
+        log.debug("the dataset cannot be compared completely: %r", error)
+    return summary
+
+
+def _add_indexed(arrays: Mapping[str, Any], rows: int, summary: Summary) -> None:
+    """A loader may yield only row numbers, with which the loop indexes its own tensors."""
+    for name, array in [(name, array) for name, array in arrays.items() if len(array) >= rows][:MOST_FIELDS]:
+        every = 1 + math.prod(array.shape) // MOST_INDEXED
+        summary.add(f"the rows of {short_digest(name)}", Content([array[::every]]))
+        summary.is_complete &= every == 1
+
+
+def _add_rows_in_any_order(dataset: Any, summary: Summary, until: float) -> None:
+    rows = [row_digest(dataset[place]) for place in range(len(dataset)) if time.monotonic() < until]
+    if len(rows) == len(dataset):
+        summary.digests["any row"] = digest(sorted(rows))
+
+
+def _add_first_format(dataset: Any, summary: Summary) -> None:
+    """Add what release 0.7 has stored about its jobs' data."""
+
+    def read(count: int) -> list[Any]:
+        with seeded(0):
+            return [dataset[place] for place in np.linspace(0, len(dataset) - 1, count).astype(int).tolist()]
+
+    first, second = read(FEWEST), read(FEWEST)
+    if (values := float_summary(first)) == float_summary(second):
+        summary.values = values
+    if list(map(exact_values, first)) == list(map(exact_values, second)):
+        summary.digests["content"] = digest(list(map(exact_values, read(64))))
+
+
+def _table(dataset: Any, until: float) -> Content | None:
+    """Read whole columns, if the dataset has them and the time allows it."""
+    content = Content()
+    while type(dataset) is Subset:
+        content.add(np.asarray(dataset.indices))
+        dataset = dataset.dataset
+    if type(dataset) is TensorDataset:
+        rows = max(1, min(TABLE_ROWS, 2**22 * len(dataset) // max(1, *(one.numel() for one in dataset.tensors))))
+        parts: Iterable[Any] = (dataset[start : start + rows] for start in range(0, len(dataset), rows))
+    elif is_a(dataset, "datasets.arrow_dataset.Dataset"):
+        parts = dataset.with_format("arrow").iter(TABLE_ROWS // 8)
+    else:
+        return None
+    for part in parts:
+        if time.monotonic() > until:
+            return None
+        if isinstance(part, tuple):
+            content.add(part)
+        else:
+            for name in sorted(part.column_names):
+                content.add_column(part[name].combine_chunks(), name)
+    return content
+
+
+def _read_examples(dataset: Any, held: Held, summary: Summary, most: int, until: float) -> bool:
+    """Read ever larger samples, and return whether they have covered the dataset."""
+    size, start, is_complete = len(dataset), 0, True
+    stride = next(one for one in range(int(0.618 * size), 2 * size + 2) if math.gcd(one, size) == 1)
+
+    def read(numbers: range) -> Content | None:
+        content = Content()
+        with same_draws(held):
+            for place in sorted(number * stride % size for number in numbers):
+                if numbers.start and time.monotonic() > until:
+                    return None
+                content.add(dataset[place])
+        return content
+
+    while start < min(size, most):
+        numbers = range(start, min(size, max(FEWEST, 2 * start)))
+        content = read(numbers)
+        again = content if type(dataset) in (list, tuple) else read(numbers)  # An augmentation may be unseeded.
+        if content is None or again is None or not summary.add(f"{numbers.stop} examples", content, again):
+            return False
+        start, is_complete = numbers.stop, is_complete and content.is_readable
+    return is_complete and start == size

@@ -1,0 +1,64 @@
+"""Says what one script would tell the run, for `anabranch launch --dry-run`."""
+
+from __future__ import annotations
+
+import socket
+import textwrap
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from anabranch.identity.disclosure.keys import VARIABLE
+from anabranch.identity.disclosure.outlines import OMITTED, Sealer
+from anabranch.identity.machine import SCRIPT
+from anabranch.queue.protocol.host import Outline
+
+WIDTH = 110
+
+
+def report(outline: Outline, sealer: Sealer, description: Mapping[str, Any], *, is_loop: bool) -> str:
+    """`description` is the model's (`model/description.py`)."""
+    sent, words = sealer.outline, {alias: text.partition(", which")[0] for alias, text in sealer.glossary.items()}
+    known = {name: one for name, one in (sent.configuration | sent.settings).items() if name not in words}
+    sizes = {"steps": sent.steps, "batch": sent.batch, "examples": sent.examples, "parameters": sent.parameters}
+    names = {"machine": socket.gethostname()} | {name: one for name, one in sent.details.items() if name != "source"}
+    names |= {f"the model's {part}": description[part] for part in ("name", "processor") if part in description}
+    omitted = [words[alias] for alias, one in sent.inputs.items() if one.digest == OMITTED]
+    hidden = [words[alias] for alias, one in sent.inputs.items() if one.digest != OMITTED]
+    data = "this machine's data, under a key that never leaves it" if sent.own_data else "the data"
+    counts = f"{len(sent.configuration | sent.settings) - len(known)} further settings", f"{len(sent.held)} variables"
+    sections = {
+        "As text or numbers": [
+            _listed(f"{name} = {value}" for name, value in (names | sizes | known).items() if value is not None),
+            "the names and shapes of the model's tensors"
+            + ", its configuration with its label names" * ("architecture" in description)
+            + ", and its tokenizer and settings files" * ("files" in description),
+            "losses, learning rates, timings and "
+            + ("the metrics that select the best model" if sent.own_data else "the numbers of each evaluation"),
+            *["what the loop passes to state=, job.agree, job.report and its schedulers"] * is_loop,
+            *["the names of the loop's variables that change, with their numbers and flags"]
+            * (is_loop and not sent.own_data),
+        ],
+        "As tensors": ["the trained weights and their updates, and samples of the frozen weights"],
+        "As keyed digests, without their names": [_listed([*hidden, "the code", data, *counts])],
+        "Not at all": [_listed([*omitted, "files", "rows", "the text of the code", "the texts of errors"])],
+    }
+    lines = ["This script would send the following. docs/security.md says who can read it.", ""]
+    for title, items in sections.items():
+        lines += [
+            f"{title}:",
+            *(textwrap.fill(item, WIDTH, initial_indent="  - ", subsequent_indent="    ") for item in items),
+        ]
+    return "\n".join([*lines, "", _about_the_key(outline, has_users_key=sent.has_users_key)])
+
+
+def _listed(items: Iterable[str]) -> str:
+    return "; ".join(items)
+
+
+def _about_the_key(outline: Outline, *, has_users_key: bool) -> str:
+    if has_users_key:
+        return f"The key of the digests comes from the script's code and {VARIABLE}."
+    problem = "The key of the digests comes from the script's code. If the host can obtain that code, it"
+    if SCRIPT not in outline.code:
+        problem = "This program has no script of its own from which a key could come, so the host"
+    return textwrap.fill(f"{problem} can test guesses: set {VARIABLE} to the same secret on all workers.", WIDTH)

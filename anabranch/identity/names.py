@@ -1,0 +1,83 @@
+"""What the project's source text says about its literals, its variables and its clocks."""
+
+from __future__ import annotations
+
+import ast
+import linecache
+import sys
+import time
+import warnings
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache, lru_cache
+from typing import Any, NamedTuple
+
+from anabranch.identity.source_code import parsed_files
+
+_MONOTONIC = frozenset({"monotonic", "perf_counter", "default_timer"})
+_DAY_S = 86_400
+
+
+class Names(NamedTuple):
+    literals: set[str]
+    assigned: set[str]  # variables and attributes
+    clocks: set[str]  # those that are assigned a reading of a monotonic clock
+
+
+def project_names(also: str = "") -> Names:
+    """`also` is a file that may not be imported, such as a notebook's cell."""
+    return _joined(also, len(sys.modules))
+
+
+@lru_cache(maxsize=8)
+def _joined(also: str, _modules: int) -> Names:
+    return Names(*(set().union(*each) for each in zip(*map(names_in, {also, *parsed_files()}), strict=True)))
+
+
+@cache
+def names_in(file: str) -> Names:
+    nodes = []
+    with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
+        nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
+    literals = {"", *(_name(one) for one in nodes if isinstance(one, ast.Constant | ast.keyword))}
+    assigned = {_name(one) for one in nodes if isinstance(getattr(one, "ctx", None), ast.Store)} - {""}
+    clocks = set(_MONOTONIC)
+    for _ in range(2):  # A reading may be copied, or come from a function of the script.
+        clocks |= {_name(part) for node in nodes for one in _receivers(node, clocks) for part in ast.walk(one)} - {""}
+    return Names(literals, assigned, clocks)
+
+
+def _name(node: ast.AST) -> str:
+    names = (getattr(node, field, None) for field in ("id", "attr", "arg", "name", "value"))
+    return next((name for name in names if isinstance(name, str)), "")
+
+
+def _receivers(node: ast.AST, clocks: set[str]) -> Iterator[ast.AST]:
+    """Yield the places in which this statement or expression stores a reading of a clock."""
+    match node:
+        case ast.Assign(targets=places, value=value):
+            pairs = [(place, value) for place in places]
+        case ast.AnnAssign(target=place, value=ast.expr() as value) | ast.NamedExpr(target=place, value=value):
+            pairs = [(place, value)]
+        case ast.Call(func=ast.Attribute(value=place, attr="append"), args=[value]):
+            pairs = [(place, value)]
+        case ast.Dict(keys=keys, values=values):
+            pairs = [(key, value) for key, value in zip(keys, values, strict=False) if key]
+        case ast.FunctionDef(body=[*_, ast.Return(value=ast.expr() as value)]) | ast.keyword(value=value):
+            pairs = [(ast.Name(_name(node)), value)]
+        case _:
+            return
+    for place, value in pairs:
+        if isinstance(place, ast.Tuple) and isinstance(value, ast.Tuple):
+            yield from _receivers(ast.Dict(list(place.elts), value.elts), clocks)
+        elif _name(getattr(value, "func", value)) in clocks or _MONOTONIC & set(map(_name, ast.walk(value))):
+            yield place
+
+
+def is_clock_reading(name: object, value: Any, *, also: str = "", is_declared: bool = False) -> bool:
+    """A monotonic clock counts from the machine's start, so its readings look like any other number. They are known
+    by the `name` to which the source assigns them."""
+    if not issubclass(type(value), int | float) or not 0 < value < 1e10:
+        return False
+    is_recent = isinstance(value, float) and 0 <= time.monotonic() - value < _DAY_S and round(value, 5) != value
+    return 0 <= time.time() - value < _DAY_S or (is_recent and (is_declared or name in project_names(also).clocks))

@@ -1,0 +1,210 @@
+"""Describes what a script would train, so that it can be told from every other experiment."""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import logging
+import platform
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import Subset
+
+from anabranch.identity.captured_values import Held
+from anabranch.identity.configuration import (
+    configuration_of,
+    group_settings,
+    optimizer_options,
+    optimizer_settings,
+)
+from anabranch.identity.dataset import Content, Summary, summary_of
+from anabranch.identity.inputs import inputs_of
+from anabranch.identity.machine import short_digest
+from anabranch.identity.script import Script
+from anabranch.identity.source_code import Source
+from anabranch.identity.trials.probe import probed_loss
+from anabranch.launch.hook.options import LaunchOptions, launched
+from anabranch.queue.protocol.host import OUTLINE_REVISION, Input, Outline
+from anabranch.workers.common.notes import rank_and_size
+from anabranch.workers.model.description import described
+from anabranch.workers.model.fingerprint import fingerprint, frozen_tensors, is_readable, sample
+from anabranch.workers.model.tensors import plain_name, unwrapped
+from anabranch.workers.sampling.examples import digest
+from anabranch.workers.sampling.order import BatchOrder, is_stream, plain_loader
+
+log = logging.getLogger("anabranch.worker")
+
+TENSORS = 32  # that are sampled among the trained ones, and again among the frozen ones
+PROBED = 2  # examples, which fit wherever a micro-batch does
+MOST_ENTRIES = 400  # of one table, so that the outline fits into a visit
+_TEXT = 100
+
+
+def outline_of(
+    script: Script, model: torch.nn.Module, optimizers: Sequence[Any], batches: Sequence[Any] = ()
+) -> Outline:
+    """Rank 0 calls this alone. `batches` are the first ones of a stream, if they were read."""
+    loader, ranks, source = plain_loader(script.loader), rank_and_size()[1], Source()
+    micro = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or 1
+    local = {"micro-batch": micro, "accumulation": script.accumulation, "loader processes": loader.num_workers}
+    inputs = inputs_of(sys.argv[1:], source.texts, local | {"devices": ranks * script.devices} | dict(script.local))
+    description, launch = described(model), launched() or LaunchOptions("")
+    return Outline(
+        revision=OUTLINE_REVISION,
+        steps=max(1, script.steps),
+        batch=micro * ranks * script.accumulation,
+        micro_batch=micro,
+        adapts_batch=script.adapts_batch,
+        devices=ranks * script.devices,
+        resumes=script.start > 0,
+        own_data=script.own_data,
+        settings=_bounded(_settings(script, optimizers)),
+        configuration=_bounded(_configuration(script, description, optimizers) | _dropout(model)),
+        details=_bounded(_details(description)),
+        arguments=digest(sys.argv[1:]),
+        code=_bounded(source.digests),
+        inputs=_bounded_inputs(inputs),
+        ignored=launch.ignore,
+        group=launch.group,
+        draw=launch.draw,
+        draw_group=launch.draw_group,
+        seeds_its_model=script.seeds_its_model,
+        **_weights(model, script.precision),
+        **_behavior(script, model, optimizers, batches),
+    )
+
+
+def _settings(script: Script, optimizers: Sequence[Any]) -> dict[str, str]:
+    settings = optimizer_settings(optimizers) | dict(script.settings)
+    settings |= {} if script.start else group_settings(optimizers)
+    settings |= {name: value for name, value in script.options.items() if name not in settings}
+    return settings | ({"seed": str(script.seed)} if script.is_seeded else {})
+
+
+def _configuration(script: Script, description: Mapping[str, Any], optimizers: Sequence[Any]) -> dict[str, str]:
+    found = dict(script.configuration) | optimizer_options(optimizers)
+    for name, adapter in description.get("adapters", {}).items():
+        # PEFT builds some of its lists from sets.
+        options = {key: sorted(one, key=str) if isinstance(one, list) else one for key, one in adapter.items()}
+        found |= configuration_of(options, "the adapter's " if name == "default" else f"adapter {name}'s ")
+    return found | configuration_of(description.get("architecture", {}), "the model's ")
+
+
+def _dropout(model: torch.nn.Module) -> dict[str, str]:
+    """The probe of the loss turns it off."""
+    layers = (one for one in model.modules() if isinstance(one, torch.nn.modules.dropout._DropoutNd))
+    return configuration_of({"the model's dropout": list(dict.fromkeys(one.p for one in layers if one.p)) or 0})
+
+
+def _weights(model: torch.nn.Module, precision: str) -> dict[str, Any]:
+    named = {plain_name(name): p for name, p in unwrapped(model).named_parameters()}
+    trained = {name: p for name, p in named.items() if p.requires_grad}
+    device = next(iter(trained.values()), torch.empty(0)).device
+    hardware = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
+    decoder = getattr(sys.modules.get("PIL"), "__version__", "")
+    software = platform.machine(), torch.backends.cpu.get_cpu_capability(), torch.__version__, np.__version__, decoder
+    readable, frozen = {name: p for name, p in trained.items() if is_readable(p)}, frozen_tensors(model)
+    return {
+        "layout": digest([(name, tuple(p.shape)) for name, p in trained.items()]),
+        "parameters": sum(p.numel() for p in trained.values()),
+        "trained": _samples(readable),
+        "frozen": _samples(frozen),
+        "weights": short_digest(b"".join(sample(one).tobytes() for one in (readable | frozen).values())),
+        "quantized": any(p.element_size() == 1 or not p.is_floating_point() for p in named.values()),
+        "platform": short_digest(
+            str([hardware, software, precision, sorted({str(p.dtype) for p in named.values()})])
+        ),
+    }
+
+
+def _behavior(
+    script: Script, model: torch.nn.Module, optimizers: Sequence[Any], batches: Sequence[Any]
+) -> dict[str, Any]:
+    """Describe the data, the values that the training can read, and its loss."""
+    loader = plain_loader(script.loader)
+    dataset: Any = loader.dataset
+    roots = {"the model": model, "the optimizer": list(optimizers), "the loader": loader, **script.holds}
+    held = Held(roots, without=[dataset, *model.parameters()])
+    of_data = Held({"content": script.draws or dataset}, without=model.parameters())
+    digests = held.digests() | {f"the dataset's {key}": one for key, one in of_data.digests().items()}
+    layers = [type(one).__name__ for one in model.modules() if type(one).__module__.startswith("torch.nn.modules")]
+    digests["the model's layers"] = f"!{short_digest(str(layers))}"
+    unchecked = [] if held.is_complete and of_data.is_complete else ["all of the script's objects"]
+    if is_stream(loader):
+        summary, probed = Summary(), f"a stream in batches of {loader.batch_size}"
+        if batches:
+            summary.add(probed, Content(batches[:1]))
+        unchecked.append("the whole stream")
+    else:
+        summary = summary_of(dataset, of_data, held.arrays, is_drawn=script.draws is not None)
+        order = BatchOrder(loader, 1)
+        count = min(PROBED, order.micro)
+        probed = f"{count} examples"
+        if isinstance(dataset, Subset):
+            summary.digests["split"] = digest(np.asarray(dataset.indices).tolist())
+        if isinstance(order.style, int):
+            summary.digests[f"order on {rank_and_size()[1]} ranks"] = str(order.style)
+        unchecked += [] if summary.is_complete else ["every example"]
+
+    def batch() -> Any:
+        if is_stream(loader):
+            return copy.deepcopy(batches[0])
+        examples = copy.deepcopy([dataset[place * len(dataset) // count] for place in range(count)])
+        return loader.collate_fn(examples if loader.batch_sampler is not None else examples[0])
+
+    loss = None
+    are_alike = (launch := launched()) is not None and launch.are_alike  # The probe takes seconds, and tells nothing.
+    if script.loss is not None and rank_and_size()[1] == 1 and not are_alike:  # A loss may need all ranks.
+        loss = probed_loss(model, script.loss, batch, held.including(of_data))
+    return {
+        "examples": None if is_stream(loader) else len(dataset),
+        "data": summary.digests,
+        "values": summary.values,
+        "sketches": summary.sketches,
+        "held": _bounded(digests),
+        "losses": {} if loss is None else {probed: loss},
+        "unchecked": unchecked,
+    }
+
+
+def _samples(tensors: Mapping[str, torch.Tensor]) -> dict[str, Any]:
+    return {name[-2 * _TEXT :]: one for name, one in fingerprint(tensors, TENSORS).items()}
+
+
+def _bounded(texts: Mapping[str, str]) -> dict[str, str]:
+    """Shorten a table. Whatever does not fit still counts, through a digest."""
+    entries = [(_text(name), _text(value)) for name, value in texts.items()]
+    if len(entries) > MOST_ENTRIES:
+        entries.sort(key=lambda entry: (entry[1].startswith("?"), entry[0]))
+        entries[MOST_ENTRIES:] = [(f"one of {len(entries)} entries", f"?{short_digest(str(entries[MOST_ENTRIES:]))}")]
+    return dict(entries)
+
+
+def _bounded_inputs(inputs: Mapping[str, Input]) -> dict[str, Input]:
+    entries = [(_text(name), one) for name, one in inputs.items()]
+    if rest := [(name, one.digest) for name, one in entries[MOST_ENTRIES:] if one.role == "value"]:
+        entries.insert(MOST_ENTRIES, ("a further setting", Input(name="further", digest=short_digest(str(rest)))))
+    return dict(entries[: MOST_ENTRIES + 1])
+
+
+def _text(value: str) -> str:
+    text = value.encode(errors="backslashreplace").decode()
+    return text if len(text) <= _TEXT else f"{text[:_TEXT]}… #{short_digest(text)}"
+
+
+def _details(description: Mapping[str, Any]) -> dict[str, str]:
+    details = {}
+    if name := description.get("name"):
+        details["model"] = name if name.count("/") == 1 and not name.startswith(("/", ".")) else Path(name).name
+    with suppress(AttributeError, OSError, TypeError):  # A notebook has no file.
+        file = Path(sys.modules["__main__"].__file__)  # type: ignore[arg-type]
+        details["script"] = file.parent.name if file.name == "__main__.py" else file.name
+        lines = [line for line in file.read_bytes().splitlines() if not line.startswith(b"#!")]
+        details["source"] = hashlib.sha256(b"\n".join(lines)).hexdigest()
+    return details

@@ -1,0 +1,61 @@
+"""What a front end knows about the training that its script asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from anabranch.identity.trials.independence import Trial
+from anabranch.workers.sampling.groups import Groups
+from anabranch.workers.sampling.order import is_stream, plain_loader
+
+
+@dataclass(frozen=True)
+class Script:
+    """What a script asks for. `anabranch.Job` documents most fields."""
+
+    loader: Any
+    steps: int
+    accumulation: int = 1
+    divisible: bool | Callable[[], bool] | Trial = False
+    whole_steps: bool = False
+    own_data: bool = False
+    seed: int = 0
+    start: int = 0
+    limit: int | None = None  # micro-batches of an epoch, if the script does not use all of the loader's
+    settings: Mapping[str, str] = field(default_factory=dict)  # compared with the first worker's
+    groups: Groups | None = None  # if the trainer generates its examples from prompts
+    strict: bool = False  # A difference from the job is an error, and not only a warning.
+    # Only the comparison with a job uses these (`experiment/outline.py`):
+    is_seeded: bool = True  # The seed is the same in every process.
+    seeds_its_model: bool = False  # with a seed that may not be `seed`
+    devices: int = 1  # among which each rank divides its micro-batch
+    options: Mapping[str, str] = field(default_factory=dict)  # further settings that the list of jobs shows
+    configuration: Mapping[str, str] = field(default_factory=dict)  # those that it does not show
+    local: Mapping[str, Any] = field(default_factory=dict)  # the machine's own, which may explain an argument
+    precision: str = ""
+    adapts_batch: bool = False
+    holds: Mapping[str, Any] = field(default_factory=dict)  # further objects that the training can read
+    draws: Callable[[], Any] | None = None  # the function behind the loader, if that returns random batches
+    loss: Callable[[Any], Any] | None = None  # computes the training loss of a batch
+
+    @property
+    def order_seed(self) -> int:
+        """A stream is read before the job's seed is known, so all unseeded scripts read it with the same one."""
+        if self.is_seeded:
+            return self.seed
+        # The host learns this value, and must not learn the seed that torch has drawn for a site.
+        return 0 if self.own_data or is_stream(plain_loader(self.loader)) else self.seed
+
+    @property
+    def epoch_batches(self) -> int:
+        """The micro-batches of an epoch, or 0 for a stream without a length."""
+        try:
+            return self.limit or max(1, len(self.loader))
+        except (TypeError, NotImplementedError):
+            return 0
+
+    @property
+    def epoch_steps(self) -> int:
+        return -(-self.epoch_batches // self.accumulation)

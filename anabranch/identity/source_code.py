@@ -1,0 +1,150 @@
+"""Describes the project's code: the script and the modules that it imports, apart from installed libraries."""
+
+from __future__ import annotations
+
+import ast
+import os
+import sys
+import sysconfig
+import warnings
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from anabranch.identity.machine import NAMES, PATH, SCRIPT, is_location, short_digest
+from anabranch.identity.notebook_cells import notebook_code
+from anabranch.launch.hook.options import files_seen
+
+PARSED_BYTES = 1 << 20  # of a package. A larger one, such as a library's clone, is compared byte by byte.
+
+_OURS = (str(Path(__file__).parents[1]) + os.sep, sysconfig.get_path("stdlib") + os.sep, "<frozen")
+_OF_LIBRARIES = {"site-packages", "dist-packages", ".cache", "unsloth_compiled_cache"}
+
+
+@cache
+def is_project(file: str) -> bool:
+    """Whether code from this file is the user's. Libraries generate code in strings and in cache folders."""
+    parts = set(file.replace("/", os.sep).split(os.sep))  # `Path` is slow for a trainer's 5,000 modules.
+    return not (file.startswith(_OURS) or file == "<string>" or parts & _OF_LIBRARIES)
+
+
+def file_of(module: Any) -> str:
+    with suppress(AttributeError):  # Asking a lazy module for an attribute would import it.
+        file = object.__getattribute__(module, "__dict__").get("__file__")
+        return file if isinstance(file, str) else ""
+    return ""
+
+
+class Source:
+    """Attributes:
+    digests: One for each module. Comments, docstrings, layout and a machine's paths do not change it.
+    texts: The string constants, among which are the names of the environment variables that the code reads.
+    """
+
+    def __init__(self, files: dict[str, str] | None = None) -> None:
+        """The default is the modules that this process has imported."""
+        self.digests: dict[str, str] = {}
+        self.texts: set[str] = set()
+        if files is None:
+            files = _imported()
+            self.digests = {name: short_digest("\0".join(self._words(one))) for name, one in notebook_code().items()}
+        large, waiting = _large_packages(files), list(files.items())
+        for name, file in waiting:
+            if name.partition(".")[0] in large or (tree := _parsed(file)) is None:
+                self.digests[name] = short_digest(_content(file).replace(b"\r\n", b"\n"))
+                continue
+            self.digests[name] = short_digest("\0".join(self._words(tree)))
+            for other, path in _imported_later(tree, name, Path(file)):
+                if other not in files and other not in sys.modules:
+                    files[other] = path
+                    waiting.append((other, path))
+
+    def _words(self, tree: ast.AST) -> Iterator[str]:
+        """Unlike `ast.dump`, this gives the same words in every release of Python."""
+        waiting: list[Any] = [tree]
+        while waiting:
+            match node := waiting.pop():
+                case ast.Expr(value=ast.Constant()) | ast.Constant(value=""):
+                    pass
+                case ast.keyword(arg=name, value=ast.Constant()) if name in NAMES:
+                    pass
+                case ast.Constant(value=str(text)):
+                    self.texts.add(text)
+                    yield PATH if is_location(text) else repr(text)
+                case ast.AST():
+                    yield type(node).__name__
+                    for name, part in ast.iter_fields(node):
+                        if part is not None:
+                            waiting += (
+                                [name, *part] if name in ("body", "orelse") and isinstance(part, list) else [part]
+                            )
+                            waiting += [name] * isinstance(part, ast.AST)
+                case list():
+                    waiting += node
+                case _:
+                    yield repr(node)
+
+
+def script_file() -> str:
+    """Return "" for a notebook, and for a command such as `trl`, for which each installer writes another wrapper."""
+    main = file_of(sys.modules["__main__"])
+    return main if os.path.dirname(main) != sysconfig.get_path("scripts") and os.path.isfile(main) else ""
+
+
+@cache
+def digest_of(script: str) -> str:
+    return script and Source({SCRIPT: script}).digests[SCRIPT]
+
+
+def parsed_files() -> list[str]:
+    large = _large_packages(files := _imported())
+    return [file for name, file in files.items() if name.partition(".")[0] not in large]
+
+
+def _imported() -> dict[str, str]:
+    main, written = file_of(sys.modules["__main__"]), files_seen().written
+    files = {name: file_of(module) for name, module in list(sys.modules.items()) if name != "sitecustomize"}
+    own = {name: file for name, file in files.items() if file.endswith(".py") and file != main and is_project(file)}
+    own[SCRIPT] = script_file()
+    return {name: file for name, file in own.items() if file not in written and os.path.isfile(file)}
+
+
+def _large_packages(files: dict[str, str]) -> set[str]:
+    sizes = Counter[str]()
+    for name, file in files.items():
+        sizes[name.partition(".")[0]] += len(_content(file))
+    return {package for package, size in sizes.items() if size > PARSED_BYTES}
+
+
+def _content(file: str) -> bytes:
+    """Prefer the text that Python ran, because the user may have edited the file since."""
+    with suppress(OSError):
+        return files_seen().run.get(os.path.abspath(file)) or Path(file).read_bytes()
+    return b""
+
+
+def _parsed(file: str) -> ast.AST | None:
+    with suppress(SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
+        return ast.parse(_content(file))
+    return None
+
+
+def _imported_later(tree: ast.AST, name: str, file: Path) -> Iterator[tuple[str, str]]:
+    """Yield the neighboring modules that this one names, since a function may import them during training."""
+    package = name.split(".") if file.name == "__init__.py" else name.split(".")[:-1]
+    root = file.absolute().parents[min(len(package), len(file.absolute().parents) - 1)]
+    for node in ast.walk(tree):
+        names = []
+        if isinstance(node, ast.Import):
+            names = [one.name.split(".") for one in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            base = package[: len(package) + 1 - node.level] if node.level else []
+            base += node.module.split(".") if node.module else []
+            names = [base, *([*base, one.name] for one in node.names)]
+        for parts in filter(None, names):
+            for path in (f"{root.joinpath(*parts)}.py", str(root.joinpath(*parts, "__init__.py"))):
+                if is_project(path) and os.path.isfile(path):
+                    yield ".".join(parts), path

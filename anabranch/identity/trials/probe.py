@@ -1,0 +1,99 @@
+"""Computes a script's training loss on a few examples, which shows a changed objective wherever it comes from.
+
+There is no backward pass: it would run the script's gradient hooks, and a loss that passes no gradient differs in its
+code already.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import math
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, redirect_stdout
+from types import FrameType
+from typing import Any
+
+import torch
+
+from anabranch.identity.captured_values import Held
+from anabranch.identity.source_code import is_project
+from anabranch.identity.trials.state_restore import can_be_undone, same_draws, undone, writes_undone
+from anabranch.workers.model.tensors import is_sharded
+
+log = logging.getLogger("anabranch.worker")
+
+_WRITES = frozenset({"write", "writelines", "writerow", "writerows", "send", "sendall", "utime", "execute", "kill"})
+RECORDERS = (
+    "wandb", "mlflow", "tensorboard", "torch.utils.tensorboard", "trackio", "comet_ml", "neptune", "clearml",
+    "swanlab", "accelerate.tracking", "torch.serialization", "subprocess",
+)  # fmt: skip
+
+
+class HasOutput(BaseException):
+    """The script's own handlers must not catch it."""
+
+
+def _stop_before_output(frame: FrameType, event: str, function: Any) -> None:
+    """As a profiler, this ends the probe before the script writes to a file or tracker, which cannot be undone."""
+    if event == "call" and str(frame.f_globals.get("__name__")).startswith(RECORDERS):
+        if frame.f_back is not None and is_project(frame.f_back.f_code.co_filename):
+            raise HasOutput
+    elif event == "c_call" and (function.__name__ in _WRITES or function is print):
+        has_file = any(isinstance(names, tuple) and "file" in names for names in frame.f_code.co_consts)
+        while frame.f_back is not None and frame.f_globals.get("__name__") in ("pathlib", "json", "csv"):
+            frame = frame.f_back
+        if is_project(frame.f_code.co_filename) and (has_file or function is not print):
+            raise HasOutput
+
+
+def can_probe(model: torch.nn.Module, held: Held) -> bool:
+    """Whether `without_trace` can undo what a forward pass does."""
+    is_plain = not any(
+        torch.nn.parameter.is_lazy(one) or is_sharded(one) or one.is_meta for one in model.parameters()
+    )
+    # Quantized layers and cuDNN's RNNs rearrange their weights in their first pass, which must not be half undone.
+    has_own_layout = any(type(one) is not torch.nn.Parameter for one in model.parameters()) or any(
+        isinstance(module, torch.nn.RNNBase) for module in model.modules()
+    )
+    return is_plain and not has_own_layout and can_be_undone(held) and sys.getprofile() is None
+
+
+@contextmanager
+def without_trace(held: Held, seed: int = 0, *, undoes: bool = True) -> Iterator[None]:
+    """Run the script's code with seeded generators, and restore its state afterwards. Raises `HasOutput`."""
+    with ExitStack() as stack:
+        for context in (undone(held), writes_undone()) if undoes else ():
+            stack.enter_context(context)
+        with same_draws(held, seed), torch.no_grad(), redirect_stdout(io.StringIO()):
+            if sys.getprofile() is None:
+                sys.setprofile(_stop_before_output)
+            try:
+                yield
+            finally:
+                if sys.getprofile() is _stop_before_output:
+                    sys.setprofile(None)
+
+
+def probed_loss(
+    model: torch.nn.Module, loss: Callable[[Any], Any], batch: Callable[[], Any], held: Held
+) -> float | None:
+    """Return None if the loss cannot be reproduced, or not without a trace in the script's state."""
+    if not can_probe(model, held):
+        return None
+
+    def measure() -> float:
+        with without_trace(held):
+            model.train()
+            for module in model.modules():  # Each kind of device draws other masks.
+                module.training &= not isinstance(module, torch.nn.modules.dropout._DropoutNd)
+            return float(loss(batch()))
+
+    try:
+        with torch.compiler.set_stance("force_eager"):
+            first, second = measure(), measure()
+    except (Exception, HasOutput) as error:  # The loss may also need gradients, a full batch or a later hook.
+        log.debug("the training loss cannot be probed: %r", error)
+        return None
+    return first if math.isfinite(first) and math.isclose(first, second, rel_tol=1e-5) else None

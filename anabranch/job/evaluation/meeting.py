@@ -1,0 +1,53 @@
+"""Lets the workers that reach an evaluation settle on one version of the global model.
+
+Each worker has its work merged, and announces the versions that it then holds. Once all have done so, nothing changes
+the model any more. The first worker that has seen all, or has waited long enough, declares the start. A worker that
+misses it has other weights, and takes no part.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from anabranch.job.facts import JobFacts
+from anabranch.workers.session.controls import Controls
+
+POLL_S = 0.01
+DOWNLOAD_S = 10.0  # for the versions that the start names
+
+
+def versions(controls: Controls) -> list[int]:
+    incarnation = controls.client.current
+    return [] if incarnation is None else list(incarnation.ledger.report()["adopted"])
+
+
+def training(controls: Controls) -> list[int]:
+    """List the job's workers, without the spares."""
+    job = controls.client.job
+    return [] if job is None else [one for one, gain in zip(job.incarnations, job.gains, strict=True) if gain]
+
+
+def arrive(controls: Controls, facts: JobFacts, key: str) -> None:
+    facts.propose(f"{key}, arrival {controls.client.incarnation}", versions(controls), transient=True)
+
+
+def meet(controls: Controls, facts: JobFacts, key: str, patience_s: float) -> bool:
+    """Wait for the others after `arrive`. Returns whether this worker holds the versions of the start."""
+
+    def arrivals() -> list[list[int] | None]:
+        return [facts.known(f"{key}, arrival {one}") for one in training(controls)]
+
+    _adopt_until(controls, lambda: facts.known(f"{key}, start") is not None or all(arrivals()), patience_s)
+    newest = [max(column) for column in zip(versions(controls), *filter(None, arrivals()), strict=False)]
+    start = facts.agree(f"{key}, start", newest, transient=True)
+    _adopt_until(controls, lambda: all(map(int.__ge__, versions(controls), start)), DOWNLOAD_S)
+    return bool(start) and versions(controls) == start
+
+
+def _adopt_until(controls: Controls, is_done: Callable[[], bool], within_s: float) -> None:
+    deadline, vitals = time.monotonic() + within_s, controls.client.vitals
+    while not is_done() and time.monotonic() < deadline and not controls.stopped() and controls.await_data(True):
+        controls.background.check()
+        time.sleep(POLL_S)
+    vitals.idle = vitals.waiting_for_data = False

@@ -1,0 +1,140 @@
+"""The facts that a job's workers agree on through the run. It runs in the training thread of rank 0.
+
+The first value that reaches the run wins (`orchestrator/core/job/facts.py`).
+`disclosure/schema.py` lists the facts, and no other leaves this worker.
+
+A run with schema 5 has no facts, and a stopped one takes no new ones. Each worker then keeps its own values.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from anabranch.identity.disclosure.schema import check_fact
+from anabranch.job.attachments import Attachments
+from anabranch.queue.protocol import messages
+from anabranch.workers.session.controls import Controls
+
+SCHEMA = 6  # the first message schema with facts
+POLL_S = 0.002
+ASK_AGAIN_S = 3.0  # An answer is lost in a gap of the broadcast.
+APPEND_S = 5.0
+COMPARABLE_S = 60.0  # to wait for the result of a worker that has the job's held-out data
+
+_TRANSIENT = re.compile(r"evaluation at (\d+)[^,]*, (?!by callbacks)")
+
+
+class JobFacts:
+    def __init__(self, controls: Controls) -> None:
+        self._controls, self._client = controls, controls.client
+        self._read_by = 0  # the incarnation that has read all pages
+        self._has_read_stored = False
+        self.attachments = Attachments(controls.client.connection)
+
+    @property
+    def are_shared(self) -> bool:
+        return (incarnation := self._client.current) is not None and incarnation.record.schema >= SCHEMA
+
+    @property
+    def has_company(self) -> bool:
+        """Whether another worker may still propose a fact."""
+        workers = () if (job := self._client.job) is None or not self.are_shared else job.incarnations
+        return any(one != self._client.incarnation for one in workers)
+
+    def known(self, key: str) -> Any:
+        """Return the value, or None if the run has none yet. Waits only once per incarnation."""
+        if self._read_by != self._client.incarnation:
+            self._read_by = self._client.incarnation
+            self._read_pages()
+        self._read_stopped_job()
+        value = self._client.facts.get(key)
+        return None if value is None else messages.unpack(value)
+
+    def propose(self, key: str, value: Any, *, comparable_only: bool = False, transient: bool = False) -> None:
+        """Propose a value without waiting for the answer. The run soon forgets a `transient` one."""
+        check_fact(key, value)
+        flags = {"comparable_only": comparable_only, "transient": transient}
+        self._send(partial(messages.Proposal, key=key, value=messages.pack(value), **flags))
+
+    def agree(self, key: str, value: Any, *, comparable_only: bool = False, transient: bool = False) -> Any:
+        """Return the job's value, which is this one unless another came first. Waits during an outage."""
+        until = time.monotonic() + COMPARABLE_S
+        self._await(
+            lambda: key in self._client.facts,
+            lambda: self.propose(
+                key, value, comparable_only=comparable_only and time.monotonic() < until, transient=transient
+            ),
+        )
+        self._read_stopped_job()
+        return messages.unpack(self._client.facts.get(key) or messages.pack(value))
+
+    def forget_evaluations(self, before: int) -> None:
+        """Drop the transient facts of the evaluations before this step."""
+        for key in list(self._client.facts):
+            if (found := _TRANSIENT.match(key)) and int(found[1]) < before:
+                del self._client.facts[key]
+
+    def series(self, name: str) -> list[Any]:
+        """Return the values that workers have appended under this name."""
+        values: list[Any] = []
+        while (value := self.known(f"{name} {len(values)}")) is not None:
+            values.append(value)
+        return values
+
+    def append(self, name: str, value: Any, within_s: float = APPEND_S) -> None:
+        """Add a value that the series lacks. This works in any thread, and while the worker is leaving."""
+        data, number, proposed, until = messages.pack(value), 0, -1, time.monotonic() + within_s
+        while (found := self._client.facts.get(f"{name} {number}")) != data:
+            if found is not None:
+                number += 1
+            elif not self.are_shared or self._client.stopped is not None or time.monotonic() > until:
+                return
+            elif proposed != number:
+                self.propose(f"{name} {number}", value)
+                proposed = number
+            else:
+                time.sleep(POLL_S)
+
+    def awaited(self, key: str, within_s: float) -> Any:
+        """Like `known`, but wait for another worker to propose the value."""
+        until = time.monotonic() + within_s * self.has_company
+        while (value := self.known(key)) is None and time.monotonic() < until and not self._controls.stopped():
+            time.sleep(10 * POLL_S)
+        return value
+
+    def _read_pages(self) -> None:
+        heard, page = self._client.fact_pages, 0
+        heard.clear()
+        while page < max(heard.copy().values(), default=1):
+            request = partial(messages.FactsRequest, page=page)
+            if not self._await(partial(heard.__contains__, page), partial(self._send, request)):
+                return
+            page += 1
+
+    def _read_stopped_job(self) -> None:
+        """A finished job's run may stop just before this worker has asked for its facts."""
+        job = self._client.job
+        if not self._has_read_stored and self._client.stopped is not None and job and job.stage == "trained":
+            self._has_read_stored = True
+            self._client.facts.update(self.attachments.stored_facts())
+
+    def _send(self, make: Callable[..., messages.Message]) -> None:
+        if (incarnation := self._client.current) is not None and self.are_shared and self._client.stopped is None:
+            message = make(incarnation=incarnation.number)
+            self._controls.background.call_soon(partial(incarnation.send_result, message))
+
+    def _await(self, is_answered: Callable[[], bool], ask: Callable[[], None]) -> bool:
+        ask_at = 0.0
+        while not is_answered():
+            if not self.are_shared or self._controls.stopped():
+                return False
+            if time.monotonic() >= ask_at:
+                ask()
+                ask_at = time.monotonic() + ASK_AGAIN_S
+            self._controls.background.check()
+            time.sleep(POLL_S)
+        return True

@@ -1,0 +1,236 @@
+"""A worker's conversation with the run about its job. It runs in the training thread of rank 0."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from anabranch.errors import AnabranchError, ServerError, UsageError
+from anabranch.job.optimizer.scaling import Factors, Scaling, noise_of
+from anabranch.job.spares import SpareNotice
+from anabranch.job.step_clock import StepClock
+from anabranch.queue.protocol import messages
+from anabranch.queue.protocol.messages import JobStatus, Recipe
+from anabranch.workers.member.steps.data_ranges import DataFeed, Items, JobRequest
+from anabranch.workers.member.steps.planner import StepPlanner
+from anabranch.workers.member.steps.step_sizes import StepSizes
+from anabranch.workers.member.versions.final_model import publish_fragments
+from anabranch.workers.session.controls import Controls
+
+SCHEMA = 5  # the first message schema with jobs
+NOISE_SCHEMA = 9  # and the first with `Capacity.noise`
+POLL_S = 0.02
+MERGES_S = 10.0  # before an evaluation
+RESULT_S = 1800.0  # to wait for the final or the best model, and to download it
+RETRY_S = 1.0
+ASK_AGAIN_S = 10.0  # A new leader has forgotten a request for the best model.
+
+
+@dataclass(frozen=True)
+class Turn:
+    """What all ranks need to know before a step."""
+
+    reserved: list[Items]  # of newly reserved steps
+    size: int  # items of the step that begins; 0 if the worker's training is over
+    done: float  # the job's trained work, in items
+    held: list[tuple[int, int]]  # on request: the ranges of positions that are leased and not yet reserved
+    boost: float = 1.0  # the factor on the step's learning rate
+    factors: Sequence[Factors] = ()  # for each optimizer
+
+
+class JobLink:
+    def __init__(
+        self, controls: Controls, recipe: Recipe, sizes: StepSizes, items: int, fingerprint: str, *, own_data: bool
+    ) -> None:
+        client, background = controls.client, controls.background
+        incarnation = client.current
+        assert incarnation is not None
+        if incarnation.record.schema < SCHEMA:
+            raise UsageError(
+                f"the run uses message schema {incarnation.record.schema}, which has no shared jobs: restart its "
+                "synchronizer with this release while no worker is live"
+            )
+        self._controls, self._vitals = controls, client.vitals
+        self._tells_noise = incarnation.record.schema >= NOISE_SCHEMA
+        wake = partial(client.range_requests.wake_through, background.call_soon)
+        request = JobRequest(recipe, sizes.capacity, own_data)
+        feed = DataFeed(items, fingerprint, incarnation.record.spec.seed, incarnation.ledger, wake, request)
+        self.planner = StepPlanner(feed, sizes, lambda: client.job, lambda: client.incarnation)
+        self.scalings: list[Scaling] = []  # for each optimizer, if the job's updates are averaged
+        self._reserved: deque[Items] = deque()
+        self._current: Items | None = None
+        self._spares = SpareNotice()
+        self.placement = controls.store.placement if controls.store is not None else None
+        self._clock = StepClock(controls.store.accelerators if controls.store is not None else ())
+        background.call_soon(partial(client.feed, feed))
+
+    def admission(self) -> JobStatus | None:
+        """Wait for a part of the batch, or return None if the worker must stop. Raises `DatasetMismatch`."""
+        while not self.planner.is_admitted:
+            self.planner.feed.next(0, POLL_S)
+            if not self._wait(idle=False):
+                return None
+        return self.planner.status
+
+    def ask_again(self, fingerprint: str) -> None:
+        """Ask for admission with another fingerprint, after a refusal."""
+        feed = self.planner.feed
+        feed.fingerprint = fingerprint
+        feed.take([])
+        feed.on_low()
+
+    def turn(self, ahead: int = 0, *, timed: bool = True, with_held: bool = False) -> Turn:
+        """End the previous step, which says nothing about the speed unless it was `timed`, and wait for the next."""
+        planner, reserved = self.planner, []
+        if not timed:
+            self._clock.discard()
+        self._end_step()
+        while not self._controls.stopped():
+            if (latest := self._controls.client.current) and latest.has_model:  # A head start has its own spares.
+                self._spares.update(planner.status, latest.number)
+            if not planner.is_training:
+                self._reserved.clear()
+            while len(self._reserved) <= ahead and (items := planner.reserve(0 if self._reserved else POLL_S)):
+                self._reserved.append(items)
+                reserved.append(items)
+            if self._reserved and not self._has_weights:
+                time.sleep(POLL_S)
+            elif self._reserved:
+                size, boost = self._begin_step()
+                factors = [scaling.next(size, *planner.stride) for scaling in self.scalings]
+                return Turn(reserved, size, planner.done, planner.feed.held if with_held else [], boost, factors)
+            if self.is_trained or not self._wait(idle=planner.idle):
+                break
+        return Turn([], 0, planner.done, [])
+
+    @property
+    def _has_weights(self) -> bool:
+        """A worker that joins again may get examples before the run's weights, which would overwrite its steps."""
+        return self.planner.feed.ledger.has_all_bases()
+
+    def _begin_step(self) -> tuple[int, float]:
+        self._current = items = self._reserved.popleft()
+        self._vitals.idle = self._vitals.waiting_for_data = False
+        boost = self.planner.begin(items)
+        self._clock.begin(is_compared=self.planner.sizes.is_comparing)
+        return items.indices.size, boost
+
+    def _end_step(self) -> None:
+        if self._current is not None:
+            self._clock.end(self._current.indices.size)
+            for size, seconds in self._clock.read():
+                self.planner.sizes.record(size, seconds)
+            self.planner.end(self._current, None)
+            self.planner.sizes.noise = self._tells_noise * noise_of(self.scalings)
+            self._vitals.capacity, self._current = self.planner.sizes.capacity, None
+
+    def _wait(self, *, idle: bool) -> bool:
+        self._controls.background.check()
+        self.planner.feed.pass_over()
+        return not self._controls.stopped() and self._controls.await_data(idle)
+
+    @property
+    def is_trained(self) -> bool:
+        return (status := self.planner.status) is not None and status.stage == "trained"
+
+    # --- evaluation and the end ---------------------------------------------------------------------------
+
+    def _await_model(self) -> None:
+        """End a head start. Its steps may still be discarded, so no checkpoint or evaluation may depend on them."""
+        while (latest := self._controls.client.current) and not latest.has_model and not self._controls.stopped():
+            self._controls.background.check()
+            self._controls.await_data(False)
+            time.sleep(POLL_S)
+        self._vitals.waiting_for_data = False
+
+    def await_merges(self) -> bool:
+        """Wait briefly until the local model is the global one, so that its loss describes the run's checkpoint.
+
+        Returns whether it is.
+        """
+        self._await_model()
+        controls, deadline = self._controls, time.monotonic() + MERGES_S
+        while (latest := controls.client.current) and latest.ledger.most_held():
+            if controls.stopped() or controls.client.paused or time.monotonic() > deadline:
+                break
+            controls.await_data(True)
+            time.sleep(POLL_S)
+        self._vitals.idle = self._vitals.waiting_for_data = False
+        return latest is not None and not latest.ledger.most_held()
+
+    def pause(self, paused: bool) -> None:
+        """Keep an evaluation or a save out of the speed, and tell the run that this worker is not stuck."""
+        self._await_model()
+        self._vitals.evaluating = paused
+        self._clock.discard()
+        if paused and self.placement is not None:
+            self.placement.vacate()
+        self._controls.restart_clock()
+        self._controls.background.call_soon(self._controls.client.progressed)
+
+    def report(self, what: str, **fields: Any) -> None:
+        client = self._controls.client
+        if (incarnation := client.current) is not None and client.stopped is None:
+            message = messages.JobReport.model_validate({"incarnation": incarnation.number, "what": what, **fields})
+            self._controls.background.call_soon(partial(incarnation.send_result, message))
+
+    def stop(self, reason: str) -> None:
+        """Stop the job for all workers, and wait until their last updates are merged."""
+        self._current, ask_at = None, 0.0
+        self._reserved.clear()
+        while not self.is_trained and self._wait(idle=True):
+            if self.planner.is_training and time.monotonic() >= ask_at:
+                self.report("stop", reason=reason[: messages.REASON_LIMIT // 2])
+                ask_at = time.monotonic() + ASK_AGAIN_S
+            time.sleep(POLL_S)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the job's final model is ready, and this worker has not been asked to leave."""
+        return self.is_trained and self._controls.stopped() in (None, self._controls.client.stopped)
+
+    def load(self, published: Any = None) -> None:
+        """Load the final model, or the one of a `published` reference. Waits for a host that is restarting."""
+        claim = published and messages.Claim.model_validate(published)
+        deadline = time.monotonic() + RESULT_S
+        while True:
+            try:
+                return self._controls.load_final(deadline - time.monotonic(), claim)
+            except ServerError:
+                if self._controls.stopped() or time.monotonic() + RETRY_S > deadline:
+                    raise
+                time.sleep(RETRY_S)
+
+    @property
+    def can_publish(self) -> bool:
+        return self._controls.store is not None and self._controls.store.is_whole
+
+    def publish(self) -> dict[str, Any]:
+        """Upload the local weights, and return a reference for `load`."""
+        store, layout, connection = self._controls.store, self._controls.layout, self._controls.client.connection
+        assert store is not None
+        assert layout is not None
+        weights = (store.initial(fragment.index) for fragment in layout.fragments)
+        return publish_fragments(connection, weights, 2 * RESULT_S).model_dump()
+
+    def load_best(self) -> str:
+        """Load the run's best checkpoint. Returns "", or why that is not possible."""
+        deadline, ask_at = time.monotonic() + RESULT_S, 0.0
+        while (status := self.planner.status) is None or not (status.best or status.no_best):
+            if (stopped := self._controls.stopped()) or time.monotonic() > deadline:
+                return stopped or "the run does not answer"
+            if time.monotonic() >= ask_at:
+                self.report("best")
+                ask_at = time.monotonic() + ASK_AGAIN_S
+            self._controls.background.check()
+            time.sleep(POLL_S)
+        if status.best is not None:
+            try:
+                self.load(status.best)
+            except AnabranchError as error:
+                return str(error)
+        return status.no_best

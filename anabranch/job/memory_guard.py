@@ -1,0 +1,137 @@
+"""Keeps a script that carries a recurrent state from one batch to the next on a single worker.
+
+Several workers would each get only some of the batches, and so continue states that belong to other ones.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any, Protocol, TypeVar
+
+import torch
+from torch.overrides import _get_current_function_mode
+from torch.utils.data import DistributedSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
+
+from anabranch.identity.script import Script
+from anabranch.job.refusal import refuse
+from anabranch.workers.model.comparison import allowed
+from anabranch.workers.model.dataflow import Dataflow
+from anabranch.workers.model.kept_tensors import Kept, Versions, kept_tensors
+from anabranch.workers.sampling.examples import leaves
+
+T = TypeVar("T")
+
+FACT = "worker that carries the state"
+TRACES = 3  # for each tensor, since a step may begin a sequence and so not read its memory
+
+
+class Worker(Protocol):
+    """The part of `JobWorker` that a guard needs."""
+
+    script: Script
+    complete: bool
+
+    def known(self, key: str) -> Any: ...
+    def agree(self, key: str, value: Any) -> Any: ...
+    def has_company(self) -> bool: ...
+    def ignore_time(self) -> None: ...
+    def on_rank_0(self, work: Callable[[], T]) -> T: ...
+
+
+def may_carry_state(worker: Worker) -> bool:
+    """Shuffled batches have no order to keep, and a site trains all of its own."""
+    script = worker.script
+    if worker.complete or script.own_data or script.draws is not None or script.groups is not None:
+        return False
+    loader = getattr(script.loader, "base_dataloader", script.loader)
+    batches = getattr(loader, "batch_sampler", None)
+    batches = getattr(batches, "batch_sampler", batches)  # Accelerate wraps it for several ranks.
+    sampler = getattr(loader if batches is None else batches, "sampler", None)
+    if isinstance(sampler, DistributedSampler):
+        return not sampler.shuffle
+    return not isinstance(sampler, RandomSampler | SubsetRandomSampler | WeightedRandomSampler)
+
+
+def claim_job(worker: Worker, name: str, where: str = "") -> None:
+    """Stop this worker, unless it is the first to call this or the only one. `where` names the state."""
+    if worker.agree(FACT, name) != name and worker.has_company():
+        refuse(
+            f"the script carries a recurrent state{where} from one batch to the next, which needs consecutive "
+            "batches, so the job continues on one worker. Launch it on one machine only. To share it, make the "
+            "batches independent: start each from an empty state"
+        )
+
+
+class MemoryGuard:
+    """Looks for such a state among the attributes of the model and its trainer. All ranks make the same calls.
+
+    It compares them before and after a few steps, which become rarer. Only if some have changed does it trace the
+    next step.
+    """
+
+    def __init__(self, worker: Worker, model: torch.nn.Module, name: str, stack: ExitStack) -> None:
+        self._worker = worker
+        self._name = name
+        self._model = worker.script.holds.get("the module", model)
+        self._steps = 0  # that this worker has begun
+        self._versions: Versions | None = None
+        self._traces: Counter[str] = Counter()
+        self._dataflow: Dataflow | None = None
+        self._eager = stack.enter_context(ExitStack())
+        self._memories: list[str] = []
+        may_carry = may_carry_state(worker)
+        # The override also helps a script that cannot run without compilation.
+        self._is_looking = may_carry and not worker.on_rank_0(lambda: allowed(False))
+        stack.callback(self.stop_tracing)
+        if may_carry and worker.known(FACT) is not None:
+            claim_job(worker, name)
+
+    def begin_step(self, batches: list[Any]) -> None:
+        step = self._steps
+        self._steps += 1
+        if not self._is_looking or not (_is_traced(step) or _is_traced(step + 1)):
+            return
+        kept = self._kept()
+        if self._versions is not None and _is_traced(step):
+            self._trace(kept, self._versions.changed(kept), batches)
+        self._versions = Versions(kept) if _is_traced(step + 1) else None
+
+    def end_step(self) -> None:
+        """Call this as late as possible, since a script may store its memory after the optimizer's step."""
+        self.stop_tracing()
+        if self._is_looking and _is_traced(self._steps - 1):
+            memories = self._worker.on_rank_0(lambda: self._memories)
+            if memories:
+                self._is_looking = False
+                claim_job(self._worker, self._name, f" in `{memories[0]}`")
+
+    def stop_tracing(self) -> None:
+        # A mode that the script has entered since must end first, so a later call completes this one.
+        if self._dataflow is not None and _get_current_function_mode() is self._dataflow:  # type: ignore[no-untyped-call]
+            self._eager.close()
+            self._dataflow.__exit__(None, None, None)  # type: ignore[no-untyped-call]
+            self._memories = self._dataflow.memories(self._kept())
+            self._dataflow = None
+
+    def _kept(self) -> Kept:
+        return kept_tensors(self._model, self._worker.script.holds.get("the trainer"))
+
+    def _trace(self, kept: Kept, changed: set[str], batches: list[Any]) -> None:
+        if self._dataflow is not None or all(self._traces[name] >= TRACES for name in changed):
+            return
+        self._traces.update(changed)
+        self._worker.ignore_time()
+        tensors = [one for one in leaves(batches) if isinstance(one, torch.Tensor)]
+        self._dataflow = Dataflow(kept, changed, tensors).__enter__()  # type: ignore[no-untyped-call]
+        # A compiled graph would hide its operations, and would be compiled again for the mode.
+        self._eager.enter_context(torch.compiler.set_stance("force_eager"))
+
+
+def _is_traced(step: int) -> bool:
+    """Steps 2, 3, 5, 7, 15, 31 and so on, counted from 0.
+
+    What only the first step changes is a cache. The later steps are odd, so that they seldom begin an epoch.
+    """
+    return step in (2, 5) or (step > 2 and (step + 1).bit_count() == 1)

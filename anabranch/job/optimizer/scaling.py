@@ -1,0 +1,67 @@
+"""Scales each step so that the mean of the workers' updates is the update that the script would make alone.
+
+The mean of the parts' gradients is the batch's gradient, so plain SGD needs no correction. But a part's gradient has
+more noise, and so a larger norm. Whatever divides by that norm, as clipping and Adam do, shrinks the true gradient
+too. The measured ratio of the norms undoes this (docs/defaults.md).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from anabranch.job.optimizer.gradient_noise import GradientNoise
+from anabranch.job.optimizer.response import Response
+
+MOST_RATIO = 4.0  # A worker with noisier gradients takes shorter steps, or its own copy might diverge.
+STICKY = 1.05  # A factor changes only by more than this, because a compiled optimizer may compile each new rate.
+
+
+@dataclass(frozen=True)
+class Factors:
+    """For one optimizer's learning rate, clipping limit and weight decay, and the `stride` for its momentum."""
+
+    rate: float = 1.0
+    limit: float = 1.0
+    decay: float = 1.0
+    stride: float = 1.0  # the script's steps that this one stands for, if that is more than one
+
+
+class Scaling:
+    """The factors for one optimizer. Only rank 0 computes them."""
+
+    def __init__(self, response: Response, batch: int, earlier_steps: int = 0) -> None:
+        """The optimizer's state may come from `earlier_steps` with the whole batch."""
+        self.noise = GradientNoise()
+        self._response, self._batch = response, batch
+        self._remembered = min(float(earlier_steps), 1 / max(1e-9, 1 - response.memory))  # steps
+        self._division = 1.0  # batch ÷ part, averaged as the optimizer averages squared gradients
+        self._normalizer = self._stride = 1.0
+
+    def next(self, items: int, stride: float, fleet_items: float) -> Factors:
+        """A step trains `items`, while all workers train `fleet_items` and the job advances by `stride` steps."""
+        response, division = self._response, self._batch / items
+        self._remembered = response.memory * self._remembered + 1
+        self._division += (division - self._division) / self._remembered
+        ratio = self._norm_ratio(division)
+        # A larger batch allows a longer step only as far as it removes noise (AdaScale, Johnson et al. 2020).
+        stride = min(stride, max(1.0, self._norm_ratio(self._batch / fleet_items) ** -2))
+        self._stride = _sticky(self._stride, stride * min(1.0, MOST_RATIO / ratio))
+        self._normalizer = _sticky(self._normalizer, self._norm_ratio(self._division) ** response.normalization)
+        decay = self._normalizer**-response.decays_with_rate
+        return Factors(self._stride * self._normalizer, ratio, decay, max(1.0, self._stride))
+
+    def _norm_ratio(self, division: float) -> float:
+        """Return the expected norm of the gradient of batch ÷ `division` items, relative to the whole batch's."""
+        noise = self.noise.scale / self._batch
+        return math.sqrt((1 + noise * division) / (1 + noise))
+
+
+def noise_of(scalings: Iterable[Scaling]) -> float:
+    """Return the noise scale that limits a step of all optimizers, or 0 if none is known."""
+    return min((one.noise.scale for one in scalings if one.noise.scale), default=0.0)
+
+
+def _sticky(old: float, new: float) -> float:
+    return old if new != 1 and 1 / STICKY < new / old < STICKY else new

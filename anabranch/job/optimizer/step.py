@@ -1,0 +1,227 @@
+"""Owns all that a job does to the script's optimizer step, under the Trainer, Lightning and plain loops.
+
+`begin` sets the factors on the rate, weight decay, momentum and clipping limit. The front end may then make up for
+missing micro-batches, or keep the step from changing the weights. The rates are scaled only while `optimizer.step`
+runs, so the script and its schedulers never see that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any
+
+import torch
+
+from anabranch.job.optimizer.clipping import Limit
+from anabranch.job.optimizer.fixed_scaling import fixed_factors
+from anabranch.job.optimizer.gradient_noise import GradientNoise
+from anabranch.job.optimizer.rates import ScaledRates, ShortenedMomentum
+from anabranch.job.optimizer.scaling import Factors
+from anabranch.workers.common.patching import replace
+from anabranch.workers.model.optimizer_copies import has_hooks, inner
+
+
+@dataclass(frozen=True)
+class Part:
+    """A step trains so many `items` of the recipe's `batch`."""
+
+    items: int
+    batch: int
+    rate: float = 1.0  # the boost and a joiner's warm-up
+    factors: Sequence[Factors] = ()  # for each optimizer, if the job measures them
+
+
+WHOLE = Part(1, 1)
+
+
+class OptimizerStep:
+    """The current step of a script's optimizers.
+
+    Attributes:
+        made: The ids of the optimizers that have stepped since `begin`.
+        tried: Those, and with `watch` also the ones whose step a gradient scaler has skipped.
+        is_void: Whether `void` applies.
+    """
+
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        self.optimizers = [inner(optimizer) for optimizer in optimizers]
+        self._rates, self._decays = ScaledRates(), ScaledRates("weight_decay")
+        self._momentum = ShortenedMomentum()
+        self._noises: dict[int, GradientNoise] = {}
+        self._limits: list[Limit] = []
+        self._after_all: Callable[[], None] = lambda: None
+        self._before_each: Callable[[Any], None] = lambda _: None
+        self._after_each: Callable[[], None] = lambda: None
+        self._backward_hooks = ExitStack()
+        self.begin()
+
+    def install(
+        self, stack: ExitStack, *, scales_clipping: bool = False, noises: Sequence[GradientNoise] = ()
+    ) -> None:
+        """Attach to the optimizers until `stack` closes. Each of the `noises` observes one of them."""
+        self._noises = dict(zip(map(id, self.optimizers), noises, strict=False))
+        outside_graphs: Any = torch.compiler.disable  # Torch's optimizers end a compiled graph themselves.
+        for optimizer in filter(has_hooks, self.optimizers):
+            stack.enter_context(optimizer.register_step_pre_hook(outside_graphs(self._before_step)))
+            stack.enter_context(optimizer.register_step_post_hook(outside_graphs(self._after_step)))
+        if scales_clipping:
+            self._limits = [Limit(optimizer, stack) for optimizer in self.optimizers]
+        stack.callback(self.end)
+
+    def watch(
+        self,
+        stack: ExitStack,
+        after_all: Callable[[], None],
+        before_each: Callable[[Any], None] = lambda _: None,
+        after_each: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Call `after_all` once per step, when every optimizer has made or skipped it."""
+        self._after_all, self._before_each, self._after_each = after_all, before_each, after_each
+        # Scripts and libraries hide their scalers, and a skipped step reaches no hook of the optimizer.
+        scaled_step = torch.amp.GradScaler.step
+
+        @wraps(scaled_step)
+        def step(scaler: Any, optimizer: Any, *args: Any, **named: Any) -> Any:
+            result = scaled_step(scaler, optimizer, *args, **named)
+            is_due = getattr(getattr(optimizer, "gradient_state", None), "sync_gradients", True)  # Accelerate's
+            if is_due and any(inner(optimizer) is one for one in self.optimizers):
+                self._note(inner(optimizer))
+            return result
+
+        replace(stack, torch.amp.GradScaler, "step", step)
+
+    # --- one step -----------------------------------------------------------------------------------------
+
+    def begin(self, part: Part = WHOLE) -> None:
+        self.end()
+        self.made: set[int] = set()
+        self.tried: set[int] = set()
+        self._used: dict[int, list[Any]] = {}  # the script's rates in each optimizer's step
+        self._depth = 0  # A subclass's step may call its base's, which runs the hooks again.
+        self.set_part(part)
+
+    def set_part(self, part: Part) -> None:
+        self._part, self._unobserved = part, dict(self._noises) if part.factors else {}
+        factors = part.factors or [fixed_factors(one, part.items, part.batch) for one in self.optimizers]
+        self._factors = dict(zip(map(id, self.optimizers), factors, strict=True))
+        for limit in self._limits:
+            limit.scale(self._factors[id(limit.optimizer)].limit)
+
+    def scale_backward(self, factor: float) -> None:
+        """Make up for missing micro-batches in each backward pass until `end`, for a script that clips by itself."""
+        if factor != 1:
+            for parameter in {id(one): one for one in self.parameters() if one.requires_grad}.values():
+                self._backward_hooks.enter_context(parameter.register_hook(lambda gradient: gradient * factor))  # type: ignore[no-untyped-call]
+
+    @torch.no_grad()
+    def scale_gradients(self, factor: float) -> None:
+        """Make up for missing micro-batches in place, for a trainer that says when the gradients are complete."""
+        if factor != 1 and (gradients := [one.grad for one in self.parameters() if one.grad is not None]):
+            torch._foreach_mul_(gradients, factor)
+
+    def void(self) -> None:
+        """Drop the gradients before each optimizer step until `end`. The script's own calls and hooks still run."""
+        self.is_void = True
+
+    @contextmanager
+    def held(self, outermost: Iterable[Any]) -> Iterator[None]:
+        """Let a trainer's optimizers only run their closures. A gradient scaler refuses a step without gradients."""
+
+        def step(closure: Callable[[], Any] | None = None, **_: Any) -> Any:
+            return closure and closure()
+
+        vars(step)["_wrapped_by_lr_sched"] = True  # Otherwise a scheduler warns that it was replaced or comes first.
+        with ExitStack() as stack:
+            for optimizer in outermost:
+                replace(stack, optimizer, "step", step)
+                optimizer._opt_called = True
+            yield
+
+    def end(self) -> None:
+        """Undo `void` and `scale_backward`, and the rates of an optimizer step that raised an error."""
+        self.is_void = False
+        self._backward_hooks.close()
+        self._restore()
+
+    @property
+    def is_stepping(self) -> bool:
+        return self._depth > 0
+
+    def parameters(self) -> Iterator[torch.Tensor]:
+        return (one for optimizer in self.optimizers for one in _parameters(optimizer))
+
+    def rates(self) -> list[Any]:
+        return [group.get("lr") for optimizer in self.optimizers for group in optimizer.param_groups]
+
+    def used_rates(self) -> list[Any]:
+        """Return the script's rates in this step, or nothing unless every optimizer has made it."""
+        if len(self._used) < len(self.optimizers):
+            return []
+        return [rate for one in self.optimizers for rate in self._used[id(one)] if rate is not None]
+
+    # --- the hooks ----------------------------------------------------------------------------------------
+
+    def _before_step(self, optimizer: Any, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        if not self._depth:
+            self._before_each(optimizer)
+        self._depth += 1
+        has_changed = self._prepare(optimizer)
+        if not callable(closure := named.get("closure", args[1] if len(args) > 1 else None)):
+            self._observe(optimizer)
+            return None
+        if not has_changed:
+            return None
+
+        def as_alone() -> Any:  # Lightning runs the whole training step in the closure.
+            self._restore()
+            loss = closure()
+            self._prepare(optimizer)
+            return loss
+
+        if "closure" in named:
+            return args, named | {"closure": as_alone}
+        return (args[0], as_alone, *args[2:]), named
+
+    def _prepare(self, optimizer: Any) -> bool:
+        """Returns whether the step differs from the script's own."""
+        if self.is_void:
+            for parameter in _parameters(optimizer):
+                parameter.grad = None
+        factors = self._factors[id(optimizer)]
+        self._rates.scale(optimizer, rate := self._part.rate * factors.rate)
+        self._decays.scale(optimizer, factors.decay)
+        self._momentum.shorten(optimizer, factors.stride)
+        return self.is_void or rate != 1 or factors.decay != 1 or factors.stride != 1
+
+    def _observe(self, optimizer: Any) -> None:
+        """Sample the gradients once: before the optimizer may overwrite them, unless a closure computes them."""
+        if (noise := self._unobserved.pop(id(optimizer), None)) is not None and not self.is_void:
+            noise.observe(_parameters(optimizer), self._part.items)
+
+    def _restore(self) -> None:
+        self._rates.restore()
+        self._decays.restore()
+        self._momentum.restore()
+
+    def _after_step(self, optimizer: Any, *_: object) -> None:
+        self._restore()
+        self._observe(optimizer)
+        self._used[id(optimizer)] = [group.get("lr") for group in optimizer.param_groups]
+        self._depth -= 1
+        if not self._depth:
+            self._after_each()
+            self.made.add(id(optimizer))
+            self._note(optimizer)
+
+    def _note(self, optimizer: Any) -> None:
+        if id(optimizer) not in self.tried:
+            self.tried.add(id(optimizer))
+            if len(self.tried) == len(self.optimizers):
+                self._after_all()
+
+
+def _parameters(optimizer: Any) -> Iterator[torch.Tensor]:
+    return (one for group in optimizer.param_groups for one in group["params"])

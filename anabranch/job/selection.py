@@ -1,0 +1,254 @@
+"""Joins the job that a script belongs to. The host chooses it (`host/jobs/assignment.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import queue
+import socket
+import threading
+import time
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, NoReturn
+from weakref import WeakKeyDictionary
+
+import torch
+
+from anabranch._util.loops import run_async
+from anabranch.errors import AnabranchError, CommandRefused, MemberRefused, ServerUnreachable, UsageError
+from anabranch.identity.disclosure.keys import users_key
+from anabranch.identity.disclosure.outlines import Sealer
+from anabranch.identity.disclosure.report import report
+from anabranch.identity.names import names_in
+from anabranch.identity.outline import outline_of
+from anabranch.identity.script import Script
+from anabranch.identity.source_code import script_file
+from anabranch.job.departure import UNFINISHED
+from anabranch.job.history import NO_HOST, History
+from anabranch.launch.hook.options import LaunchOptions, launched, member_name, note_start
+from anabranch.queue.client.connection import connect, plainly
+from anabranch.queue.client.retries import REPLY_S, STALL
+from anabranch.queue.client.server_errors import NO_ANSWER, out_of_reach, words
+from anabranch.queue.client.url import URL_VARIABLE, RunUrl
+from anabranch.queue.client.visits import Visitor, read_notice
+from anabranch.queue.protocol.host import REPEAT_S, Answer, Outline, Request, Visit
+from anabranch.queue.protocol.keys import Keys
+from anabranch.workers.common.notes import is_rank_0, keep_warnings_apart, rank_and_size, show
+from anabranch.workers.distributed.ranks import Ranks
+from anabranch.workers.joining import start_session
+from anabranch.workers.member.registration import name_for
+from anabranch.workers.model.comparison import allowed
+from anabranch.workers.model.description import full_description
+from anabranch.workers.model.optimizer_copies import Optimizers, optimizers_of
+from anabranch.workers.model.tensors import Selection
+from anabranch.workers.sampling.order import is_stream, plain_loader
+from anabranch.workers.sampling.streams import StreamSource
+from anabranch.workers.session.participation import Participation
+
+log = logging.getLogger("anabranch.worker")
+
+QUIET_S = 5.0  # for which a script waits without a message
+FIRST_POLL_S, LAST_POLL_S = 0.01, 0.25
+ANSWER_S = 60.0  # that a host may need at least, as to store the previous job
+
+
+@dataclass
+class Choice:
+    """How a script came to its job. Only rank 0 knows."""
+
+    is_forced: bool  # The user has overruled the comparison.
+    sealer: Sealer | None = None  # of its outline
+    has_compared: bool = False  # The host has.
+    stream: StreamSource | None = None  # whose first batches were read for the outline
+
+
+_histories: dict[tuple[str, str], History] = {}  # by server and run
+_latest = [History()]
+_choices: WeakKeyDictionary[Participation, Choice] = WeakKeyDictionary()
+
+
+def join_job(
+    url: str | RunUrl | None, model: torch.nn.Module, optimizer: Optimizers, script: Script, **options: Any
+) -> Participation:
+    """Like `join`, for the job that the host assigns to this script. Waits while another job is running."""
+    keep_warnings_apart()
+    choice = Choice(allowed(options.get("allow_differences", False)))
+    # The default group may be NCCL's, which times out and uses a GPU that the script may not have chosen.
+    ranks = Ranks(None) if rank_and_size()[1] > 1 else None
+    answer: tuple[RunUrl, str] | AnabranchError | None = None
+    if (launch := launched()) is not None and launch.dry_run:
+        _show_and_end(launch, script, model, optimizer, options.get("processor"))
+    try:
+        if is_rank_0():
+            asking = _Asking(url, options.get("name"), choice)
+            answer = asking.ask(outline_of(script, model, optimizers_of(optimizer), _first_batches(script, choice)))
+    except AnabranchError as error:  # The other ranks must hear of it.
+        answer = error
+    if isinstance(answer := answer if ranks is None else ranks.broadcast_object(answer), AnabranchError):
+        raise answer
+    assert answer is not None
+    # The collectives of further ranks could time out while an evaluation waits for the upload.
+    options |= {"name": answer[1], "head_start": ranks is None}
+    session = start_session(answer[0], model, optimizer, **options)
+    _choices[session] = choice
+    return session
+
+
+def _show_and_end(
+    launch: LaunchOptions, script: Script, model: torch.nn.Module, optimizer: Optimizers, processor: object
+) -> NoReturn:
+    """The status is not 0, so that a shell script does not go on as if the model were trained."""
+    note_start()
+    if is_rank_0():
+        outline = outline_of(script, model, optimizers_of(optimizer), _first_batches(script, Choice(False)))
+        description = full_description(Selection(model), processor)
+        print(report(outline, Sealer(outline, users_key()), description, is_loop="the loop" in script.holds))  # noqa: T201
+        Path(f"{launch.started}.shown").touch()
+    if rank_and_size()[1] > 1:  # torchrun would end rank 0 as soon as another has ended.
+        Ranks(None).broadcast_object(None)
+    raise SystemExit(UNFINISHED)
+
+
+def choice_of(session: Participation) -> Choice:
+    """A loop over `anabranch.Job` has joined without asking the host."""
+    return _choices.pop(session, None) or Choice(allowed(False))
+
+
+def forget_jobs() -> None:
+    """Make the next training the first of a new launch."""
+    _histories.clear()
+
+
+def note_finish() -> None:
+    _latest[0].note_finish()
+
+
+def _first_batches(script: Script, choice: Choice) -> list[Any]:
+    """Ranks read a stream together and a site seeds its own, so theirs are opened only after joining."""
+    loader = plain_loader(script.loader)
+    if not is_stream(loader) or script.own_data or rank_and_size()[1] > 1:
+        return []
+    choice.stream = StreamSource(
+        script.loader, loader.batch_size or 1, own_seed=None, limit=script.epoch_batches or None
+    )
+    return choice.stream.open(script.order_seed, script.accumulation)
+
+
+class _Asking:
+    def __init__(self, url: str | RunUrl | None, name: str | None, choice: Choice) -> None:
+        self._url = url = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
+        self._launch, self._choice, self._ending = launched() or LaunchOptions(""), choice, threading.Event()
+        self._history = history = _latest[0] = _histories.setdefault((url.server, url.run), History())
+        history.name = history.name or name_for(url, member_name(None))
+        self._name = name_for(url, member_name(name)) if name else history.name
+        self._said = ""
+        self._has_host = False
+
+    def ask(self, outline: Outline) -> tuple[RunUrl, str]:
+        """Ask from another thread, because this one may have an event loop already, as in a notebook."""
+        request = self._request(outline)
+        assert self._choice.sealer is not None
+        self._plain, self._revealed = outline, self._choice.sealer.revealed
+        chosen: queue.Queue[tuple[RunUrl, str] | BaseException] = queue.Queue()
+
+        def choose() -> None:
+            try:
+                chosen.put(run_async(self._choose(request)))
+            except BaseException as error:
+                chosen.put(error)
+
+        thread = threading.Thread(target=choose, name="anabranch ask the host", daemon=True)
+        thread.start()
+        try:
+            if isinstance(answer := chosen.get(), BaseException):
+                raise answer
+            return answer
+        finally:
+            self._ending.set()
+            thread.join(REPEAT_S)
+
+    def _request(self, outline: Outline) -> Request:
+        choice, (joined, finished) = self._choice, self._history.of_launch()
+        job, allows = 0 if finished or self._history.joined else self._launch.job, choice.is_forced
+        choice.is_forced |= bool(job)
+        stage = {"after": self._history.finished, "follows": joined[-1] if joined else 0}
+        choice.sealer = Sealer(outline.model_copy(update=stage), users_key())
+        choice.sealer.learn(text for text in names_in(script_file()).literals if text.startswith("--"))
+        return Request(
+            outline=choice.sealer.outline,
+            member=self._name,
+            first_job=self._launch.first_job,
+            again=self._launch.again,
+            job=job,
+            joined=joined,
+            finished=finished,
+            left=self._history.left_for(outline),
+            allows_differences=allows,
+        )
+
+    async def _choose(self, request: Request) -> tuple[RunUrl, str]:
+        visit = Visit(launch=self._launch.id, machine=socket.gethostname(), request=request)
+        async with aclosing(connect(self._url, name="anabranch-script", retries=0)) as redis:
+            visitor = Visitor(redis, Keys(self._url.run), self._name, visit)
+            try:
+                with plainly(self._url):
+                    answer = await self._await_answer(redis, visitor)
+            finally:
+                if self._has_host:
+                    await visitor.leave()
+        if answer is None:
+            if self._history.of_launch()[1] and self._launch.started:
+                raise UsageError(
+                    "the program trains a second time, but this run's synchronizer serves only one job: host the run "
+                    "with `anabranch up`, or launch each stage in its own run"
+                )
+            self._history.note_join(NO_HOST, self._plain)
+            return self._url, self._name
+        says = self._words(answer)
+        if answer.verdict == "refuse":
+            raise UsageError(says)
+        if says and answer.warns:
+            log.warning("anabranch: %s", says)
+        elif says:
+            show(says)
+        self._history.note_join(answer.job, self._plain)
+        self._choice.has_compared = answer.has_compared
+        return replace(self._url, run=answer.run), self._name
+
+    def _words(self, answer: Answer) -> str:
+        return self._revealed(answer.says_with_aliases or answer.says)
+
+    async def _await_answer(self, redis: Any, visitor: Visitor) -> Answer | None:
+        """Return the final answer, or None if the run has no host."""
+        repeat_at, poll_s, heard_at, wait_s = 0.0, FIRST_POLL_S, time.monotonic(), self._launch.wait_s
+        began = heard_at
+        while not self._ending.is_set():
+            problem = "the host does not answer"
+            try:
+                async with asyncio.timeout(REPLY_S):
+                    if not self._has_host and await read_notice(redis, Keys(self._url.run)) is None:
+                        return None
+                    self._has_host = True
+                    if time.monotonic() >= repeat_at:
+                        await visitor.repeat()
+                        repeat_at = time.monotonic() + REPEAT_S
+                    answer = await visitor.answer()
+                wait_s = max(self._launch.wait_s, ANSWER_S)
+                if answer is not None and answer.verdict != "wait":
+                    return answer
+                if answer is not None:
+                    problem, heard_at = self._words(answer), time.monotonic()
+            except (CommandRefused, *STALL) as error:
+                if isinstance(error, CommandRefused) or words(error) != NO_ANSWER:
+                    raise
+                problem, repeat_at = f"{self._url.redacted}: {out_of_reach(error)}", 0.0
+            if time.monotonic() - heard_at >= wait_s:
+                raise ServerUnreachable(f"{problem.rstrip('.')}. Gave up after {wait_s:g} s (--wait-s)")
+            if problem != self._said and time.monotonic() - began > QUIET_S:
+                show(f"waiting: {problem}")
+                self._said = problem
+            await asyncio.sleep(poll_s := min(1.3 * poll_s, LAST_POLL_S))
+        raise MemberRefused("the script has stopped waiting for its job")

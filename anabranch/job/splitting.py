@@ -1,0 +1,104 @@
+"""Decides how finely a worker may divide the recipe's batch, and explains that to the user."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from anabranch.job.loss_checks import LossChecks
+from anabranch.queue.protocol.messages import Recipe
+from anabranch.workers.common.notes import rank_and_size
+from anabranch.workers.member.steps.step_sizes import StepSizes
+from anabranch.workers.sampling.groups import Groups
+from anabranch.workers.sampling.sources import Source
+
+BATCH_NORM_LEAST = 16  # examples per rank. Statistics of fewer are too noisy (Wu and He 2018, Group Normalization).
+
+
+@dataclass(frozen=True)
+class Splitting:
+    """All sizes are items per step, summed over the ranks."""
+
+    least: int
+    most: int
+    grain: int
+    micro: int
+    why: str = ""  # the reason for a limit that the script's batch size does not explain
+    checks: LossChecks | None = None  # that must go on while micro-batches are divided
+
+    def sizes(self) -> StepSizes:
+        return StepSizes(self.least, self.most, self.grain, max(self.micro, self.least))
+
+    def describe(self, recipe: Recipe, unit: str, others: int) -> str:
+        """Return the start-up message: the job, and how much further machines would help."""
+        count = f"one {unit}" if recipe.batch == 1 else f"{recipe.batch:,} {unit}{'es' * unit.endswith('h') or 's'}"
+        batch = f"with a batch of {recipe.batch:,}" if unit == "example" else f"of {count}"
+        company = f", together with {others} other worker{'s' * (others != 1)}" if others else ""
+        useful, why = recipe.batch // self.least, f" ({self.why})" if self.why else ""
+        if useful > 1:
+            gain = f"Up to {useful:,} workers can split each batch{why}"
+            if why:
+                gain += f", and finish at most {useful:,} times sooner"
+            gain += "; further ones help less"
+        else:
+            gain = (
+                f"Workers cannot split a batch{why}, so two of them finish at most 1.4 times sooner, and four 2 times"
+            )
+        return f"training a job of {recipe.steps:,} steps {batch}{company}. {gain}"
+
+
+def by_groups(groups: Groups, setting: str) -> Splitting:
+    """Divide a step's generations always, and their prompts unless `job.micro_batch` keeps them together."""
+    prompts = groups.batch // groups.per_step
+    grain, why = (prompts, 'job.micro_batch is "keep"') if setting == "keep" else (groups.grain, groups.why)
+    return Splitting(grain, groups.batch, grain, prompts, why)
+
+
+def choose(
+    source: Source,
+    batch: int,
+    model: torch.nn.Module,
+    setting: str,
+    divisible: bool | Callable[[], bool] | LossChecks,
+    *,
+    whole_steps: bool,
+) -> Splitting:
+    """Divide gradient accumulation always, and a micro-batch where that is safe. `setting` is `job.micro_batch`."""
+    micro, ranks = source.micro, rank_and_size()[1]
+    if whole_steps:
+        return Splitting(batch, batch, batch, batch, "the script needs whole steps")
+    if micro <= ranks:
+        why = "" if source.unit == "example" else "the script forms its own micro-batches, which stay whole"
+        return Splitting(micro, batch, micro, micro, why)
+    if setting == "keep":
+        return Splitting(micro, batch, micro, micro, 'job.micro_batch is "keep"')
+    if setting == "divide":
+        return Splitting(ranks, batch, ranks, micro)
+    normalizes = any(isinstance(module, _BatchNorm) for module in model.modules())
+    least = min(micro, BATCH_NORM_LEAST * ranks) if normalizes else ranks
+    why = f"BatchNorm needs {least} examples at a time" if normalizes else ""
+    if least == micro:
+        return Splitting(micro, batch, micro, micro, why)
+    obstacle = _obstacle(divisible, least // ranks)
+    if obstacle:
+        return Splitting(micro, batch, micro, micro, obstacle)
+    if not isinstance(divisible, LossChecks):
+        return Splitting(least, batch, ranks, micro, why)
+    if least < divisible.smallest_part * ranks:
+        least = divisible.smallest_part * ranks
+        why = "the loss fails on a single example"
+    return Splitting(least, batch, ranks, micro, why, divisible)
+
+
+def _obstacle(divisible: bool | Callable[[], bool] | LossChecks, least: int) -> str:
+    advice = "if your loss is a plain mean over examples, {} allows a finer split"
+    by_setting = advice.format('job.micro_batch = "divide"')
+    if isinstance(divisible, LossChecks):
+        reason, is_proven = divisible.first_checks(least)
+        return f"{reason}; {by_setting}" if reason and not is_proven else reason
+    if callable(divisible):
+        return "" if divisible() else by_setting
+    return "" if divisible else advice.format("divisible=True")

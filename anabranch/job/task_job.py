@@ -1,0 +1,33 @@
+"""Gives the workers of a task one global batch (`job.global_batch`). The task's epochs stay exact."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from anabranch.job.host_client import JobLink
+from anabranch.queue.protocol.messages import Recipe
+from anabranch.workers.data.datasets import Shards
+from anabranch.workers.member.steps.step_sizes import StepSizes
+from anabranch.workers.session.participation import Participation
+
+
+class TaskJob:
+    def __init__(self, session: Participation, shards: Shards[Any], batch: int, fixed: int | None) -> None:
+        """`batch` is the global batch. A worker with a `fixed` step size keeps it, and still counts its work."""
+        self._session, self._shards = session, shards
+        sizes = StepSizes(1, batch, 1, 1) if fixed is None else StepSizes(fixed, fixed, fixed, fixed)
+        link = partial(JobLink, items=len(shards), fingerprint=shards.fingerprint, own_data=False)
+        self._link = session._on_rank_0(lambda controls: link(controls, Recipe(steps=0, batch=batch), sizes))
+
+    @property
+    def epochs(self) -> float:
+        """The epochs that the whole run has trained, whether or not they are merged yet."""
+        return self._link.planner.done / len(self._shards)
+
+    def batches(self) -> Iterator[Any]:
+        with self._session.notice.heeded():
+            while (turn := self._link.turn()).size:
+                [items] = turn.reserved
+                yield self._shards.batch(items.indices, items.epoch)

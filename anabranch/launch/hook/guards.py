@@ -1,0 +1,76 @@
+"""Ends a script of `launch --on` as soon as it turns out to need something that its worker was not given.
+
+The launcher gives each worker one GPU, and placeholders for the large outputs of earlier launches. Most scripts need
+no more. Any other leaves a mark and exits, and the launcher starts it again with what it needs. This module runs at
+the start of Python, so it needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from types import ModuleType
+from typing import Any, NoReturn
+
+from anabranch.launch.hook import marks
+
+#: These start a process for each GPU, as programs or as modules.
+RANK_LAUNCHERS = frozenset(
+    {
+        "torchrun",
+        "torch.distributed.run",
+        "torch.distributed.launch",
+        "accelerate-launch",
+        "accelerate.commands.launch",
+        "deepspeed",
+    }
+)
+
+
+def starts_ranks(program: str, arguments: list[str]) -> bool:
+    return program in RANK_LAUNCHERS or (program == "accelerate" and arguments[:1] == ["launch"])
+
+
+def check_program(own_folder: str, program: str) -> None:
+    if starts_ranks(program, sys.argv[1:]):
+        _halt(own_folder, marks.NEEDS_ALL_GPUS, f"{program} starts its own process for each GPU")
+
+
+def check_visible_gpus(own_folder: str, own_gpu: str) -> None:
+    """Otherwise all workers of the machine would train on the GPU that the script names."""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") != own_gpu:
+        _halt(own_folder, marks.NEEDS_ALL_GPUS, "the script chooses its GPUs itself, by CUDA_VISIBLE_DEVICES")
+
+
+def check_device_map(own_folder: str, device_map: Mapping[str, object]) -> None:
+    """With `device_map="auto"`, the layers that do not fit into the one GPU have gone to the CPU or the disk."""
+    if len(set(map(str, device_map.values()))) > 1:
+        _halt(own_folder, marks.NEEDS_ALL_GPUS, "the model does not fit into one GPU")
+
+
+def check_file(own_folder: str, file: Any, mode: str) -> None:
+    if "w" not in mode and isinstance(file, str | bytes | os.PathLike) and marks.is_placeholder(file):
+        _halt(own_folder, marks.NEEDS_OUTPUTS, f"the script reads {os.fsdecode(file)}, which is an earlier output")
+
+
+def watch_safetensors(own_folder: str, safetensors: ModuleType) -> None:
+    """That library opens its files without Python's `open`."""
+    safe_open = safetensors.safe_open
+
+    @functools.wraps(safe_open, updated=())
+    def checked_open(filename: Any, *args: Any, **options: Any) -> Any:
+        check_file(own_folder, filename, "r")
+        return safe_open(filename, *args, **options)
+
+    vars(safetensors)["safe_open"] = checked_open
+
+
+def _halt(own_folder: str, mark: str, reason: str) -> NoReturn:
+    """An exception would not do: a script that catches it would train from scratch instead of resuming."""
+    with suppress(OSError):
+        os.write(2, os.fsencode(f"anabranch: {reason}\n"))
+    marks.add(own_folder, mark)
+    os._exit(2)

@@ -1,0 +1,85 @@
+"""Empty files by which a worker of `launch --on` tells its launcher what has happened.
+
+They are in the worker's own folder. The keeper deletes them before each start, and reports them with the exit status.
+This module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from anabranch.launch.hook.file_stamps import PROJECT, files_in, stamp
+
+RUNNING = "running"  # The keeper's command has not ended.
+JOINED = "joined"  # The script has joined a job.
+TRAINED = "trained"  # It has the result of the last job that it joined.
+NOT_THE_WRITER = "not-the-writer"  # `job.is_writer` was False when the script last asked.
+NEEDS_ALL_GPUS = "needs-all-gpus"
+NEEDS_OUTPUTS = "needs-outputs"  # It has tried to read a placeholder.
+#: The script cannot go on as it was started.
+HALTING = frozenset({NEEDS_ALL_GPUS, NEEDS_OUTPUTS})
+
+#: This file outlasts restarts. It has the stamps of the project's files, and so separates downloads from outputs.
+FIRST_JOIN = "first-join"
+#: The content of a file that stands in for an earlier output. No format accepts it.
+PLACEHOLDER = b"\0\xffAnabranch has not uploaded this output of an earlier launch. --send PATH does.\n"
+
+_FOLDER = "marks"
+
+
+def add(own_folder: str, mark: str) -> None:
+    with suppress(OSError):  # On a full disk, the launcher reports that instead.
+        Path(own_folder, _FOLDER).mkdir(exist_ok=True)
+        Path(own_folder, _FOLDER, mark).touch()
+
+
+def remove(own_folder: str, mark: str) -> None:
+    Path(own_folder, _FOLDER, mark).unlink(missing_ok=True)
+
+
+def clear(own_folder: str) -> None:
+    shutil.rmtree(Path(own_folder, _FOLDER), ignore_errors=True)
+
+
+def read(own_folder: str) -> set[str]:
+    try:
+        return set(os.listdir(Path(own_folder, _FOLDER)))
+    except FileNotFoundError:
+        return set()
+
+
+def note_join(own_folder: str) -> None:
+    remove(own_folder, TRAINED)
+    add(own_folder, JOINED)
+    note_first_join(own_folder)
+
+
+def note_first_join(own_folder: str) -> None:
+    with suppress(OSError), Path(own_folder, FIRST_JOIN).open("x") as file:
+        json.dump({name: stamp(status) for name, status in files_in(Path(own_folder, PROJECT))}, file)
+
+
+def stamps_at_first_join(own_folder: str) -> dict[str, list[int]] | None:
+    """Return None if no script has joined. After a failed write, no file counts as earlier than the training."""
+    try:
+        return dict(json.loads(Path(own_folder, FIRST_JOIN).read_bytes()))
+    except FileNotFoundError:
+        return None
+    except ValueError:
+        return {}
+
+
+def is_placeholder(path: str | bytes | os.PathLike[str]) -> bool:
+    """This avoids `open`, which a launched script has replaced by a function that calls this one."""
+    with suppress(OSError, ValueError):
+        if os.stat(path).st_size == len(PLACEHOLDER):
+            descriptor = os.open(path, os.O_RDONLY)
+            try:
+                return os.read(descriptor, len(PLACEHOLDER)) == PLACEHOLDER
+            finally:
+                os.close(descriptor)
+    return False

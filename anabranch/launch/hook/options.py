@@ -1,0 +1,113 @@
+"""The options that `anabranch launch` passes to its program through the environment."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import sys
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from anabranch.launch.hook import guards, marks, trainers
+from anabranch.launch.hook.startup.sitecustomize import IN_TRAINING, FilesSeen
+from anabranch.launch.hook.startup.sitecustomize import VARIABLE as VARIABLE
+from anabranch.queue.client.url import URL_VARIABLE
+
+STARTUP = Path(__file__).parent / "startup"
+
+
+@dataclass(frozen=True)
+class LaunchOptions:
+    started: str  # the file to which each trainer adds a line when it starts
+    name: str | None = None
+    label: str = ""
+    duty: float = 1.0
+    own_data: bool = False
+    warm_start: bool = False
+    offload_base: bool = False
+    wait_s: float = 0.0  # for a host that does not answer when training begins
+    again: bool = False
+    job: int = 0  # that the script gets whatever the differences
+    ignore: list[str] = field(default_factory=list)  # names that may differ from the job's
+    id: str = ""  # of the launcher, on the host
+    first_job: int | None = None  # that was not finished when the launcher started
+    prefix: str = ""  # the launcher's generated name, with which those of its members begin
+    group: str = ""  # the launches that belong together
+    draw: int = 0  # seeds the program's hashes, and its generators unless it has `own_data`; 0 seeds nothing
+    draw_group: str = ""  # by which the group's later launches find that draw
+    dry_run: bool = False
+    own_folder: str = ""  # under `launch --on`, which may take the results from any one worker
+    own_gpu: str = ""  # that `launch --on` has chosen, although the script may need all of the machine's
+    has_placeholders: bool = False  # for the outputs of earlier launches
+    writers_before: list[str] = field(default_factory=list)  # own folders of the machine's workers that come first
+    are_alike: bool = False  # One launcher has given all workers of the run the same files and packages.
+    integration: str = ""  # the module that gives trainers their callback
+
+    def environment(self, url: str) -> dict[str, str]:
+        paths = [str(STARTUP), *filter(None, [os.environ.get("PYTHONPATH")])]
+        ours = {URL_VARIABLE: url, VARIABLE: json.dumps(asdict(self)), "PYTHONPATH": os.pathsep.join(paths)}
+        if self.draw and not os.environ.get("PYTHONHASHSEED"):  # The order of a set of strings depends on it.
+            ours["PYTHONHASHSEED"] = str(1 + self.draw % (2**32 - 1))
+        return {name: value for name, value in os.environ.items() if name != IN_TRAINING} | ours
+
+
+connected: list[LaunchOptions] = []  # by `anabranch.connect`, which does not concern child processes
+
+
+def launched() -> LaunchOptions | None:
+    text = os.environ.get(VARIABLE)
+    return LaunchOptions(**json.loads(text)) if text else next(iter(connected), None)
+
+
+def files_seen() -> FilesSeen:
+    """Return the files that a launched process has used. Any other process has none on record."""
+    return vars(sys).get("anabranch_files") or FilesSeen()
+
+
+def keep_draw(*, is_used_up: bool) -> None:
+    """A program that is started again while its job is unfinished must repeat its draws, and any other must not."""
+    if claim := vars(sys).get("anabranch_claim"):
+        with suppress(OSError):
+            if is_used_up:
+                Path(claim).unlink()
+            else:
+                Path(claim).touch()
+
+
+def with_launch_options(**arguments: Any) -> dict[str, Any]:
+    """Return the arguments, each replaced by the option of its name if that was passed to `anabranch launch`."""
+    defaults = asdict(LaunchOptions(""))
+    passed = {key: value for key, value in asdict(launched() or LaunchOptions("")).items() if value != defaults[key]}
+    return {key: passed.get(key, value) for key, value in arguments.items()}
+
+
+def member_name(requested: str | None) -> str | None:
+    """Return the name that the launcher or the script has chosen, or one that the host links to the launcher."""
+    options = launched() or LaunchOptions("")
+    return options.name or requested or (options.prefix + secrets.token_hex(2) if options.prefix else None)
+
+
+def note_start() -> None:
+    """Tell `anabranch launch`, if it started this program, that this process trains and takes the signals."""
+    options = launched()
+    if options is None or not Path(options.started).parent.is_dir():
+        return
+    if options.own_gpu:
+        guards.check_visible_gpus(options.own_folder, options.own_gpu)
+    trainers.add_this_process(Path(options.started))
+
+
+def writes_for_its_machine(options: LaunchOptions) -> bool:
+    """Under `launch --on`, each machine has one writer: its first worker that runs or has the job's result.
+
+    The workers of a machine share all folders outside the project. The launcher takes the results from a writer.
+    """
+    may_write = {marks.RUNNING, marks.TRAINED}
+    if any(marks.read(folder) & may_write for folder in options.writers_before):
+        marks.add(options.own_folder, marks.NOT_THE_WRITER)
+        return False
+    marks.remove(options.own_folder, marks.NOT_THE_WRITER)
+    return True

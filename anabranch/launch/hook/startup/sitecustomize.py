@@ -1,0 +1,267 @@
+"""Runs at the start of every Python process below `anabranch launch`. It seeds the generators, notes which of the
+project's files are read, and waits for torch and the trainers.
+
+It needs only the standard library, because the command may start other Pythons that never train.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import functools
+import importlib.machinery
+import importlib.util
+import io
+import json
+import os
+import random
+import sys
+from collections.abc import Callable
+from typing import Any
+
+VARIABLE = "ANABRANCH_LAUNCH"
+IN_TRAINING = "ANABRANCH_IN_TRAINING"  # is set for the processes that a training starts
+TORCH_USERS = ".torch"  # ends the name of the file that lists the processes which import torch
+GENERATORS = ("numpy.random", "torch")
+TRAINERS = ("transformers.trainer", "pytorch_lightning.trainer.trainer", "lightning.pytorch.trainer.trainer")
+OPTIMIZERS = "torch.optim.optimizer"
+SETTINGS = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".env", ".txt", ".py")
+LIBRARIES = ("site-packages", "dist-packages", ".cache", os.path.dirname(os.__file__))
+MOST_FILES, MOST_RUN, MOST_BYTES = 64, 4096, 1 << 20
+
+
+class FilesSeen:
+    """The project's files as this process found them. The user may edit them while it loads or trains."""
+
+    def __init__(self) -> None:
+        self.run: dict[str, bytes] = {}  # modules
+        self.read: dict[str, bytes] = {}  # settings
+        self.written: set[str] = set()
+        self.check: Callable[[Any, str], None] | None = None  # gets each file that is opened, and its mode
+        self._open = open
+
+    def watch(self) -> None:
+        """An audit hook would also see this, but it cannot be removed, and slows down calls such as `id`."""
+        loader, get_code = importlib.machinery.SourceFileLoader, importlib.machinery.SourceFileLoader.get_code
+
+        def noting(module: Any, name: str) -> Any:
+            self.note(module.path, "run")
+            return get_code(module, name)
+
+        vars(sys)["anabranch_files"] = self
+        loader.get_code = noting  # type: ignore[assignment, method-assign]
+        builtins.open = io.open = _Open(self._open, self)
+        self.note(getattr(sys, "argv", [""])[0], "run")
+
+    def note(self, file: Any, mode: str) -> None:
+        with contextlib.suppress(OSError, TypeError, ValueError):  # The program gets its own error.
+            if not (name := os.fsdecode(file)).lower().endswith(SETTINGS):
+                return
+            if any(part in (path := os.path.abspath(name)) for part in LIBRARIES):
+                return
+            if mode == "run":
+                self._keep(self.run, path, MOST_RUN)
+            elif set(mode) & set("wax+"):
+                self.written.update([path] * (len(self.written) < MOST_RUN))
+            elif not path.endswith(".py") and path not in self.written:
+                self._keep(self.read, path, MOST_FILES)
+
+    def _keep(self, files: dict[str, bytes], path: str, most: int) -> None:
+        if len(files) < most and os.path.isfile(path) and os.path.getsize(path) <= MOST_BYTES:
+            with self._open(path, "rb") as file:
+                files[path] = file.read()
+
+
+class _Open:
+    """Like `open` and unlike a function, it does not become a method in a class, and it is pickled by its name."""
+
+    def __init__(self, original: Any, files: FilesSeen) -> None:
+        functools.update_wrapper(self, original)
+        self._original, self._files = original, files
+
+    def __call__(self, file: Any, mode: str = "r", *args: Any, **named: Any) -> Any:
+        if self._files.check is not None:
+            self._files.check(file, mode)
+        self._files.note(file, mode)
+        return self._original(file, mode, *args, **named)
+
+    def __reduce__(self) -> str:
+        return "open"
+
+
+def _program() -> str:
+    """Return the name of the script or module that this process runs."""
+    words: list[str] = getattr(sys, "orig_argv", [])
+    if sys.argv[0] == "-m" and "-m" in words:
+        return words[words.index("-m") + 1]
+    return os.path.basename(sys.argv[0])
+
+
+def _claim_seed(launch: dict[str, Any]) -> str:
+    """Return what seeds this process, or "". Processes that are independent alone must stay so: other programs, other
+    ranks, and further starts of the same program within this launch."""
+    if not launch.get("draw") or launch.get("own_data") or IN_TRAINING in os.environ:
+        return ""
+    program = _program()
+    rank = os.environ.get("RANK", os.environ["LOCAL_RANK"]) if "LOCAL_RANK" in os.environ else "0"
+    folder = f"{launch['started']}.{program}.{rank}"
+    try:
+        start = _claim_start(folder)
+        vars(sys)["anabranch_claim"] = os.path.join(folder, str(start))
+    except OSError:  # A container may hide the launcher's folder.
+        start = 0
+    return f"{launch['draw']} {program} {rank} {start}"
+
+
+def _claim_start(folder: str) -> int:
+    """Number this start, in a time that does not grow with the earlier ones.
+
+    The folder has a counter with one byte for each start, and a file for each number that `keep_draw` has given back.
+    """
+    with contextlib.suppress(FileExistsError):
+        os.mkdir(folder, 0o700)
+    for start in sorted(int(name) for name in os.listdir(folder) if name.isdecimal()):
+        with contextlib.suppress(FileNotFoundError):  # Another process has taken it.
+            os.unlink(os.path.join(folder, str(start)))
+            return start
+    with open(os.path.join(folder, "counter"), "ab", buffering=0) as counter:
+        counter.write(b".")
+        return counter.tell() - 1
+
+
+def _seed(module: Any) -> None:
+    """Seed a global generator, in a way that lets `session/generators.py` see whether the script seeds it again."""
+    name = module.__name__
+    seed = 2**63 + random.Random(f"{_common_seed} {name}").getrandbits(62)
+    if name == "random":
+        if _common_seed:
+            module.seed(seed)
+        _first_seeds[name] = seed
+        module.seed = _NotedSeed(module.seed)
+    elif name == "torch":
+        if _common_seed:
+            module.manual_seed(seed)
+        _first_seeds[name] = module.initial_seed()
+    elif _common_seed:
+        module.set_state(module.RandomState(seed % 2**32).get_state())
+
+
+class _NotedSeed:
+    """Replaces `random.seed`, because Python's generator does not remember whether it was seeded."""
+
+    def __init__(self, original: Any) -> None:
+        functools.update_wrapper(self, original)
+        self._original = original
+
+    def __call__(self, *args: Any, **named: Any) -> None:
+        _first_seeds.pop("random", None)
+        self._original(*args, **named)
+
+    def __reduce__(self) -> str:
+        return "seed"
+
+
+_common_seed = ""
+_first_seeds: dict[str, int] = {}  # by module
+
+
+class Finder:
+    """Finds a module as the other finders do, and seeds it or attaches the callback once it has been executed."""
+
+    def __init__(self, launch: dict[str, Any]) -> None:
+        self._launch = launch
+        #: What to do with each module. Only these are intercepted.
+        self.after_import: dict[str, Callable[[Any], None]] = {OPTIMIZERS: self._watch_optimizers}
+        self.after_import.update(dict.fromkeys(GENERATORS, _seed))
+        self.after_import.update(dict.fromkeys(TRAINERS, self._attach))
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
+        if name not in self.after_import:
+            return None
+        if name == "torch":
+            _note_torch(self._launch)
+        specs = (one.find_spec(name, path, target) for one in sys.meta_path if one is not self)
+        if (spec := next((spec for spec in specs if spec is not None), None)) is not None:
+            spec.loader = _Loader(spec.loader, self.after_import[name])  # type: ignore[assignment]
+        return spec
+
+    def _watch_optimizers(self, module: Any) -> None:
+        if self._launch and _has_anabranch():
+            importlib.import_module("anabranch.launch.hook.unjoined").watch(module)
+
+    def _attach(self, module: Any) -> None:
+        if not _has_anabranch():
+            raise SystemExit(f"anabranch launch: {sys.executable} cannot import anabranch: install it there")
+        if self._launch.get("integration"):
+            importlib.import_module(self._launch["integration"]).attach(module)
+
+
+class _Loader:
+    def __init__(self, loader: Any, after_import: Callable[[Any], None]) -> None:
+        self._loader = loader
+        self._after_import = after_import
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: Any) -> None:
+        self._loader.exec_module(module)
+        if module.__name__ in GENERATORS:
+            module.__loader__ = module.__spec__.loader = self._loader
+        self._after_import(module)
+
+
+def _has_anabranch() -> bool:
+    return importlib.util.find_spec("anabranch") is not None
+
+
+def _note_torch(launch: dict[str, Any]) -> None:
+    """The launcher looks for processes that have torch but not this hook, until a trainer has started."""
+    if "started" in launch and not os.path.exists(launch["started"]):
+        with contextlib.suppress(OSError), open(launch["started"] + TORCH_USERS, "a") as file:
+            file.write(f"{os.getpid()}\n")
+
+
+def _install_guards(launch: dict[str, Any], finder: Finder, files: FilesSeen) -> None:
+    if not (launch.get("own_gpu") or launch.get("has_placeholders")):
+        return
+    if sys.version_info[:2] < (3, 11) or not _has_anabranch():
+        return
+    guards = importlib.import_module("anabranch.launch.hook.guards")
+    if launch["own_gpu"]:
+        guards.check_program(launch["own_folder"], _program())
+    if launch["has_placeholders"]:
+        files.check = functools.partial(guards.check_file, launch["own_folder"])
+        finder.after_import["safetensors"] = functools.partial(guards.watch_safetensors, launch["own_folder"])
+
+
+def _run_the_hidden_sitecustomize() -> None:
+    here = os.path.dirname(os.path.realpath(__file__))
+    others = [entry for entry in sys.path if os.path.realpath(entry) != here]
+    if (spec := importlib.machinery.PathFinder.find_spec("sitecustomize", others)) is not None and spec.loader:
+        sys.modules["sitecustomize"] = module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+
+
+def _keep_torchrun_standalone() -> None:
+    """Kubeflow sets these for a job on several nodes, for which `torchrun --standalone` would wait forever."""
+    if "--standalone" in getattr(sys, "argv", ()):
+        for name in ("PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT"):
+            os.environ.pop(name, None)
+
+
+if __name__ == "sitecustomize":
+    _keep_torchrun_standalone()
+    _launch = json.loads(os.environ.get(VARIABLE) or "{}")
+    _common_seed = _claim_seed(_launch)
+    vars(sys)["anabranch_first_seeds"] = _first_seeds
+    for loaded in filter(None, map(sys.modules.get, ("random", *GENERATORS))):
+        _seed(loaded)
+    if "torch" in sys.modules:  # A .pth file has imported it.
+        _note_torch(_launch)
+    _finder = Finder(_launch)
+    _files = FilesSeen()
+    _install_guards(_launch, _finder, _files)
+    sys.meta_path.insert(0, _finder)
+    _run_the_hidden_sitecustomize()
+    _files.watch()

@@ -1,0 +1,33 @@
+"""The list of a launch's processes that train. Each adds its own line, and the launcher reads them all."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+_listed: set[int] = set()  # A fork inherits this set, but its pid is not in it.
+
+
+def add_this_process(started: Path) -> None:
+    ignored = [int(number) for number in signal.Signals if signal.getsignal(number) == signal.SIG_IGN]
+    with started.open("a") as file:
+        file.write(" ".join(map(str, [os.getpid(), *ignored])) + "\n")
+    _listed.add(os.getpid())
+
+
+def is_this_process_listed() -> bool:
+    return os.getpid() in _listed
+
+
+def started_trainers(started: Path) -> dict[int, list[int]]:
+    """Return the pids of the listed processes, each with the signals that it ignores."""
+    try:
+        lines = started.read_text().split("\n")[:-1]
+    except FileNotFoundError:
+        return {}
+    trainers = {}
+    for line in lines:
+        pid, *ignored = map(int, line.split())
+        trainers[pid] = ignored
+    return trainers

@@ -1,0 +1,158 @@
+"""`anabranch launch`: runs a training program as a worker, with its own signals and exit status."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import aclosing
+from pathlib import Path
+from typing import Any
+
+from redis.asyncio import Redis
+
+from anabranch.errors import CommandRefused, ServerUnreachable, UsageError
+from anabranch.frontends import ATTACH
+from anabranch.launch.hook import marks
+from anabranch.launch.hook.options import LaunchOptions
+from anabranch.launch.local import unattached
+from anabranch.launch.local.process_family import Family
+from anabranch.launch.local.supervision import supervise
+from anabranch.queue.client.connection import CONNECT_S, connect, plainly
+from anabranch.queue.client.preflight import check_server
+from anabranch.queue.client.retries import STALL
+from anabranch.queue.client.server_errors import NO_ANSWER, out_of_reach, words
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.client.visits import read_notice
+from anabranch.queue.protocol.host import Notice
+from anabranch.queue.protocol.keys import Keys
+from anabranch.queue.protocol.records import no_such_run, read_run
+
+log = logging.getLogger("anabranch.launch")
+
+RUN_S = 10.0  # for a server that has just started to get its run
+_RETRY_S = 0.5
+_LOG_AGAIN_S = 30.0
+_WATCH_S = 0.5
+
+
+async def await_run(url: RunUrl, wait_s: float) -> Notice | None:
+    """Check the URL before the program loads its model. A host that does not answer gets `wait_s` to come back.
+
+    Returns the host's notice, or None if the run has only a synchronizer.
+    """
+    async with aclosing(connect(url, name="anabranch-launch", retries=0)) as redis:
+        if silence := await _retry(lambda: _silence(redis, url), wait_s):
+            raise ServerUnreachable(f"{silence} Gave up after {wait_s:g} s (--wait-s)")
+        await check_server(redis, url, patient=True)
+        with plainly(url):
+            if absence := await _retry(lambda: _absence(redis, url), min(wait_s, RUN_S)):
+                raise UsageError(f"{absence}. Check ?run= in the URL, or start the run with `anabranch up`")
+            return await read_notice(redis, Keys(url.run))
+
+
+async def _retry(problem: Callable[[], Awaitable[str]], limit_s: float) -> str:
+    """Return "" once there is no problem, or else the problem that remains after `limit_s`."""
+    began = log_at = time.monotonic()
+    while (found := await problem()) and (left_s := began + limit_s - time.monotonic()) > 0:
+        if time.monotonic() >= log_at:
+            log.info("waiting up to %.0f s: %s", left_s, found)
+            log_at = time.monotonic() + _LOG_AGAIN_S
+        await asyncio.sleep(_RETRY_S)
+    return found
+
+
+async def _silence(redis: Redis, url: RunUrl) -> str:
+    """Describe a server that does not answer. `check_server` reports the errors that waiting cannot fix."""
+    try:
+        async with asyncio.timeout(CONNECT_S):
+            await redis.ping()
+    except CommandRefused:
+        pass
+    except STALL as error:
+        if words(error) == NO_ANSWER:
+            return f"{url.redacted}: {out_of_reach(error)}"
+    return ""
+
+
+async def _absence(redis: Redis, url: RunUrl) -> str:
+    return await no_such_run(redis, url.run) if await read_run(redis, Keys(url.run)) is None else ""
+
+
+def leave(reason: str) -> None:
+    """Make the program leave the run as for SIGTERM. Any thread may call this."""
+    log.warning("%s: leaving the run", reason)
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
+class _Watch:
+    """Ends a worker of `launch --on` that cannot train in the run. One that was started by hand gets a warning."""
+
+    def __init__(self, started: Path, own_folder: str) -> None:
+        self.problem = ""  # for which the program was killed
+        self.is_halted = False  # It has asked to be started differently.
+        self._started = started
+        self._own_folder = own_folder
+        self._has_warned = False
+        self._look_at = 0.0
+
+    def must_end(self, family: Callable[[], Family]) -> bool:
+        if time.monotonic() >= self._look_at:
+            self._look_at = time.monotonic() + _WATCH_S
+            self._look(family)
+        return self.is_halted or bool(self.problem)
+
+    def _look(self, family: Callable[[], Family]) -> None:
+        if self._own_folder and marks.read(self._own_folder) & marks.HALTING:
+            self.is_halted = True
+        if self._has_warned or self.problem or self._started.exists():
+            return
+        problem = unattached.find(family(), self._started)
+        if self._own_folder:
+            self.problem = problem
+        elif problem:
+            log.warning("%s", problem)
+            self._has_warned = True
+
+
+def launch(url: str, command: Sequence[str], **options: Any) -> int:
+    """Return the program's exit status, which is negative if a signal ended it."""
+    with tempfile.TemporaryDirectory(prefix="anabranch-launch-") as folder:
+        started = Path(folder) / "started"
+        environment = LaunchOptions(str(started), integration=ATTACH, **options).environment(url)
+
+        def start(**more: Any) -> subprocess.Popen[bytes]:
+            try:
+                return subprocess.Popen(command, env=environment, **more)
+            except OSError as error:
+                raise UsageError(f"cannot start {command[0]!r}: {error.strerror}") from None
+
+        watch = _Watch(started, options.get("own_folder", ""))
+        status = supervise(start, started, watch.must_end)
+        if watch.problem:
+            raise UsageError(watch.problem)
+        if watch.is_halted:
+            return 2
+        if status == 0 and not started.exists():
+            raise UsageError(
+                f"`{shlex.quote(command[0])}` ended without training in the run: it started no Hugging Face or "
+                "Lightning Trainer. A custom loop needs `anabranch.share` (docs/training-loop.md), and "
+                "Python must not ignore PYTHONPATH (-E, -I, -S)"
+            )
+        return 0 if Path(f"{started}.shown").exists() else status  # A dry run ends its script with a failure.
+
+
+def exit_like(status: int) -> None:
+    """End this process as the program ended."""
+    if status < 0:
+        if -status != signal.SIGKILL:
+            signal.signal(-status, signal.SIG_DFL)
+        os.kill(os.getpid(), -status)
+    sys.exit(status if status >= 0 else 128 - status)

@@ -1,0 +1,1 @@
+"""Shows a launch in the terminal and on the status page."""

@@ -1,0 +1,98 @@
+"""Tells the host what each machine is doing, so that its status page shows them all.
+
+Meanwhile, the launch's folder has the host's URL, with which other commands find the run (`host_lookup.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
+from importlib import import_module
+
+from anabranch.errors import AnabranchError
+from anabranch.host.run_setup.run_directory import RunDirectory
+from anabranch.launch.ssh.launch_folder import Record
+from anabranch.queue.client.url import RunUrl
+from anabranch.queue.protocol.host import MACHINES_ANNOUNCED, Announcement, MachineState
+from anabranch.queue.protocol.keys import Keys
+
+log = logging.getLogger("anabranch.launch")
+
+ANNOUNCE_S = 1.0
+URL_FILE = "host-url"
+
+_LOOK_S = 0.2  # for a host that is starting
+
+
+async def announce(
+    record: Record, current_url: Callable[[], Awaitable[RunUrl | None]], machines: Callable[[], list[MachineState]]
+) -> None:
+    """Run until cancelled. The host may be absent, fail or change at any time."""
+    is_own_host = not record.plan().url
+    token = secrets.token_hex(8)
+
+    async def find_url() -> RunUrl | None:
+        with suppress(AnabranchError, OSError):
+            return await current_url()
+        return None
+
+    def describe() -> Announcement:
+        states = machines()[:MACHINES_ANNOUNCED]
+        if is_own_host:
+            return Announcement(machines=states, launch_folder=str(record))
+        # A detail may name files and packages.
+        return Announcement(machines=[one.model_copy(update={"detail": ""}) for one in states])
+
+    try:
+        while True:
+            url = await find_url()
+            _store(record, url)
+            if url is None:
+                await asyncio.sleep(_LOOK_S)
+            else:
+                await _announce_to(url, token, find_url, describe)
+    finally:
+        _store(record, None)
+
+
+def _store(record: Record, url: RunUrl | None) -> None:
+    try:
+        if url is None:
+            (record.path / URL_FILE).unlink(missing_ok=True)
+        else:
+            RunDirectory(record.path).write(URL_FILE, str(url))
+    except (AnabranchError, OSError) as error:  # A full disk must not end the launch.
+        log.debug("other commands cannot find the host: %s", error)
+
+
+async def _announce_to(
+    url: RunUrl, token: str, find_url: Callable[[], Awaitable[RunUrl | None]], describe: Callable[[], Announcement]
+) -> None:
+    """Return when the host is no longer at this URL."""
+    # The Redis client takes a moment to import, for which no worker should wait.
+    await asyncio.to_thread(import_module, "anabranch.queue.client.visits")
+    from anabranch.queue.client.connection import connect
+    from anabranch.queue.client.retries import REPLY_S, STALL
+    from anabranch.queue.client.visits import Announcer
+
+    name = Announcement.OWNER if url.invitation is None else url.invitation.name
+    async with aclosing(connect(url, name="anabranch-launch", retries=0)) as redis:
+        announcer = Announcer(redis, Keys(url.run), f"{name}:{token}")
+        is_heard = False
+        try:
+            while await find_url() == url:
+                try:
+                    async with asyncio.timeout(REPLY_S):
+                        await announcer.send(describe())
+                    is_heard = True
+                except (AnabranchError, *STALL) as error:
+                    log.debug("the host does not know of the machines: %s", error)
+                    is_heard = False
+                await asyncio.sleep(ANNOUNCE_S)
+        except asyncio.CancelledError:
+            if is_heard:
+                await announcer.withdraw()
+            raise

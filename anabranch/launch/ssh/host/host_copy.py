@@ -1,0 +1,132 @@
+"""Keeps a copy of a remote host's latest checkpoint on the launching machine, in the launch's folder `host/`.
+
+`copy` is a link to a complete folder, and one rename replaces it. A copy uses the link for half of its time, and
+is followed by a pause at least as long. Files that the previous copy has are not sent again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import secrets
+import shutil
+import time
+import zlib
+from asyncio.subprocess import Process
+from collections.abc import Callable
+from pathlib import Path
+
+from anabranch._util.values import size_text
+from anabranch.checkpoints.location import MANIFEST
+from anabranch.errors import MachineFailed
+from anabranch.launch.ssh.host.routes import read_news
+from anabranch.launch.ssh.machines.machine import write
+from anabranch.launch.ssh.machines.machine_setup import Site
+from anabranch.launch.ssh.remote import host_files
+
+SPARE_BYTES = 200e6  # of this machine's disk, which a copy leaves free
+_COPY = "copy"
+
+
+class HostCopy:
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._link = folder / _COPY
+
+    async def update(self, site: Site, run: str, is_wanted: Callable[[], bool]) -> None:
+        """Copy what is needed of the run directory `run`. If this fails or is given up, the previous copy stays."""
+        new = self._folder / f"{_COPY}-{secrets.token_hex(4)}"
+        try:
+            async with site.machine.start(f"{site.installation.command(host_files.__name__)} send") as process:
+                write(process, json.dumps({"run": run}).encode() + b"\n")
+                files = (await read_news(process, "files"))["files"]
+                if not any(name.endswith(MANIFEST) for name, _, _ in files):
+                    return
+                self._check_room(files)
+                for number, (name, size, time_ns) in enumerate(files):
+                    target = _within(new, name)
+                    if self._has(name, size, time_ns):
+                        await asyncio.to_thread(_duplicate, self._link / name, target)
+                    elif await _receive(process, number, size, target, is_wanted):
+                        os.utime(target, ns=(time_ns, time_ns))
+                    else:
+                        return
+            self._publish(new)
+        finally:
+            self._sweep()
+
+    def restore(self, run: Path) -> bool:
+        """Make the copy the run directory `run`, and return whether there is one. This can be repeated."""
+        shutil.rmtree(run, ignore_errors=True)
+        if not self._link.exists():
+            return False
+        shutil.copytree(self._link, run, copy_function=_duplicate)
+        return True
+
+    def remove(self) -> None:
+        self._link.unlink(missing_ok=True)
+        self._sweep()
+
+    def _has(self, name: str, size: int, time_ns: int) -> bool:
+        """The host never changes a file in place."""
+        try:
+            status = (self._link / name).stat()
+        except FileNotFoundError:
+            return False
+        return (status.st_size, status.st_mtime_ns) == (size, time_ns)
+
+    def _check_room(self, files: list[tuple[str, int, int]]) -> None:
+        needed = sum(size for name, size, time_ns in files if not self._has(name, size, time_ns))
+        free = shutil.disk_usage(self._folder).free
+        if needed + SPARE_BYTES > free:
+            raise OSError(f"it needs {size_text(needed + SPARE_BYTES)}, and this disk has {size_text(free)} free")
+
+    def _publish(self, new: Path) -> None:
+        link = new.with_suffix(".link")
+        link.symlink_to(new.name)
+        link.replace(self._link)
+
+    def _sweep(self) -> None:
+        current = self._link.resolve().name
+        for folder in self._folder.glob(f"{_COPY}-*"):
+            if folder.name != current:
+                shutil.rmtree(folder, ignore_errors=True)
+
+
+def _within(folder: Path, name: str) -> Path:
+    """The name comes from another machine."""
+    if os.path.isabs(name) or ".." in name.split("/"):
+        raise MachineFailed(f"{name!r} is not a file of the host")
+    (folder / name).parent.mkdir(parents=True, exist_ok=True)
+    return folder / name
+
+
+def _duplicate(source: str | Path, target: str | Path) -> None:
+    try:
+        os.link(source, target)
+    except OSError:  # Some file systems have no hard links.
+        shutil.copy2(source, target)
+
+
+async def _receive(process: Process, number: int, size: int, target: Path, is_wanted: Callable[[], bool]) -> bool:
+    """Return False if the file is no longer wanted. One piece at a time keeps the shared connection responsive."""
+    assert process.stdout is not None
+    with target.open("wb") as file:
+        for offset in range(0, size, host_files.PIECE_BYTES):
+            if not is_wanted():
+                return False
+            began = time.monotonic()
+            write(process, f"{number} {offset}\n".encode())
+            length = int.from_bytes(await process.stdout.readexactly(host_files.LENGTH_BYTES))
+            data = zlib.decompress(await process.stdout.readexactly(length))
+            if len(data) != min(host_files.PIECE_BYTES, size - offset):
+                raise MachineFailed(f"{target.name} has changed on the host")
+            if data.count(0) < len(data):  # Zeros stay a hole, as on the host.
+                file.seek(offset)
+                file.write(data)
+            await asyncio.sleep(time.monotonic() - began)
+        file.truncate(size)
+        file.flush()
+        await asyncio.to_thread(os.fsync, file.fileno())
+    return True

@@ -1,0 +1,69 @@
+"""Finds the host of a project's launch, for commands such as `status`, `set` and `export`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from anabranch.errors import UsageError
+from anabranch.launch.ssh.display.status_page import URL_FILE
+from anabranch.launch.ssh.launch_folder import Plan, Record
+from anabranch.queue.client.url import RunUrl
+
+_RUN_DIRECTORY = Path("host", "run")  # of a host that runs on this machine
+_COPY = Path("host", "copy")  # of a remote host's latest checkpoint (`host_copy.py`)
+
+
+def newest_launch(project: Path) -> str:
+    """Return the folder of the project's newest launch, or "". One whose launcher is running comes first."""
+    records = Record.all_in(project)
+    if not records:
+        return ""
+    return str(next((one for one in records if one.has_launcher()), records[0]))
+
+
+def host_of(folder: Path) -> str:
+    """Return the run directory of a launch's host if that is on this machine, and otherwise its URL.
+
+    Raises `UsageError` with the remedy if the host cannot be reached.
+    """
+    record = Record(folder.absolute())
+    has_launcher = record.has_launcher()
+    announced = None
+    if has_launcher:  # A launcher that was killed has left its file behind.
+        announced = _url_in(folder / URL_FILE)
+    local = _url_in(folder / _RUN_DIRECTORY / "url")
+    # The directory may be that of an earlier attempt, before the host moved. Each host has its own certificate.
+    if local is not None and (announced is None or announced.cert == local.cert):
+        return str(folder / _RUN_DIRECTORY)
+    if announced is not None:
+        return str(announced)
+    plan = record.plan()
+    if plan.url and record.is_active(plan):
+        return plan.url
+    if has_launcher:
+        raise UsageError(f"the host of the launch {folder} is not running at the moment; try again shortly")
+    raise UsageError(f"the launch {folder} {_why_unreachable(plan, folder)}")
+
+
+def _url_in(file: Path) -> RunUrl | None:
+    with suppress(FileNotFoundError):
+        return RunUrl.parse(file.read_text(encoding="utf-8").strip())
+    return None
+
+
+def _why_unreachable(plan: Plan, folder: Path) -> str:
+    if plan.state == "finished":
+        if plan.url:
+            return "is finished, and the script's files are in the project. To reach its host, give the run's URL"
+        return "is finished, and its host is gone. The script's files are in the project"
+    if plan.state == "collecting":
+        return "has finished its job, but its files are still on the machines: `anabranch attach` fetches them"
+    if plan.is_detached:
+        return "is detached: run `anabranch attach` in another terminal, which connects this machine to its host"
+    if plan.url:
+        return "is not running. To reach its host, give the run's URL"
+    why = "is not running, and its host was on another machine. Repeat its command to continue the job"
+    if (folder / _COPY).is_dir():
+        return f"{why}, or export its last copied checkpoint: `anabranch export {folder / _COPY} weights`"
+    return why

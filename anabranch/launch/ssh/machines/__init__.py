@@ -1,0 +1,1 @@
+"""Connects to a machine, finds out what it has, builds its environment and runs programs there."""

@@ -1,0 +1,94 @@
+"""Asks a machine what it has, in the shell, because it may have no Python yet."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from anabranch._util.values import size_text
+from anabranch.errors import MachineFailed
+from anabranch.launch.ssh.machines import gpus, login
+
+LEAST_BYTES = 100e6  # for Anabranch, uv and the logs
+MOST_ADDRESSES = 8
+
+_BEFORE_LOGIN = """
+mkdir -p -m 700 FOLDER/installed FOLDER/projects && cd FOLDER || exit 1
+echo; echo "@folder $(pwd -P)"; echo "@system $(uname -sm)"; echo "@connection $SSH_CONNECTION"
+echo "@free $(df -Pk . | awk 'NR == 2 { print $4 }')"
+for one in installed/*; do [ -e "$one" ] && echo "@installed ${one#*/}"; done
+echo "@addresses $(hostname -I 2>/dev/null)"
+command -v rsync >/dev/null && echo "@rsync yes"
+[ -e /dev/kfd ] && echo "@other yes"
+"""
+_AFTER_LOGIN = f"""
+echo "@visible ${{CUDA_VISIBLE_DEVICES-all}}"
+PATH=$PATH:/usr/lib/wsl/lib
+nvidia-smi --query-gpu={gpus.QUERY} --format=csv,noheader,nounits 2>/dev/null | sed 's/^/@gpu /'
+"""
+
+
+@dataclass(frozen=True)
+class Survey:
+    folder: str  # in which Anabranch keeps everything
+    system: str  # `uname -sm`
+    client: str  # the address from which the machine sees the SSH connection come
+    addresses: list[str]  # its own, beginning with that of the connection
+    installed: set[str]
+    has_rsync: bool  # and a login that prints nothing, as rsync needs
+    gpus: list[str]  # of NVIDIA that are assigned to the user, as CUDA_VISIBLE_DEVICES names them
+    busy_gpus: dict[str, str]  # those of them that somebody is using, each with its load
+    driver: str
+    has_gpu: bool  # of any maker
+    login_file: str  # with the variables of a login, or "" if there is none
+    conda_prefix: str  # of the environment that the user has named
+
+    @property
+    def free_gpus(self) -> list[str]:
+        return [gpu for gpu in self.gpus if gpu not in self.busy_gpus]
+
+
+def script(folder: str, *, logs_in: bool = False, conda_environment: str = "") -> str:
+    capture = login.capture(conda_environment) if logs_in else ""
+    return _BEFORE_LOGIN.replace("FOLDER", login.expanded(folder)) + capture + _AFTER_LOGIN
+
+
+def read(output: str, chosen_gpus: str | None = None) -> Survey:
+    """Raises `MachineFailed` for a full disk.
+
+    `chosen_gpus` is the user's CUDA_VISIBLE_DEVICES for all machines. Those GPUs are used even if they are busy.
+    """
+    pairs = re.findall(r"^@(\w+) (.*)$", output, re.MULTILINE)
+    said = dict(pairs)
+    if said["free"].isdecimal() and (free := 1024 * int(said["free"])) < LEAST_BYTES:
+        raise no_room(said["folder"], free, LEAST_BYTES)
+    rows = (gpus.Gpu.parse(value) for key, value in pairs if key == "gpu")
+    installed_gpus = [gpu for gpu in rows if gpu is not None]
+    if chosen_gpus is None:
+        assigned = gpus.assigned(installed_gpus, said["visible"])
+        busy = gpus.busy(installed_gpus, assigned)
+    else:
+        assigned = gpus.assigned(installed_gpus, chosen_gpus)
+        busy = {}
+    connection = said["connection"].split() or ["", "", ""]
+    return Survey(
+        folder=said["folder"],
+        system=said["system"],
+        client=connection[0],
+        addresses=[*filter(None, connection[2:3]), *said["addresses"].split()[:MOST_ADDRESSES]],
+        installed={value for key, value in pairs if key == "installed"},
+        has_rsync="rsync" in said and output.startswith("\n@folder"),
+        gpus=assigned,
+        busy_gpus=busy,
+        driver=installed_gpus[0].driver if installed_gpus else "",
+        has_gpu=bool(assigned) or "other" in said or said["system"] == "Darwin arm64",
+        login_file=said.get("login", ""),
+        conda_prefix=said.get("conda", ""),
+    )
+
+
+def no_room(folder: str, free: float, needed: float) -> MachineFailed:
+    return MachineFailed(
+        f"it has no room: {folder} has {size_text(free)} free, and needs {size_text(needed)}. Free some space, or "
+        "choose another disk with --remote-dir"
+    )

@@ -1,0 +1,1 @@
+"""Brings the files that a script has written back into the project folder."""

@@ -1,0 +1,328 @@
+"""Decides which packages the machines install.
+
+The command works in the user's environment, so the machines follow that environment if it has everything that the
+project's files list. Otherwise it may be unrelated, such as one that has only Anabranch. The machines then install
+what the files list, and prefer the local versions.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib import metadata
+from pathlib import Path
+
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.specifiers import SpecifierSet
+from packaging.utils import canonicalize_name
+from pydantic import BaseModel
+
+from anabranch.errors import UsageError
+from anabranch.launch.ssh import release
+from anabranch.launch.ssh.plan import requirements
+from anabranch.launch.ssh.plan.local_environment import Environment
+from anabranch.launch.ssh.plan.project import some
+from anabranch.launch.ssh.plan.requirements import Requirements, table_of, text_of
+from anabranch.launch.ssh.plan.uv_lock import Lock
+from anabranch.launch.ssh.remote.install import name_of
+
+INSTALLED = "installed"
+OLDEST_PYTHON = (3, 11)
+
+# These belong to an operating system, an installer or a build of torch, whose own requirements then choose them.
+_NOT_PORTABLE = re.compile(
+    r"anabranch|pip|uv|(pyobjc|mlx|conda|anaconda|mkl)(-.*)?|libmambapy|pywin32|menuinst|python-apt|dbus-python"
+    r"|pygobject|(pytorch-)?triton(-rocm|-xpu)?|cuda-(bindings|pathfinder|toolkit)|nvidia-(cublas|cuda-(cupti|nvrtc"
+    r"|runtime)|cudnn|cufft|cufile|curand|cusolver|cusparse|cusparselt|nccl|nvjitlink|nvshmem|nvtx)(-cu\d+)?"
+)
+_TORCH_FAMILY = ("torch", "torchvision", "torchaudio")  # A README often installs them before the requirements.
+_REMEDY = "Activate the script's environment, list its packages in a file for --packages, or use --python or --conda"
+
+
+class Distribution(BaseModel):
+    """A package whose code is in the project."""
+
+    name: str
+    version: str
+    entry_points: dict[str, dict[str, str]] = {}  # by group and name
+
+
+class Packages(BaseModel):
+    """What the machines install, unless the user names their environment."""
+
+    source: str = ""  # for messages
+    #: `requirements.txt` has what to install, `pins.txt` the local versions, `limits.txt` constraints and
+    #: `options.txt` indexes. With `uv.lock` and `pyproject.toml`, the lock is installed first.
+    files: dict[str, str] = {}
+    lock_options: list[str] = []  # that choose extras and groups
+    follows_local: bool = False  # The pins hold even against the requirements of other packages.
+    local_only: list[str] = []  # packages from local folders, which a published one must not replace
+    expected: dict[str, str] = {}  # the local versions, or "" for a package that is only listed
+    version: str = ""  # of Python, as uv is asked for it
+    local_version: str = ""
+    local_python: str = ""  # that would run the script alone
+    paths: list[str] = []  # the project's folders from which that Python imports
+    distributions: list[Distribution] = []
+    own: list[str] = []  # the requirements of Anabranch
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether all machines ask for the same versions, whenever they install them."""
+        return self.follows_local or "uv.lock" in self.files
+
+
+@dataclass(frozen=True)
+class Wishes:
+    """The options that concern packages."""
+
+    file: str = ""  # or `INSTALLED`, or "" for the project's usual files
+    extras: Sequence[str] = ()
+    groups: Sequence[str] = ()
+
+
+def choose(root: Path, here: Environment, wishes: Wishes, say: Callable[[str], None], *, installs: bool) -> Packages:
+    packages = Packages(local_python=here.python, own=release.requirements())
+    packages.local_version = "{}.{}".format(*here.version)
+    packages.version = "{}.{}".format(*max(here.version, OLDEST_PYTHON))
+    packages.paths = _import_paths(root, here)
+    packages.distributions = _distributions(root, here)
+    if installs:
+        _Choice(root, here, wishes, packages, say).make()
+    return packages
+
+
+def check_local_only(packages: Packages, here: Environment, is_imported: Callable[[str], bool]) -> None:
+    """Stop if the project imports a package that exists only in another folder of this machine."""
+    for written_name in here.packages:
+        name = canonicalize_name(written_name)
+        if name in packages.local_only and any(map(is_imported, _modules_of(here, written_name))):
+            raise UsageError(
+                f"the machines cannot install {name}, which the project imports from "
+                f"{here.source_folder(written_name)}. Launch from a folder that contains it, list its published "
+                "version in a file for --packages, or name the machines' own environment with --python"
+            )
+
+
+class _Choice:
+    """Fills in `packages`."""
+
+    def __init__(
+        self, root: Path, here: Environment, wishes: Wishes, packages: Packages, say: Callable[[str], None]
+    ) -> None:
+        self._root = root
+        self._here = here
+        self._wishes = wishes
+        self._packages = packages
+        self._say = say
+        self._versions = here.versions()
+        self._pins, packages.local_only = _pins(root, here)
+        self._pyproject = root / "pyproject.toml"
+
+    def make(self) -> None:
+        named = self._wishes.file
+        lock = None
+        if named in ("", "uv.lock") and (self._root / "uv.lock").is_file():
+            lock = Lock(self._root / "uv.lock")
+        usual = self._root / "requirements.txt"
+        if lock is not None and lock.is_portable and (named or lock.has_torch):
+            self._from_lock(lock)
+        elif named not in ("", INSTALLED):
+            self._from_named_file(self._root / named)
+        elif self._wishes.extras or self._wishes.groups:
+            self._from_list(self._of_pyproject(self._pyproject), self._pyproject.name)
+        elif usual.is_file():
+            self._from_usual_file(usual)
+        elif "torch" in self._pins or not table_of(self._pyproject).get("project", {}).get("dependencies"):
+            self._from_local(Requirements(options=requirements.indexes_in(table_of(self._pyproject))))
+        else:
+            self._from_list(self._of_pyproject(self._pyproject), self._pyproject.name)
+
+    def _from_named_file(self, file: Path) -> None:
+        if file.suffix in (".yml", ".yaml", ".lock"):
+            raise UsageError(
+                f"--packages {self._wishes.file}: expected a requirements file or pyproject.toml. Activate the "
+                "environment that it describes and leave the option out, or name the machines' own with --conda"
+            )
+        listed = self._of_pyproject(file) if file.suffix == ".toml" else requirements.read(file)
+        self._packages.local_only = []
+        self._from_list(self._without_local(listed, file), self._wishes.file)
+
+    def _from_usual_file(self, file: Path) -> None:
+        listed = requirements.read(file)
+        has_torch = "torch" in self._pins
+        if self._wishes.file == INSTALLED or (has_torch and (listed.local or self._has_all(listed))):
+            self._from_local(listed)
+        else:
+            self._from_list(self._without_local(listed, file), file.name)
+
+    def _has_all(self, listed: Requirements) -> bool:
+        for line in listed.packages:
+            name = name_of(line)
+            if not name:  # The pin of a repository has its commit instead of its branch.
+                address = re.split(r"\.git\b|@(?=[^/]*$)|#", line)[0]
+                if not any(address in pin for pin in self._pins.values()):
+                    return False
+            elif name not in self._versions and self._applies(line):
+                return False
+        return True
+
+    def _applies(self, line: str) -> bool:
+        with suppress(InvalidRequirement):
+            marker = Requirement(line.partition(" --")[0]).marker
+            return marker is None or marker.evaluate(self._here.markers)
+        return True
+
+    def _without_local(self, listed: Requirements, file: Path) -> Requirements:
+        """The project stands for its dependencies. A cached environment would keep another folder's old code."""
+        for line in listed.local:
+            extras = requirements.extras_of_the_project(line)
+            if extras is None or "dependencies" not in table_of(self._pyproject).get("project", {}):
+                raise UsageError(
+                    f"{file}: the machines cannot install the local path in {line!r}. Remove that line, or launch "
+                    "from an environment in which the script runs"
+                )
+            listed.packages += self._of_pyproject(self._pyproject, extras).packages
+        return listed
+
+    def _of_pyproject(self, file: Path, extras: Sequence[str] = ()) -> Requirements:
+        if not file.is_file():
+            raise UsageError(f"{file} does not exist, but --packages, --extra or --dependency-group needs it")
+        self._declare_project()
+        return requirements.of_pyproject(file, [*extras, *self._wishes.extras], self._wishes.groups)
+
+    def _declare_project(self) -> None:
+        """Install the project as `uv sync` or `pip install -e .` would, unless the local environment shows how."""
+        table = table_of(self._pyproject)
+        project = table.get("project", {})
+        if "build-system" in table and "name" in project and not self._packages.distributions:
+            entry_points = {"console_scripts": project.get("scripts", {}), **project.get("entry-points", {})}
+            version = project.get("version", "0")
+            self._packages.distributions = [
+                Distribution(name=project["name"], version=version, entry_points=entry_points)
+            ]
+            self._packages.paths.append("src" if (self._root / "src").is_dir() else ".")
+
+    def _from_local(self, listed: Requirements) -> None:
+        if "torch" not in self._pins:
+            raise UsageError(f"{self._here.python} has no torch, and the project lists no packages. {_REMEDY}")
+        # The file may list packages for other platforms only, such as bitsandbytes for Linux.
+        for_others = [line for line in listed.packages if not self._applies(line)]
+        for_others = [line for line in for_others if name_of(line) not in self._pins]
+        if overruled := [line for line in listed.packages if self._is_overruled(line)]:
+            self._say(
+                f"the machines get your installed versions, although requirements.txt asks for {some(overruled)}. "
+                "--packages requirements.txt follows the file"
+            )
+        self._packages.follows_local = True
+        self._store(self._here.prefix, Requirements([*self._pins.values(), *for_others], options=listed.options))
+
+    def _is_overruled(self, line: str) -> bool:
+        with suppress(InvalidRequirement):
+            return name_of(line) in self._pins and self._here.lacks([line.partition(" --")[0]])
+        return False
+
+    def _from_list(self, listed: Requirements, source: str) -> None:
+        names = set(map(name_of, listed.packages))
+        listed.packages = [line for line in listed.packages if name_of(line) not in self._packages.local_only]
+        if "torch" not in names:  # It stays without a version, since another package may need a particular one.
+            listed.packages += [name for name in _TORCH_FAMILY if name in self._pins and name not in names]
+        self._store(source, listed)
+        for line in filter(self._applies, listed.packages):
+            self._packages.expected.setdefault(name_of(line), "")
+        self._packages.expected.pop("", None)
+
+    def _from_lock(self, lock: Lock) -> None:
+        packages = self._packages
+        extras = lock.check("--extra", self._wishes.extras, lock.extras)
+        groups = lock.check("--dependency-group", self._wishes.groups, lock.groups)
+        packages.follows_local = "torch" in self._pins and lock.is_installed_in(self._here) and not self._wishes.file
+        if packages.follows_local:
+            extras = lock.installed(lock.extras, self._here, extras)
+            groups = lock.installed(lock.groups, self._here, groups)
+            packages.lock_options.append("--no-default-groups")
+        else:
+            self._check_torch(lock, extras, groups)
+            self._declare_project()
+            if packages.version not in SpecifierSet(lock.requires_python):
+                packages.version = f"{lock.requires_python},>=3.11"
+        packages.lock_options += [f"--extra={name}" for name in extras] + [f"--group={name}" for name in groups]
+        wanted = list(self._pins.values()) if packages.follows_local else []
+        self._store("uv.lock", Requirements(wanted, options=requirements.indexes_in(table_of(self._pyproject))))
+        packages.files |= {name: text_of(self._root / name) for name in ("uv.lock", "pyproject.toml")}
+
+    def _check_torch(self, lock: Lock, extras: list[str], groups: list[str]) -> None:
+        default_groups = table_of(self._pyproject).get("tool", {}).get("uv", {}).get("default-groups", ["dev"])
+        if default_groups == "all":
+            default_groups = list(lock.groups)
+        if lock.includes_torch(extras, [*groups, *default_groups]):
+            return
+        options = [f"--extra {name}" for name in lock.extras if lock.includes_torch([name], [])]
+        options += [f"--dependency-group {name}" for name in lock.groups if lock.includes_torch([], [name])]
+        if options:
+            raise UsageError(f"uv.lock installs torch only on request: add {' or '.join(options)}")
+
+    def _store(self, source: str, listed: Requirements) -> None:
+        lists = {
+            "requirements.txt": listed.packages,
+            "pins.txt": list(self._pins.values()),
+            "limits.txt": listed.limits,
+            "options.txt": listed.options,
+        }
+        self._packages.source = source
+        self._packages.files = {name: "".join(f"{line}\n" for line in lines) for name, lines in lists.items()}
+        self._packages.expected = {name: self._versions[name] for name in self._pins}
+
+
+def _pins(root: Path, here: Environment) -> tuple[dict[str, str], list[str]]:
+    """Return the installed versions as requirements, and the packages that exist only in a folder of this machine."""
+    pins: dict[str, str] = {}
+    local_only: list[str] = []
+    for written_name in sorted(here.packages, key=canonicalize_name):
+        name = canonicalize_name(written_name)
+        version, origin = here.packages[written_name]
+        folder = here.source_folder(written_name)
+        if _NOT_PORTABLE.fullmatch(name) or (folder is not None and folder.is_relative_to(root)):
+            continue
+        if folder is not None:
+            local_only.append(name)
+        elif vcs := origin.get("vcs_info"):
+            within = f"#subdirectory={origin['subdirectory']}" if "subdirectory" in origin else ""
+            pins[name] = f"{name} @ {vcs['vcs']}+{origin['url']}@{vcs['commit_id']}{within}"
+        elif origin.get("url", "").startswith("http"):
+            pins[name] = f"{name} @ {origin['url']}"
+        elif version:
+            pins[name] = f"{name}=={version.partition('+')[0]}"  # `+cpu` names a build for this machine.
+    return pins, local_only
+
+
+def _import_paths(root: Path, here: Environment) -> list[str]:
+    folders = [Path(entry).resolve() for entry in here.path if entry]
+    for folder in filter(None, map(here.source_folder, here.packages)):
+        folders.append(folder / "src" if (folder / "src").is_dir() else folder)
+        if (folder / "src" / "__init__.py").exists():  # The package itself is called `src`.
+            folders[-1] = folder
+    prefix = Path(here.prefix).resolve()
+    ours = (one for one in folders if one.is_relative_to(root) and not one.is_relative_to(prefix))
+    return list(dict.fromkeys(str(one.relative_to(root)) for one in ours))
+
+
+def _distributions(root: Path, here: Environment) -> list[Distribution]:
+    found = []
+    for name, metadata_folder in here.metadata_folders.items():
+        folder = here.source_folder(name)
+        if folder is None or not folder.is_relative_to(root) or name == "anabranch":
+            continue
+        installed = metadata.PathDistribution(root / metadata_folder)
+        distribution = Distribution(name=name, version=here.packages[name][0] or installed.version or "0")
+        for entry in installed.entry_points:
+            distribution.entry_points.setdefault(entry.group, {})[entry.name] = entry.value
+        found.append(distribution)
+    return found
+
+
+def _modules_of(here: Environment, name: str) -> list[str]:
+    with suppress(OSError, KeyError):
+        return [name, *Path(here.metadata_folders[name], "top_level.txt").read_text(encoding="utf-8").split()]
+    return [name]

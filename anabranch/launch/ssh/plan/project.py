@@ -1,0 +1,328 @@
+"""Chooses the files of the project folder that travel, and keeps them as they were when the launch began."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import zlib
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from pathspec import GitIgnoreSpec
+from pydantic import BaseModel
+
+from anabranch._util.values import size_text
+from anabranch.errors import UsageError
+from anabranch.identity.machine import is_local, names_the_machine, plain_name
+from anabranch.launch.hook.file_stamps import is_environment, stamp
+from anabranch.launch.hook.startup.sitecustomize import SETTINGS
+from anabranch.launch.ssh.outputs import returned
+from anabranch.launch.ssh.outputs.returned import OURS as OURS
+from anabranch.launch.ssh.plan import command as commands
+from anabranch.launch.ssh.plan import git_files
+from anabranch.launch.ssh.remote.folder import ancestry
+
+COPIED_FILE_BYTES, COPIED_BYTES, COPIED_FILES = 1 << 20, 64 << 20, 4000
+
+_CODE = (*SETTINGS, ".sh")
+_NEVER = {OURS, ".git", ".hg", "__pycache__", "node_modules", ".ipynb_checkpoints", ".DS_Store"}
+_KEYS = re.compile(
+    r"\.env(rc|\..*)?|.*\.(env|pem|key|p12|pfx|ppk)|id_(rsa|dsa|ecdsa|ed25519).*|credentials(.*\.json)?|kaggle\.json"
+    r"|\.(ssh|aws|azure|gnupg|kube|docker|netrc|pypirc|npmrc|git-credentials|anabranch-url)"
+    r"|secrets\.(json|toml|ya?ml)"
+)
+_PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----(\s|\\n)+[\w+/]{20}")
+_READS = re.compile(r"""(?:environ(?:\.get\(|\[)|getenv\(|\$\{?(?:oc\.env:)?)\s*["']?([A-Za-z_]\w*)""")
+_OF_THE_MACHINE = re.compile(
+    r"HOME|PWD|SHELL|TERM|LANG|LOGNAME|TMPDIR|TEMP|TMP|DISPLAY|VIRTUAL_ENV|HF_HOME|_|\w*PATH|\w+_CACHE|\w+_PROXY"
+    r"|(ANABRANCH|CONDA|CUDA|LC|NCCL|PYTHON|SLURM|SSH|XDG)\w*"
+)
+
+_Rules = list[tuple[Path, GitIgnoreSpec]]
+
+
+class Project(BaseModel):
+    """Names are relative to the project folder."""
+
+    files: dict[str, list[int]] = {}  # with their stamps
+    folders: list[str] = []
+    links: dict[str, str] = {}  # the files that travel as symbolic links, with their targets
+    copied: set[str] = set()  # the files of which the launch has a copy
+    required: list[str] = []  # paths outside the project that the command names, and that exist here
+    linked: list[str] = []  # paths outside the project to which other links lead
+    keys: list[str] = []  # that are left out
+    ignored: list[str] = []
+    named: list[str] = []  # that are ignored, but sent because of the command
+    root_names: list[str] = []  # the absolute paths by which the command may refer to the project
+    environments: list[str] = []  # folders such as `.venv`, for which a machine gets its own
+    outputs: list[str] = []  # the values of options such as `--output_dir`
+    outside_outputs: list[str] = []  # paths outside the project to which the script may write
+    placeholders: list[str] = []  # large outputs of earlier runs, which are sent only once the script reads one
+    unsent: dict[str, str] = {}  # see `returned.unsent_digests`
+
+    def digest(self) -> str:
+        """Neither a commit nor a log of the launcher's own output makes the project another one."""
+        names = (name for name in self.files if not name.endswith((".log", ".out")) and not _is_gits(name))
+        stamps = sorted((name, self.files[name]) for name in names)
+        return hashlib.sha256(ascii(stamps).encode()).hexdigest()
+
+    def size(self, names: Collection[str]) -> int:
+        return sum(self.files[name][0] for name in names)
+
+    def summary(self) -> list[str]:
+        names = [name for name in self.files.keys() - self.placeholders if not _is_gits(name)]
+        lines = [f"the project has {counted(len(names), 'file')} ({size_text(self.size(names))})"]
+        if self.named:
+            lines.append(f"sent despite .gitignore, because the command names it: {some(self.named)}")
+        if self.keys:
+            lines.append(f"left out as keys: {some(self.keys)}")
+        if self.ignored:
+            lines.append(f"left out by .gitignore: {some(self.ignored)}. --send PATH adds one")
+        if self.placeholders:
+            lines.append(
+                f"earlier outputs ({size_text(self.size(self.placeholders))}) are uploaded only if the script reads "
+                f"them: {some(self.placeholders, 2)}"
+            )
+        return lines
+
+    def changed(self, root: Path, names: Collection[str]) -> list[str]:
+        return [
+            name for name in names if not (root / name).exists() or stamp((root / name).stat()) != self.files[name]
+        ]
+
+    def take_snapshot(self, root: Path, to: Path) -> None:
+        """Copy the small files, code first. Large data is only watched, because a copy could fill the disk."""
+        total = 0
+        for name in sorted(self.files, key=lambda name: (name not in self.links, not name.endswith(_CODE), name)):
+            size, is_link = self.files[name][0], name in self.links
+            is_small = size <= COPIED_FILE_BYTES and total + size <= COPIED_BYTES and len(self.copied) < COPIED_FILES
+            if is_link or is_small:
+                (to / name).parent.mkdir(parents=True, exist_ok=True)
+                (to / name).symlink_to(self.links[name]) if is_link else shutil.copy2(root / name, to / name)
+                self.copied.add(name)
+                total += size
+
+    def add_repository(self, root: Path, snapshot: Path, *, has_history: bool) -> None:
+        """The stamps depend on the content, so that a second launch does not send these files again."""
+        for name in git_files.write_repository(root, snapshot, has_history=has_history):
+            file = snapshot / name
+            is_named_by_content = "/objects/" in name
+            self.files[name] = [file.stat().st_size, 0, 0 if is_named_by_content else zlib.crc32(file.read_bytes())]
+            self.copied.add(name)
+            self.folders += [folder for folder in ancestry(name)[:-1] if folder not in self.folders]
+
+    def texts(self, snapshot: Path, *suffixes: str) -> Iterator[tuple[str, str]]:
+        """Yield the copied files of these kinds, each with its content."""
+        for name in sorted(self.copied - self.links.keys()):
+            if name.endswith(suffixes):
+                yield name, (snapshot / name).read_text(errors="replace")
+
+    def variables_read(self, root: Path, environment: Mapping[str, str]) -> dict[str, str]:
+        """Return the variables that are set here and that the project reads, each with a file that does."""
+        found: dict[str, str] = {}
+        for name, text in self.texts(root, ".py", ".sh", ".yaml", ".yml"):
+            for variable in set(_READS.findall(text)) & environment.keys():
+                is_machines = _OF_THE_MACHINE.fullmatch(variable.upper()) or names_the_machine(variable)
+                if not (is_machines or is_local(plain_name(variable))):
+                    found.setdefault(variable, name)
+        return found
+
+
+def counted(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
+def some(names: Sequence[str], most: int = 5) -> str:
+    return ", ".join(names[:most]) + f" and {len(names) - most:,} more" * (len(names) > most)
+
+
+def _is_gits(name: str) -> bool:
+    return name.startswith(f"{git_files.FOLDER}/")
+
+
+def choose(root: Path, command: Sequence[str], sent: Sequence[str] = ()) -> Project:
+    """`sent` are the paths that the user wants whatever the rules say."""
+    if root == Path.home() or root in Path.home().parents:
+        raise UsageError(
+            f"the current folder, {root}, would be copied to the machines: launch from the project's folder"
+        )
+    for path in sent:
+        if not (root / path).exists() or not _is_within(root, path):
+            raise UsageError(f"--send {path}: expected a file or folder within {root}")
+    root_names = commands.names_of(root)
+    relative_command = [commands.mapped(word, root_names, ".") for word in command]
+    outputs, others = commands.split_outputs(relative_command)
+    inputs = [path for path in commands.paths_in(others) if os.path.exists(root / path)]
+    walk = _Walk(root, _within(root, [*inputs, *outputs]), _within(root, sent))
+    project = walk.project
+    project.root_names = root_names
+    filled = [path for path in outputs if _has_entries(root / path)]  # The script may resume from them.
+    project.required = [path for path in (*inputs, *filled) if os.path.isabs(path) or not _is_within(root, path)]
+    project.outputs = sorted(str(path.relative_to(root)) for path in _within(root, outputs) - {root})
+    project.outside_outputs = _outside_outputs(root, outputs, commands.paths_in(others))
+    walk.visit(root, _outer_rules(root), is_named=False, is_sent=root in walk.sent)
+    earlier = returned.read(root)
+    project.placeholders = _placeholders(root, project, earlier, _within(root, [*inputs, *sent]))
+    project.unsent = returned.unsent_digests(root, (name.rstrip("/") for name in project.ignored), earlier)
+    return project
+
+
+def is_ignored(root: Path, name: str, *, is_folder: bool) -> bool:
+    """Apply the rules to a path that need not exist here."""
+    rules = _outer_rules(root)
+    for path in ancestry(name):
+        parent = (root / path).parent
+        rules = rules + _rules_in(parent, parent / ".gitignore")
+        if _is_ignored(rules, root / path, is_folder=is_folder or path != name):
+            return True
+    return False
+
+
+def _has_entries(folder: Path) -> bool:
+    with suppress(OSError, ValueError):
+        return bool(os.listdir(folder))
+    return False
+
+
+def _within(root: Path, paths: Sequence[str]) -> set[Path]:
+    inside = (path for path in paths if _is_within(root, path) and not path.startswith("~"))
+    return {Path(os.path.normpath(root / path)) for path in inside}
+
+
+def _outside_outputs(root: Path, outputs: list[str], other_paths: list[str]) -> list[str]:
+    """A new path in a folder of this machine is probably an output too. `/data/x` may exist only on the machines."""
+    found = [path for path in outputs if path.startswith("~/") or not _is_within(root, path)]
+    for path in other_paths:
+        if path.startswith(("/", "../")) and not _is_within(root, path) and not os.path.lexists(root / path):
+            above = Path(os.path.normpath(root / path)).parents
+            if any(os.path.isdir(folder) for folder in above[:-2]):
+                found.append(path)
+    return found
+
+
+def _placeholders(root: Path, project: Project, earlier: Mapping[str, list[int]], needed: set[Path]) -> list[str]:
+    """`needed` are the paths that the user has sent, or that the command names as something else than an output."""
+    found = []
+    for name, its_stamp in project.files.items():
+        if its_stamp[0] <= COPIED_FILE_BYTES:
+            continue
+        paths = ancestry(name)
+        is_output = earlier.get(name) == its_stamp or not set(paths).isdisjoint(project.outputs)
+        if is_output and root not in needed and not any(root / path in needed for path in paths):
+            found.append(name)
+    return found
+
+
+def _is_within(root: Path, path: str | Path) -> bool:
+    return Path(os.path.normpath(root / path)).is_relative_to(root)
+
+
+def _rules_in(folder: Path, file: Path) -> _Rules:
+    with suppress(OSError):
+        data = file.read_bytes()
+        try:  # The patterns must be decoded as the names of files are, whatever the locale.
+            text = data.decode(json.detect_encoding(data), "surrogateescape")
+            lines = os.fsdecode(text.encode(errors="surrogateescape")).splitlines()
+            return [(folder, GitIgnoreSpec.from_lines(lines))]
+        except ValueError as error:
+            raise UsageError(f"{file}: {error}. Correct that line, since it decides which files are sent") from None
+    return []
+
+
+def _outer_rules(root: Path) -> _Rules:
+    """Return the rules of the user and of the enclosing repository, apart from any that ignores the whole project."""
+    top = next((folder for folder in (root, *root.parents) if (folder / ".git").exists()), None)
+    if top is None:
+        return []
+    users = str(Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config", "git", "ignore"))
+    with suppress(OSError, subprocess.CalledProcessError):
+        users = subprocess.check_output(["git", "config", "--path", "core.excludesFile"], cwd=root, text=True).strip()
+    rules = _rules_in(top, Path(users)) + _rules_in(top, top / ".git/info/exclude")
+    for folder in (one for one in reversed(root.parents) if one.is_relative_to(top)):
+        rules += _rules_in(folder, folder / ".gitignore")
+    return [rule for rule in rules if rule[0] == root or not _is_ignored([rule], root, is_folder=True)]
+
+
+def _is_ignored(rules: _Rules, path: Path, *, is_folder: bool) -> bool:
+    verdicts = (spec.check_file(f"{path.relative_to(at)}{'/' * is_folder}").include for at, spec in reversed(rules))
+    return next((verdict for verdict in verdicts if verdict is not None), False)
+
+
+def _holds_a_key(path: Path) -> bool:
+    if _KEYS.fullmatch(path.name.lower()):
+        return True
+    if path.is_dir():
+        return os.path.exists(path / "server-url")  # A run directory has its host's password.
+    if not path.is_file() or path.suffix.lower() not in ("", ".json", ".txt") or path.stat().st_size > 1 << 14:
+        return False
+    return _PRIVATE_KEY.search(path.read_bytes()) is not None
+
+
+def _own_output() -> Iterator[tuple[int, int]]:
+    for descriptor in (1, 2):
+        with suppress(OSError):
+            yield (status := os.fstat(descriptor)).st_dev, status.st_ino
+
+
+class _Walk:
+    def __init__(self, root: Path, named: set[Path], sent: set[Path]) -> None:
+        self.project, self.sent = Project(), sent
+        self._root, self._named = root, named
+        self._on_the_way = {above for path in named | sent for above in path.parents}
+        self._output = set(_own_output())
+        self._tracked = {path for name in git_files.tracked(root) for path in ancestry(name)}
+
+    def visit(self, folder: Path, rules: _Rules | None, *, is_named: bool, is_sent: bool) -> None:
+        """`rules` is None within an ignored folder."""
+        rules = None if rules is None else rules + _rules_in(folder, folder / ".gitignore")
+        for path in sorted(folder.iterdir()):
+            if path.name not in _NEVER:
+                self._take(
+                    path, rules, is_named=is_named or path in self._named, is_sent=is_sent or path in self.sent
+                )
+
+    def _take(self, path: Path, rules: _Rules | None, *, is_named: bool, is_sent: bool) -> None:
+        project, name, is_folder = self.project, str(path.relative_to(self._root)), path.is_dir()
+        if is_folder and is_environment(path):
+            project.environments.append(name)
+            return
+        leads_to_sent = is_folder and any(path in one.parents for one in self.sent)
+        is_ignored = rules is None or _is_ignored(rules, path, is_folder=is_folder)
+        is_tracked = name in self._tracked  # It is in every clone, whatever the rules say.
+        if is_ignored and not is_tracked and path in self._named and not _holds_a_key(path):
+            project.named.append(name)
+        if path not in self.sent and _holds_a_key(path):
+            project.keys.append(name)
+        elif path.is_symlink() and not self._is_followed(path, is_sent=is_sent or leads_to_sent):
+            self._link(path, name, is_named=is_named or path in self._on_the_way)
+        elif is_ignored and not (is_tracked or is_named or is_sent or path in self._on_the_way):
+            project.ignored += [name + "/" * is_folder]
+            project.folders += [name] * is_folder  # The script may write there without creating it.
+        elif is_folder:
+            project.folders.append(name)
+            self.visit(path, None if is_ignored else rules, is_named=is_named, is_sent=is_sent)
+        elif path.is_file() and ((status := path.stat()).st_dev, status.st_ino) not in self._output:
+            project.files[name] = stamp(status)
+
+    def _is_followed(self, link: Path, *, is_sent: bool) -> bool:
+        """A link that the command names within the project stands for its target, which may be ignored."""
+        if not link.exists() or any(above.samefile(link) for above in link.parents):
+            return False
+        is_named = link in self._named or link in self._on_the_way
+        return is_sent or (
+            is_named and link.resolve().is_relative_to(self._root) and not _holds_a_key(link.resolve())
+        )
+
+    def _link(self, path: Path, name: str, *, is_named: bool) -> None:
+        project, target = self.project, Path(os.path.realpath(path))
+        project.files[name] = stamp(path.lstat())
+        if target.is_relative_to(self._root):
+            project.links[name] = os.path.relpath(target, path.parent)
+        else:
+            project.links[name] = str(target)
+            (project.required if is_named else project.linked).extend([str(target)] * target.exists())

@@ -1,0 +1,124 @@
+"""Chooses the environment variables that travel, and knows the settings and logins of the hub and the trackers."""
+
+from __future__ import annotations
+
+import configparser
+import netrc
+import os
+import re
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from anabranch.errors import UsageError
+from anabranch.launch.hook.options import VARIABLE
+from anabranch.queue.client.url import URL_VARIABLE
+
+_SECRET = re.compile("TOKEN(?!IZER|S)|SECRET|PASS(?!ES)|CREDENTIAL|AUTH(?!OR)|(^|_)KEY|APIKEY", re.IGNORECASE)
+_OF_A_SERVICE = re.compile(
+    r"(HF|HUGGING_FACE|HUGGINGFACE|TRANSFORMERS|WANDB|MLFLOW|COMET|NEPTUNE|CLEARML|TRACKIO|SWANLAB|DVCLIVE)_\w+"
+    r"|DO_NOT_TRACK|DISABLE_TELEMETRY|DISABLE_MLFLOW_INTEGRATION"
+)
+#: These name a folder or a process of this machine.
+_LOCAL = re.compile(r"\w+_(HOME|CACHE|DIR|PATH|FILE)|WANDB_(SERVICE|EXECUTABLE)|HF_(HUB_)?XET_\w+")
+_SWITCH = re.compile(r"[01]|true|false", re.IGNORECASE)  # as in HF_HUB_DISABLE_IMPLICIT_TOKEN=1
+#: A machine's own value wins, since it knows its network and its cache.
+MACHINES_CHOICE = ("HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE")
+_WANDB_SETTINGS = ("mode", "entity", "project", "base_url", "disabled")
+
+
+def is_secret(name: str, value: str) -> bool:
+    return "@" in value or (_SECRET.search(name) is not None and _SWITCH.fullmatch(value) is None)
+
+
+def value_of(name: str) -> str | None:
+    """Return a variable, or the login that a tool has stored in its place."""
+    if name in os.environ:
+        return os.environ[name]
+    if name == "HF_TOKEN":
+        return _stored_hub_token()
+    if name == "WANDB_API_KEY":
+        return _stored_wandb_key()
+    return None
+
+
+def named(names: Iterable[str]) -> dict[str, str | None]:
+    """Return the variables of --env, and Anabranch's own. A secret is not stored, but read anew by each launcher."""
+    values = {}
+    for name in names:
+        if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII):
+            shown = name.partition("=")[0]
+            raise UsageError(f"--env {shown}: give only the name, as in `NAME=VALUE anabranch launch --env NAME`")
+        if (value := value_of(name)) is None:
+            raise UsageError(f"--env {name}: that variable is not set here; export it first")
+        values[name] = value
+    for name, value in os.environ.items():
+        if name.startswith("ANABRANCH_") and name not in (URL_VARIABLE, VARIABLE):
+            values[name] = value
+    return {name: None if _SECRET.search(name) or "@" in value else value for name, value in values.items()}
+
+
+def assigned(values: Mapping[str, str]) -> dict[str, str | None]:
+    """Return the variables that the command sets before its program. A secret moves to this process's environment."""
+    stored: dict[str, str | None] = dict(values)
+    for name, value in values.items():
+        if is_secret(name, value):
+            os.environ[name] = value
+            stored[name] = None
+    return stored
+
+
+def service_settings(root: Path) -> dict[str, str]:
+    """Return the settings of Hugging Face and the trackers that are no secrets, such as WANDB_MODE."""
+    settings = _stored_wandb_settings(root)
+    for name, value in _of_services().items():
+        if not is_secret(name, value):
+            settings[name] = value
+    return {name: value for name, value in settings.items() if not is_secret(name, value)}
+
+
+def service_logins() -> list[str]:
+    """Return the names of the secrets that this machine has for those services."""
+    names = {name for name, value in _of_services().items() if is_secret(name, value)}
+    return sorted(names | {name for name in ("HF_TOKEN", "WANDB_API_KEY") if value_of(name)})
+
+
+def _of_services() -> dict[str, str]:
+    found = {name: value for name, value in os.environ.items() if value and _OF_A_SERVICE.fullmatch(name)}
+    return {name: value for name, value in found.items() if not _LOCAL.fullmatch(name)}
+
+
+def hub_folder() -> Path:
+    cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
+    return Path(os.environ.get("HF_HOME") or Path(cache, "huggingface")).expanduser()
+
+
+def _stored_hub_token() -> str | None:
+    with suppress(OSError, ValueError):
+        file = Path(os.environ.get("HF_TOKEN_PATH") or hub_folder() / "token")
+        return file.read_text(encoding="utf-8-sig").strip() or None
+    return None
+
+
+def _stored_wandb_key() -> str | None:
+    host = urlsplit(os.environ.get("WANDB_BASE_URL", "")).netloc or "api.wandb.ai"
+    with suppress(OSError, ValueError, netrc.NetrcParseError):
+        # The file's default entry belongs to other services.
+        entry = netrc.netrc(os.environ.get("NETRC") or Path.home() / ".netrc").hosts.get(host)
+        return entry[2] if entry else None
+    return None
+
+
+def _stored_wandb_settings(root: Path) -> dict[str, str]:
+    """`wandb offline` writes a file in a folder that git usually ignores."""
+    users = Path(os.environ.get("WANDB_CONFIG_DIR") or Path.home() / ".config" / "wandb")
+    projects = root / os.environ.get("WANDB_DIR", "")
+    parser = configparser.RawConfigParser(strict=False)
+    for file in (users / "settings", projects / "wandb" / "settings", projects / ".wandb" / "settings"):
+        try:
+            parser.read(file, encoding="utf-8-sig")
+        except (configparser.Error, UnicodeError):
+            raise UsageError(f"{file} cannot be read, and it may keep W&B offline: correct or delete it") from None
+    stored = dict(parser.items("default")) if parser.has_section("default") else {}
+    return {f"WANDB_{key.upper()}": stored[key] for key in _WANDB_SETTINGS if key in stored}

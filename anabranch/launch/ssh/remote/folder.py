@@ -1,0 +1,270 @@
+"""Makes a worker's folder equal to the launcher's project, and lists what the script has written there.
+
+The launcher calls `prepare`, sends the files that are `needed`, and calls `receive`. It then runs the setup command,
+if there is one, and calls `seal`. Before a later start within the launch, it calls `prepare` and `amend`. After the
+job it calls `written`. `sent.json` holds the state between these calls:
+
+- `launch`: the launch for which the folder is complete.
+- `files`: each sent file's stamp on the launching machine, and its stamp here when it had arrived.
+- `baseline`: the stamps of all files before the script started.
+- `unsent`: the launching machine's digests of the files and folders that it has not sent.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import socket
+import ssl
+import sys
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from anabranch.launch.hook import marks
+from anabranch.launch.hook.file_stamps import PROJECT, files_in, stamp
+from anabranch.launch.ssh.remote import overlay
+from anabranch.launch.ssh.remote.keeper import end_previous
+
+SENT = "sent.json"
+PROBE_S = 1.0
+#: A download of this size stays on its machine. A smaller one comes back, since it may be a tokenizer or a
+#: vocabulary.
+LARGE_DOWNLOAD_BYTES = 16e6
+
+
+def ancestry(name: str) -> list[str]:
+    """Return a path's folders from the top, and then the path itself."""
+    parts = name.split("/")
+    return ["/".join(parts[:length]) for length in range(1, len(parts) + 1)]
+
+
+def by_top(names: Iterable[str], sent: Iterable[str]) -> dict[str, list[str]]:
+    """Group files by their topmost folder that holds no `sent` file. Without such a folder, a file stands alone."""
+    sent_folders = {folder for name in sent for folder in ancestry(name)[:-1]}
+    groups = defaultdict(list)
+    for name in names:
+        top = next((path for path in ancestry(name) if path not in sent_folders), name)
+        groups[top].append(name)
+    return groups
+
+
+def overlaps(path: str, other: str) -> bool:
+    return f"{path}/".startswith(f"{other}/") or other.startswith(f"{path}/")
+
+
+def _record(folder: Path) -> dict[str, Any]:
+    empty: dict[str, Any] = {"launch": "", "files": {}, "baseline": {}, "unsent": None}
+    with suppress(OSError, ValueError):
+        stored = json.loads((folder / SENT).read_bytes())
+        empty["baseline"] = {name: arrived for name, (_, arrived) in stored["files"].items()}  # for release 0.12
+        return empty | dict(stored)
+    return empty
+
+
+# --- before the job ---------------------------------------------------------------------------------------
+
+
+def prepare(place: str, launch: str, project: dict[str, Any], *, keeps_downloads: bool = True) -> dict[str, Any]:
+    """Delete what the project lacks, and return the files to send. `project` is a `project.Project`."""
+    folder = Path(place)
+    root = folder / PROJECT
+    root.mkdir(parents=True, exist_ok=True)
+    record = _record(folder)
+    is_new = record["launch"] != launch
+    real_files = project["files"].keys() - set(project["placeholders"])
+    kept: dict[str, int] = {}
+    if is_new:
+        end_previous(place)
+        marks.clear(place)
+        shutil.rmtree(folder / overlay.ENVIRONMENT, ignore_errors=True)
+        present = dict(files_in(root))
+        downloads = _downloads(folder, record, present, project) if keeps_downloads else {}
+        _clean(root, present, project, {name for names in downloads.values() for name in names})
+        kept = {top: sum(present[name].st_size for name in names) for top, names in downloads.items()}
+        (folder / marks.FIRST_JOIN).unlink(missing_ok=True)
+        needed = {name for name in real_files if not _is_intact(root, record, name, project["files"][name])}
+        # After an interruption, half of a sent file must not count as a download.
+        files = record["files"] | dict.fromkeys(needed, (None, None))
+        _store(folder, record | {"launch": "", "files": files, "unsent": project["unsent"]})
+    else:  # A restarted worker keeps what it has written.
+        withheld = (name for name, (sent, _) in record["files"].items() if sent is None)
+        needed = {name for name in withheld if name in real_files and marks.is_placeholder(root / name)}
+    copied = _copy_from_neighbors(folder, needed, project["files"])
+    needed -= copied
+    return {
+        "is_new": is_new,
+        "needed": sorted(needed),
+        "copied": sorted(copied),
+        "kept": kept,
+        "present": sum((root / name).stat().st_size for name in needed if (root / name).exists()),
+        "missing": [path for path in project["required"] + project["linked"] if not _exists(root, path)],
+        "unwritable": [path for path in project["outside_outputs"] if not _is_writable(root, path)],
+        "free": shutil.disk_usage(root).free,
+    }
+
+
+def _is_intact(root: Path, record: dict[str, Any], name: str, sent: list[int]) -> bool:
+    with suppress(OSError):
+        return bool(record["files"].get(name) == [sent, stamp((root / name).lstat())])
+    return False
+
+
+def _downloads(
+    folder: Path, record: dict[str, Any], present: dict[str, os.stat_result], project: dict[str, Any]
+) -> dict[str, list[str]]:
+    """Return what an earlier script has written before its training, unless the user has changed its counterpart.
+
+    A cache that the user has deleted at home must not live on here. Something small stays only if the launching
+    machine has it too, because the user cannot see what a failed script has left here.
+    """
+    if record["unsent"] is None:
+        return {}
+    early = marks.stamps_at_first_join(str(folder))
+    leftovers = present.keys() - record["files"].keys() - project["files"].keys()
+    downloads = {}
+    for top, names in by_top(leftovers, project["files"]).items():
+        if early is not None and any(early.get(name) != stamp(present[name]) for name in names):
+            continue
+        if top == ".git" or any(overlaps(top, output) for output in project["outputs"]):
+            continue
+        if _digests(record["unsent"], top) != _digests(project["unsent"], top):
+            continue
+        is_large = sum(present[name].st_size for name in names) >= LARGE_DOWNLOAD_BYTES
+        if is_large or any(path in project["unsent"] for path in ancestry(top)):
+            downloads[top] = names
+    return downloads
+
+
+def _digests(unsent: dict[str, str], top: str) -> dict[str, str]:
+    return {path: digest for path, digest in unsent.items() if digest and overlaps(path, top)}
+
+
+def _clean(root: Path, present: Collection[str], project: dict[str, Any], kept: set[str]) -> None:
+    """An older version of a project's file stays, since rsync can use it."""
+    for name in present:
+        is_projects = name in project["files"] and (name in project["links"] or not (root / name).is_symlink())
+        if name not in kept and not is_projects:
+            (root / name).unlink()
+    wanted = {*project["folders"], *(folder for name in kept for folder in ancestry(name)[:-1])}
+    for folder, folders, _ in os.walk(root):
+        for name in list(folders):
+            path = Path(folder, name)
+            if not path.is_symlink() and str(path.relative_to(root)) not in wanted:
+                shutil.rmtree(path)
+                folders.remove(name)
+    for name in project["folders"]:
+        if (root / name).is_symlink():
+            (root / name).unlink()
+        (root / name).mkdir(parents=True, exist_ok=True)
+
+
+def _copy_from_neighbors(folder: Path, needed: set[str], files: dict[str, list[int]]) -> set[str]:
+    """Take files from the machine's other workers, so that they cross the link once."""
+    copied: set[str] = set()
+    for neighbor in sorted(set(folder.parent.iterdir()) - {folder}):
+        record = _record(neighbor)
+        for name in sorted(needed - copied):
+            if _is_intact(neighbor / PROJECT, record, name, files[name]):
+                with suppress(OSError):  # The launcher then sends it, or finds that the disk is full.
+                    (folder / PROJECT / name).unlink(missing_ok=True)
+                    shutil.copy2(neighbor / PROJECT / name, folder / PROJECT / name, follow_symlinks=False)
+                    if _is_intact(neighbor / PROJECT, record, name, files[name]):  # Its script may be running.
+                        copied.add(name)
+    return copied
+
+
+def _exists(root: Path, path: str) -> bool:
+    return os.path.exists(os.path.normpath(root / path))
+
+
+def _is_writable(root: Path, path: str) -> bool:
+    target = Path(os.path.normpath(root / os.path.expanduser(path)))
+    nearest = next(one for one in (target, *target.parents) if os.path.exists(one))
+    return os.access(nearest, os.W_OK)
+
+
+def receive(place: str, project: dict[str, Any], environment: dict[str, Any]) -> None:
+    """Record the files that have arrived, and add the placeholders and the script's environment."""
+    folder = Path(place)
+    root = folder / PROJECT
+    for name in project["placeholders"]:
+        (root / name).unlink(missing_ok=True)
+        (root / name).write_bytes(marks.PLACEHOLDER)
+    sent = project["files"] | dict.fromkeys(project["placeholders"])
+    files = {name: [sent[name], stamp(status)] for name, status in files_in(root) if name in sent}
+    _store(folder, _record(folder) | {"files": files})
+    overlay.create(place, str(root), environment)
+
+
+def seal(place: str, launch: str) -> None:
+    """Whatever changes from now on counts as written by the script."""
+    folder = Path(place)
+    baseline = {name: stamp(status) for name, status in files_in(folder / PROJECT)}
+    _store(folder, _record(folder) | {"launch": launch, "baseline": baseline})
+
+
+def amend(place: str, files: dict[str, list[int]], environment: dict[str, Any]) -> None:
+    """Record the files that have replaced their placeholders. A continued launch may have a newer Anabranch."""
+    folder = Path(place)
+    overlay.create(place, str(folder / PROJECT), environment)
+    record = _record(folder)
+    for name, sent in files.items():
+        record["baseline"][name] = stamp((folder / PROJECT / name).lstat())
+        record["files"][name] = [sent, record["baseline"][name]]
+    _store(folder, record)
+
+
+def _store(folder: Path, record: dict[str, Any]) -> None:
+    partial = folder / f"{SENT}.new"
+    partial.write_text(json.dumps(record))
+    partial.replace(folder / SENT)
+
+
+# --- after the job ----------------------------------------------------------------------------------------
+
+
+def written(place: str) -> dict[str, tuple[int, bool]]:
+    """Return the size of each new or changed file, and whether the script wrote it before its training."""
+    folder = Path(place)
+    baseline = _record(folder)["baseline"]
+    early = marks.stamps_at_first_join(place) or {}
+    found = {}
+    for name, status in files_in(folder / PROJECT):
+        if baseline.get(name) != stamp(status) and not marks.is_placeholder(folder / PROJECT / name):
+            found[name] = (status.st_size, early.get(name) == stamp(status))
+    return found
+
+
+def reach(hosts: list[str], port: int, certificate: str) -> str:
+    """Return the first of the addresses at which the run's host answers, or "". No password is sent."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+
+    def answers(host: str) -> bool:
+        with suppress(OSError), socket.create_connection((host, port), PROBE_S) as plain:
+            if not certificate:
+                return True
+            plain.settimeout(5 * PROBE_S)
+            with context.wrap_socket(plain) as secured:
+                return hashlib.sha256(secured.getpeercert(binary_form=True) or b"").hexdigest() == certificate
+        return False
+
+    with ThreadPoolExecutor() as pool:
+        return next((host for host, is_ours in zip(hosts, pool.map(answers, hosts), strict=True) if is_ours), "")
+
+
+def main() -> None:
+    """Run the action that the first argument names, with the request as its keyword arguments."""
+    actions: dict[str, Any] = {action.__name__: action for action in (prepare, receive, seal, amend, written, reach)}
+    answer = actions[sys.argv[1]](**json.load(sys.stdin))
+    sys.stdout.write(f"\n{json.dumps(answer)}\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,103 @@
+"""Serves a host's move: sends the files with which another machine can continue its jobs, and ends its workers.
+
+All files are opened before the first is sent, so the host may prune its checkpoints meanwhile. The launcher asks for
+each piece, and so sets the pace.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import zlib
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+from anabranch.launch.ssh.remote.keeper import end_previous
+
+PIECE_BYTES = 1 << 20
+SILENT_S = 600  # after which the launcher counts as gone
+LENGTH_BYTES = 4  # of the number before each piece
+
+
+def _read(file: Path) -> dict[str, Any]:
+    with suppress(OSError, ValueError, TypeError):
+        return dict(json.loads(file.read_bytes()))
+    return {}
+
+
+def _checkpoints(folder: Path) -> list[Path]:
+    """Return the files of the newest checkpoint, and of the best one, which a script may load at its end."""
+    complete = sorted(file.parent for file in folder.glob("checkpoints/[0-9]*/manifest.json"))
+    ranks = {}
+    for checkpoint in complete:
+        evaluation = _read(checkpoint / "evaluation.json")
+        rank = evaluation.get("score", evaluation.get("heldout_loss"))
+        if rank is not None:
+            ranks[checkpoint] = rank
+    chosen = set(complete[-1:])
+    if ranks:
+        chosen.add(min(ranks, key=ranks.__getitem__))
+    return [file for checkpoint in sorted(chosen) for file in sorted(checkpoint.glob("[!.]*"))]
+
+
+def needed(run: Path) -> list[Path]:
+    """Return no files while the current job is ending or giving way to the next, when they may disagree."""
+    jobs = sorted((one for one in run.glob("jobs/*") if one.name.isdecimal()), key=lambda one: int(one.name))
+    current = _read(jobs[-1] / "summary.json") if jobs else {"state": "training"}
+    if current.get("state") != "training" or current.get("closed") or current.get("awaits_checkpoints"):
+        return []
+    files = _checkpoints(run)
+    for job in jobs:
+        files += [*job.glob("summary.json"), *job.glob("state.msgpack"), *job.glob("averages/*"), *_checkpoints(job)]
+    return [*run.glob("salt"), *files]
+
+
+def send(run: str) -> None:
+    """List the files with their sizes and times. Then answer each line `NUMBER OFFSET` with a compressed piece."""
+    with ExitStack() as stack:
+        paths = needed(Path(run))
+        try:
+            files = [stack.enter_context(path.open("rb")) for path in paths]
+        except FileNotFoundError:
+            files = []
+        if paths != needed(Path(run)):
+            files = []
+        listed = []
+        for file in files:
+            status = os.fstat(file.fileno())
+            listed.append([os.path.relpath(file.name, run), status.st_size, status.st_mtime_ns])
+        _answer(f"\n{json.dumps({'files': listed})}\n".encode())
+        while line := sys.stdin.readline():
+            number, offset = map(int, line.split())
+            data = os.pread(files[number].fileno(), PIECE_BYTES, offset)
+            # Weights hardly shrink, so only a piece without any is worth the time. Unused momentum is all zeros.
+            piece = zlib.compress(data, 1 if data.count(0) > len(data) // 2 else 0)
+            _answer(len(piece).to_bytes(LENGTH_BYTES) + piece)
+
+
+def _answer(data: bytes) -> None:
+    signal.alarm(SILENT_S)
+    sys.stdout.buffer.write(data)
+    sys.stdout.buffer.flush()
+
+
+def stop(places: str) -> None:
+    """End all programs of a launch at once. Each needs a process, because `end_previous` changes the folder."""
+    children = []
+    for place in Path(places).glob("*/"):
+        if not (child := os.fork()):
+            try:
+                end_previous(str(place))
+            finally:
+                os._exit(0)
+        children.append(child)
+    for child in children:
+        os.waitpid(child, 0)
+
+
+if __name__ == "__main__":
+    actions: dict[str, Any] = {"send": send, "stop": stop}
+    actions[sys.argv[1]](**json.loads(sys.stdin.readline()))

@@ -1,0 +1,268 @@
+"""Installs packages with uv, into the environment that runs this program or beside it.
+
+It works in the current folder, which has `request.json`. The usual case is one
+command. Only if that fails are the packages that have wheels found and installed first, and the others tried one by
+one. The launcher then compares the environment with its own, and reports what differs.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from anabranch.launch.ssh.remote import pip_settings
+
+#: Packages such as flash-attn import these in `setup.py`, without declaring them.
+BUILD_TOOLS = ("setuptools", "wheel", "packaging", "psutil", "ninja")
+_NAME = re.compile(r"([A-Za-z0-9][\w.-]*)\s*(?:$|[\[<>=!~;@( ])")
+_NEVER = "python_version < '0'"  # An override with this marker removes a package from the resolution.
+_LIST = """
+import importlib.metadata, json
+print(json.dumps([(one.name or "", one.version or "") for one in importlib.metadata.distributions()]))
+"""
+# uv compiles all modules in parallel. With few cores, Python is sooner done with only those that the script imports.
+_COMPILE = ["--compile-bytecode"] if (os.cpu_count() or 1) >= 8 else []
+_MAIN_INDEX = ("-i", "--index-url")
+
+
+class Failure(Exception):
+    """Has uv's errors."""
+
+
+def name_of(line: str) -> str:
+    """Return the normalized name of a requirement, or "" for a bare URL."""
+    found = _NAME.match(line)
+    return re.sub(r"[-_.]+", "-", found[1]).lower() if found else ""
+
+
+def nearby(line: str) -> str:
+    """Relax a pin to its minor version, because a nightly or a patched build is on no index."""
+    found = re.fullmatch(r"([\w.-]+)\s*==\s*(\d+\.\d+)\S*", line)
+    return f"{found[1]}=={found[2]}.*" if found else line
+
+
+def _installed() -> dict[str, str]:
+    """Return the versions by name. Only a new process reads the .pth files that have been installed."""
+    listed = subprocess.check_output([sys.executable, "-I", "-c", _LIST])
+    return {name_of(name): version.partition("+")[0] for name, version in json.loads(listed)}
+
+
+class Uv:
+    def __init__(self, program: str) -> None:
+        self.errors = ""  # of the last command
+        self.index_options: list[str] = []  # lines of a requirements file
+        self.torch_options: list[str] = []
+        self._program = program
+        self._numbers = itertools.count()
+
+    def run(self, *words: str, shows: bool = True, **variables: str) -> bool:
+        """Return whether it has succeeded. The launcher displays the errors while they arrive."""
+        environment = os.environ | variables
+        if any(line.startswith(_MAIN_INDEX) for line in self.index_options):  # In pip, the file's index wins.
+            environment = environment | {"UV_DEFAULT_INDEX": self._main_index()}
+        lines = []
+        with subprocess.Popen(
+            [self._program, "--color=never", *words], env=environment, stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE, text=True, errors="replace",
+        ) as process:  # fmt: skip
+            for line in process.stderr or ():
+                lines.append(line)
+                if shows:
+                    sys.stderr.write(line)
+        self.errors = "".join(lines)
+        if process.returncode and shows:
+            with open("install.log", "a", encoding="utf-8") as log:
+                log.write(self.errors)
+        if "(os error 28)" in self.errors or "(os error 122)" in self.errors:  # The disk or its quota is full.
+            raise Failure(self.errors)
+        return process.returncode == 0
+
+    def _main_index(self) -> str:
+        line = next(line for line in reversed(self.index_options) if line.startswith(_MAIN_INDEX))
+        return os.path.expandvars(re.sub(r"^(-i|--index-url)[ =]*", "", line).strip("\"'"))
+
+    def file(self, lines: Sequence[str]) -> str:
+        name = f"{next(self._numbers)}.txt"
+        Path(name).write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
+        return name
+
+    def pip(self, action: str, lines: Sequence[str], *words: str, shows: bool = True, **variables: str) -> bool:
+        """pip takes the best version from all indexes, whereas uv would stop at the first one that has the name."""
+        requirements = [self.file([*self.index_options, *lines])]
+        if action == "install":
+            requirements.insert(0, "-r")
+        options = ["--python", sys.executable, "--index-strategy", "unsafe-best-match", *self.torch_options]
+        return self.run("pip", action, *options, *requirements, *words, shows=shows, **variables)
+
+    def has_wheels(self, lines: Sequence[str]) -> bool:
+        return self.pip("install", lines, "--dry-run", "--no-deps", "--only-binary", ":all:", shows=False)
+
+
+class Environment:
+    """Builds a script's environment. `packages.py` explains the fields of the request."""
+
+    def __init__(self, uv: Uv, request: dict[str, Any]) -> None:
+        self._uv = uv
+        self._request = request
+        self._lists: dict[str, list[str]] = {name: text.splitlines() for name, text in request["files"].items()}
+
+    def build(self) -> None:
+        wanted = self._lists.get("requirements.txt", [])
+        if "uv.lock" in self._request["files"]:
+            wanted = self._use_lock(wanted)
+        if wanted:
+            wanted = self._choose_sources(wanted)
+            if not self._install(wanted):
+                self._install_in_stages(wanted)
+        self._uv.index_options = []
+        self._uv.pip("install", ["pip"], shows=False, UV_HTTP_RETRIES="0")  # for a wrapper or a setup command
+
+    def _use_lock(self, pins: list[str]) -> list[str]:
+        """Return what remains: packages that the user has added by hand, or everything if the lock's URLs fail."""
+        Path("lock").mkdir()
+        for name in ("uv.lock", "pyproject.toml"):
+            Path("lock", name).write_text(self._request["files"][name], encoding="utf-8")
+        options = ["--project", "lock", "--frozen", "--python", sys.executable, *self._request["lock_options"]]
+        sync = ["sync", *options, "--no-install-workspace", *_COMPILE]
+        if self._uv.run(*sync, UV_PROJECT_ENVIRONMENT=sys.prefix):
+            return self._beyond_lock(pins)
+        if pins:
+            return pins
+        export = ["--no-emit-workspace", "--no-hashes", "--no-annotate", "--no-header", "-o", "exported.txt"]
+        if not self._uv.run("export", *options, *export):
+            raise Failure(self._uv.errors)
+        return Path("exported.txt").read_text(encoding="utf-8").splitlines()
+
+    def _beyond_lock(self, pins: list[str]) -> list[str]:
+        """A version that the lock has for another platform is not forced on this one."""
+        packages = tomllib.loads(self._request["files"]["uv.lock"]).get("package", [])
+        locked = {f"{one['name']}=={one.get('version', '').partition('+')[0]}" for one in packages}
+        installed = _installed()
+        acceptable = locked | {f"{name}=={version}" for name, version in installed.items()}
+        remaining = []
+        for line in pins:
+            if name_of(line) not in installed or ("==" in line and line not in acceptable):
+                remaining.append(line)
+        settled = installed.keys() - set(map(name_of, remaining))
+        self._lists["pins.txt"] = [*remaining, *(f"{name}=={installed[name]}" for name in sorted(settled))]
+        return remaining
+
+    def _choose_sources(self, wanted: list[str]) -> list[str]:
+        """Take the first sources that have torch. pip also goes on without an extra index that it cannot reach."""
+        uv = self._uv
+        torch = [line for line in wanted if name_of(line) == "torch" and "://" not in line]
+        for lines in (torch, list(map(nearby, torch))):
+            for index_options, torch_options in self._sources():
+                uv.index_options = index_options
+                uv.torch_options = torch_options
+                if not lines or uv.has_wheels(lines):
+                    return self._with_torch(wanted, torch, lines)
+        raise Failure(uv.errors)
+
+    def _sources(self) -> Iterator[tuple[list[str], list[str]]]:
+        named = self._lists.get("options.txt", [])
+        names_a_build = any("torch" in line for line in named)
+        for index_options in [named, []] if named else [[]]:
+            if self._request["has_driver"] and not (index_options and names_a_build):
+                yield index_options, ["--torch-backend", "auto"]  # the build that suits the driver
+            yield index_options, []
+
+    def _with_torch(self, wanted: list[str], asked: list[str], available: list[str]) -> list[str]:
+        replaced = dict(zip(asked, available, strict=True))
+        self._lists["pins.txt"] = [replaced.get(line, line) for line in self._lists["pins.txt"]]
+        return [replaced.get(line, line) for line in wanted]
+
+    def _install(self, lines: list[str], *words: str, without: Sequence[str] = (), **variables: str) -> bool:
+        """`without` names the packages that must not come along as dependencies."""
+        excluded = {*without, *self._request["local_only"]} - {"", *map(name_of, lines)}
+        overrides = [f"{name}; {_NEVER}" for name in sorted(excluded)]
+        pins = [line for line in self._lists["pins.txt"] if name_of(line) not in excluded]
+        if self._request["follows_local"]:
+            # Overrides reproduce the local versions even where one of them does not declare that it suits another.
+            own = {name_of(line): line for line in lines}
+            overrides += [own.get(name_of(line), line) for line in pins]
+        options = list(words)
+        for option, listed in (("--override", overrides), ("--constraint", self._lists["limits.txt"])):
+            if listed:  # uv warns of an empty file.
+                options += [option, self._uv.file(listed)]
+        if not self._request["follows_local"]:
+            # uv keeps the versions of an existing output file wherever the requirements allow them.
+            resolved = self._uv.file([line for line in pins if "==" in line])
+            if not self._uv.pip("compile", lines, *options, "--no-annotate", "-o", resolved, shows=True, **variables):
+                return False
+            options += ["-c", resolved]
+        return self._uv.pip("install", lines, *options, *_COMPILE, shows=True, **variables)
+
+    def _install_in_stages(self, wanted: list[str]) -> None:
+        torch = [line for line in wanted if name_of(line) == "torch"]
+        if self._request["follows_local"] and torch and self._install(torch):  # What it brings needs no search.
+            present = {f"{name}=={version}" for name, version in _installed().items()}
+            wanted = [line for line in wanted if line not in present]
+        others = self._without_wheels(wanted)
+        with_wheels = [line for line in wanted if line not in others]
+        pending = [name_of(line) for line in others]
+        if with_wheels and not self._install(with_wheels, without=pending):
+            raise Failure(self._uv.errors)
+        # Without pins for everything, a later package must not replace the versions that the earlier ones need.
+        beside = [] if self._request["follows_local"] else with_wheels
+        for line in others:
+            if self._build(line, beside, pending):
+                pending.remove(name_of(line))
+            elif not self._request["tolerates_failures"]:
+                raise Failure(self._uv.errors)
+
+    def _without_wheels(self, lines: list[str]) -> list[str]:
+        if self._uv.has_wheels(lines):
+            return []
+        if len(lines) == 1:
+            return lines
+        middle = len(lines) // 2
+        return self._without_wheels(lines[:middle]) + self._without_wheels(lines[middle:])
+
+    def _build(self, line: str, beside: list[str], pending: list[str]) -> bool:
+        """Try an ordinary build, then one that can import torch, and then a nearby version."""
+        if self._install([*beside, line], without=pending):
+            return True
+        tools = Path("build-tools").absolute()
+        if not tools.exists():
+            tools.mkdir()
+            self._uv.pip("install", BUILD_TOOLS, "--target", str(tools), shows=False)
+        variables = {"PATH": f"{os.environ['PATH']}:{tools}/bin", "PYTHONPATH": str(tools)}
+        if self._install([*beside, line], "--no-build-isolation", without=pending, **variables):
+            return True
+        return self._request["follows_local"] and self._install([nearby(line)], without=pending)
+
+
+def add_beside(uv: Uv, requirements: list[str]) -> None:
+    """Install into `site-packages` what uv would add to the environment, and list the replaced ones in `replaced`."""
+    if not uv.pip("install", requirements, "--dry-run", "--break-system-packages", shows=False):
+        raise Failure(uv.errors)
+    Path("replaced").write_text("\n".join(re.findall(r"^ - (\S+)", uv.errors, re.MULTILINE)))
+    new = re.findall(r"^ \+ (.+)", uv.errors, re.MULTILINE)
+    if not uv.pip("install", new, *_COMPILE, "--no-deps", "--target", "site-packages"):
+        raise Failure(uv.errors)
+
+
+def main() -> None:
+    request = json.loads(Path("request.json").read_bytes())
+    os.environ.update(pip_settings.for_uv(os.environ))
+    uv = Uv(request["uv"])
+    try:
+        if "beside" in request:
+            add_beside(uv, request["beside"])
+        else:
+            Environment(uv, request).build()
+    except Failure as failure:
+        sys.exit(str(failure))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Gives each machine its workers, prepares their folders, and restarts their scripts."""

@@ -1,1 +1,0 @@
-"""`anabranch launch`: makes an unchanged training program a worker of the run's job."""

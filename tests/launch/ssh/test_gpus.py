@@ -1,0 +1,123 @@
+"""Which GPUs of a machine get workers, and what the user sees of each machine."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+from rich.console import Console
+
+from anabranch.launch.hook import guards, marks
+from anabranch.launch.hook.options import LaunchOptions, writes_for_its_machine
+from anabranch.launch.ssh.display import machine_states, screen
+from anabranch.launch.ssh.display.activity import Activity
+from anabranch.launch.ssh.launch_folder import Plan
+from anabranch.launch.ssh.machines import probe
+from anabranch.launch.ssh.workers import layout
+
+SAID = "@folder /h\n@system Linux x86_64\n@connection \n@addresses \n@free 1000000\n@visible {}\n{}"
+#: A desktop, a filled GPU, a small job and a free GPU.
+GPUS = """\
+@gpu 0, 580.1, 1900, 24000, 7, GPU-aa-0
+@gpu 1, 580.1, 23500, 24000, 0, GPU-bb-1
+@gpu 2, 580.1, 900, 24000, 95, GPU-cc-2
+@gpu 3, 580.1, [N/A], [N/A], [N/A], GPU-dd-3
+"""
+
+
+def site_with(visible="all", chosen=None, name="m"):
+    found = probe.read(SAID.format(visible, GPUS), chosen)
+    return SimpleNamespace(name=name, survey=found, say=lambda _: None, activity=Activity())
+
+
+@pytest.mark.parametrize(
+    ("visible", "chosen", "options", "workers"),
+    [
+        ("all", None, {}, {"m.gpu0": "0", "m.gpu3": "3"}),
+        ("all", None, {"per_machine": True}, {"m": "0,3"}),
+        ("all", None, {"command": ["torchrun", "a.py"]}, {"m": "0,3"}),
+        ("all", None, {"url": "redis://r~guest:p@h/0?run=r"}, {"m": "0,3"}),
+        ("3,0", None, {"per_machine": True}, {"m": None}),
+        ("GPU-bb,GPU-dd-3", None, {}, {"m": "GPU-dd-3"}),
+        ("3", None, {}, {"m": None}),
+        ("3", None, {"per_gpu": True}, {"m.gpu0": "3"}),
+        ("0", "1,2", {}, {"m.gpu0": "1", "m.gpu1": "2"}),
+    ],
+)
+def test_each_assigned_and_free_gpu_gets_a_worker(visible, chosen, options, workers):
+    seats = layout.choose(Plan(**{"command": ["python"]} | options), site_with(visible, chosen))
+    assert {seat.name: seat.gpus for seat in seats} == workers
+    assert [seat.is_tentative for seat in seats] == [len(seats) > 1] * len(seats)
+
+
+@pytest.mark.parametrize(("visible", "gpus"), [("", GPUS), ("-1", GPUS), ("0", "@gpu NVIDIA-SMI has failed\n")])
+def test_hidden_gpus_do_not_count(visible, gpus):
+    assert not probe.read(SAID.format(visible, gpus)).has_gpu
+
+
+@pytest.mark.parametrize(
+    ("states", "work", "retries"),
+    [
+        (["failed", "cramped"], {"a": 0}, True),
+        (["failed", "running"], {}, False),
+        (["failed", "failed"], {"a": 9}, False),
+    ],
+)
+def test_a_machine_starts_again_as_one_worker_only_if_none_has_trained(states, work, retries):
+    group = [
+        SimpleNamespace(name=name, state=state, has_trained=False) for name, state in zip("ab", states, strict=True)
+    ]
+    assert layout.needs_all_gpus(group, work) == retries
+
+
+@pytest.mark.parametrize(
+    ("check", "halts"),
+    [
+        (lambda folder: guards.check_program(folder, "torchrun"), True),
+        (lambda folder: guards.check_program(folder, "train.py"), False),
+        (lambda folder: guards.check_visible_gpus(folder, "1"), True),
+        (lambda folder: guards.check_visible_gpus(folder, "0"), False),
+        (lambda folder: guards.check_device_map(folder, {"a": 0, "b": "cpu"}), True),
+        (lambda folder: guards.check_device_map(folder, {"a": 0, "b": 0}), False),
+    ],
+)
+def test_a_script_that_leaves_its_gpu_asks_for_all(tmp_path, monkeypatch, check, halts):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    monkeypatch.setattr(guards.os, "_exit", (exits := []).append)
+    check(str(tmp_path))
+    assert (bool(exits), marks.NEEDS_ALL_GPUS in marks.read(str(tmp_path))) == (halts, halts)
+
+
+def test_the_next_worker_of_a_machine_writes_only_once_the_first_has_failed(tmp_path):
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    first = str(tmp_path / "a")
+    second = LaunchOptions("", own_folder=str(tmp_path / "b"), writers_before=[first])
+    for mark, writes in ((marks.RUNNING, False), (marks.TRAINED, False), (marks.JOINED, True)):
+        marks.clear(first)
+        marks.add(first, mark)
+        assert writes_for_its_machine(second) == writes
+        assert (marks.NOT_THE_WRITER in marks.read(second.own_folder)) != writes
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_a_machine_that_installs_is_shown_while_another_trains(monkeypatch, capsys, is_terminal):
+    monkeypatch.setattr(screen, "SUMMARY_EVERY_S", 0.0)
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(
+        screen, "plain_console", lambda **_: Console(stderr=True, force_terminal=is_terminal, width=100)
+    )
+    sites = [site_with(name=name) for name in ("fast", "slow", "gone")]
+    workers = [SimpleNamespace(name="fast", site=sites[0], state="running")]
+    board = machine_states.Board()
+    board.set_idle("gone", "failed", "it is unreachable")
+    shown = screen.Screen()
+    with sites[1].activity.doing("installing", "the packages of [bold]uv.lock"):
+        sites[1].activity.note("Downloading torch\x07")
+        states = board.describe(sites, workers, {"fast"})
+        shown.machines(states)
+    shown.end_progress()
+    assert [one.state for one in states] == ["training", "installing", "failed"]
+    said = capsys.readouterr().err
+    assert "installing the packages of [bold]uv.lock (Downloading torch)" in said
+    assert ("it is unreachable" in said) == is_terminal
