@@ -30,6 +30,7 @@ def short(**changes):
     return measure(replace(SHORT, **changes), Folders())
 
 
+@pytest.mark.slow
 def test_one_worker_without_rounding_or_spectral_rule_equals_the_plain_loop():
     exact = {
         "merge.matrix": "radial",
@@ -140,7 +141,8 @@ def test_one_worker_of_a_job_without_rounding_or_spectral_rule_equals_the_recipe
 
 
 def test_each_baseline_uses_its_best_rate():
-    losses = [results.read(RESULTS)[trial.key]["loss"] for trial in STUDIES["rates"].trials()]
+    records = results.read(RESULTS)
+    losses = [records[trial.key]["loss"] for trial in STUDIES["rates"].trials()]
     assert all(losses[middle] == min(losses[middle - 1 : middle + 2]) for middle in range(1, len(losses), 3))
 
 

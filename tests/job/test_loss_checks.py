@@ -38,6 +38,7 @@ def run(monkeypatch, steps, forward_s, epoch_steps=10**9):
     return checked, 1 - steps * STEP_S / clock.now
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forward_s", [0.001, 0.07, 0.3])
 @pytest.mark.parametrize("epoch_steps", [50, 10**9])
 def test_the_checks_go_on_until_late_in_the_job_and_take_at_most_a_hundredth_of_it(

@@ -34,6 +34,7 @@ def paced(spec: RunSpec, machines: list[Machine]) -> int:
     return len(merges)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("quorum", "pace"), [(1, 1.0), (2, 0.8), (3, 0.5), ("all", 0.5)])
 def test_the_kth_fastest_sets_the_pace(quorum: int | str, pace: float) -> None:
     """Also where H/P is one step, and steps end at different times."""

@@ -28,6 +28,7 @@ def first_worker(scripted, loop, turns, then):
     return events, {"facts": run.facts, "weights": run.model.state_dict(), "final": None, "company": False}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FOLLOWED)
 def test_a_replacement_with_fewer_micro_batches_saves_what_the_script_saves_alone(scripted, name, round_):
     loop = GeneratedLoop.drawn(seed := f"preempted {name} {round_}", including=[name])

@@ -54,6 +54,7 @@ def alone():
     return by_epochs()
 
 
+@pytest.mark.slow
 @WITH_FIXTURE
 @given(turns=progress(16), has_records=st.booleans())
 def test_every_pass_has_its_steps_rate_and_the_last_ends_with_the_final_model(alone, scripted, turns, has_records):

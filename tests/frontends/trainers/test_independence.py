@@ -87,6 +87,7 @@ class Net(torch.nn.Module):
         return {"loss": self.loss(out, labels)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", LOSSES)
 def test_a_batch_is_compared_with_its_parts(name, tmp_path):
     torch.manual_seed(0)
@@ -117,6 +118,7 @@ def preference_trainer(kind, folder, reference_seed=0, **options):
     return getattr(trl, f"{kind}Trainer")(llama(0), llama(reference_seed), args=arguments, **data)
 
 
+@pytest.mark.slow
 @WITH_TRL
 @pytest.mark.parametrize(
     ("kind", "loss", "independent"), [("DPO", "sigmoid", True), ("DPO", "aot", False), ("KTO", "kto", False)]
@@ -126,6 +128,7 @@ def test_a_preference_loss_that_is_still_constant_is_divided_only_if_it_is_known
     assert is_divisible(trainer) == independent
 
 
+@pytest.mark.slow
 @WITH_TRL
 @pytest.mark.parametrize("loss", sorted(PAIRWISE))
 def test_the_known_losses_are_means_once_the_model_differs_from_its_reference(loss, tmp_path, monkeypatch):

@@ -102,6 +102,7 @@ def descent(kind, items, noise, limit):
     return torch.stack(parameters).mean().item()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW, Signs])
 @pytest.mark.parametrize(("noise", "limit"), [(0.1, 1), (12, 1), (12, 1e9)])
 def test_a_quarter_of_the_batch_descends_as_fast_as_the_whole(kind, noise, limit):
@@ -155,6 +156,7 @@ def test_the_strides_of_a_fleet_add_up_to_the_recipes_steps(speeds, least):
     assert np.mean(np.concatenate(fleet.world.theta) - before) == pytest.approx(200 * 0.01, rel=0.08)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [2, 4, 8])
 def test_trials_of_larger_steps_cost_a_short_job_no_progress(workers):
     fleet = Fleet(steps=64, batch=32, job={"exact_epochs": True})  # Only trials may make a step larger.

@@ -153,6 +153,7 @@ class Watched(RandomSampler):
         raise AssertionError("the sampler is read too far")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [None, 10**10 // 4])
 def test_a_huge_sampler_is_read_only_as_far_as_the_job_has_come(limit):
     recipe = Recipe(steps=5000, batch=4, epoch_steps=10**10 // 4)

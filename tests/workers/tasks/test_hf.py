@@ -64,9 +64,9 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def text(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder of text: this test's own package."""
+    """A folder of text: a small part of the package."""
     copied = tmp_path_factory.mktemp("text") / "text"
-    shutil.copytree(EXAMPLES.parent / "anabranch" / "workers", copied, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(EXAMPLES.parent / "anabranch" / "merge", copied, ignore=shutil.ignore_patterns("__pycache__"))
     return copied
 
 

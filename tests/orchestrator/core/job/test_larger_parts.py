@@ -99,6 +99,7 @@ def test_the_setting_that_the_notice_names_restores_the_parts():
     assert (part_after(fleet, 2), state.job.discount) == (3, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("given", "warns"),
     [
@@ -116,6 +117,7 @@ def test_the_host_warns_only_of_a_drift_that_remains(given, warns):
     assert ("rare merges" in kinds) == warns
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "link_s", "revision", "part"), [(8, 8.0, 9, 6), (8, 3.0, 10, 6), (8, 8.0, 10, 24), (3, 20.0, 10, 24)]
 )

@@ -70,6 +70,7 @@ def test_all_workers_train(given):
     assert not started(**given).events("spares")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", ["dies", "hangs"])
 def test_one_spare_takes_over(failure):
     fleet = started([SLOW] * 3)

@@ -126,6 +126,7 @@ def test_looking_more_often_saves_up_no_more() -> None:
 # --- in a run ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", [0, pytest.param(3, marks=pytest.mark.slow)])
 def test_work_of_who_is_deferred_is_kept_and_merged(others: int) -> None:
     fleet = Fleet(others=others).run()
@@ -288,6 +289,7 @@ def test_it_may_have_to_synchronize_before_it_is_time(quorum: int, most: int, wh
     assert bench.told()[1:] == [("recalled", f"a synchronizes: {why}")]
 
 
+@pytest.mark.slow
 def test_staleness_has_a_bound_whatever_the_pressure() -> None:
     fleet = Fleet({"policy": "fixed", "every_s": 1e6, "max_steps": 100}, pressure=lambda now: 1.0).run()
     recalls = fleet.recalls()
@@ -295,6 +297,7 @@ def test_staleness_has_a_bound_whatever_the_pressure() -> None:
     assert max(b - a for a, b in itertools.pairwise(recalls)) < 120
 
 
+@pytest.mark.slow
 def test_the_budget_in_bytes() -> None:
     """Four fragments go up and come down in a synchronization."""
     bytes_each = 4 * 2 * encoded_bytes("int4", 1)
