@@ -54,6 +54,7 @@ def test_the_accelerate_example_learns_in_a_run_under_torchrun(tmp_path):
     assert (tmp_path / "model.pt").exists()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("has_joined", [False, True])
 def test_a_launched_program_that_has_not_joined_is_told_once_at_its_first_step_and_continues(has_joined, tmp_path):
     program = f"""

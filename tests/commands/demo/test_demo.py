@@ -82,6 +82,7 @@ def running(directory: Path, *arguments: str) -> Iterator[Running]:
         wait_until_sync(lambda: not demo.family(), "nothing of the demo runs any more")
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm")
 def test_a_short_demo_with_a_worker_killed_in_the_middle(tmp_path: Path) -> None:
     with running(tmp_path / "run", "--minutes", "0.3", "--json") as demo:

@@ -137,6 +137,7 @@ def test_the_users_host_learns_no_details_and_does_not_wait_for_a_launcher(tmp_p
             assert run.child.wait(LIMIT_S) == 0
 
 
+@pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_suggested_commands_work_as_they_are_printed(tmp_path):

@@ -145,6 +145,7 @@ def test_an_interrupted_job_gives_way_and_its_script_continues_it(launch, tmp_pa
     assert listed == [("stopped", True, 0), ("finished", False, 0), ("finished", False, 1)]
 
 
+@pytest.mark.release
 def test_a_stopped_job_is_kept_and_makes_room_for_the_next(launch, tmp_path):
     with up(tmp_path / "run", *SETTINGS, "--stay", "--checkpoints", str(tmp_path / "disk")) as run:
         assert launch(run.url, "killed", {"signal": "SIGKILL"}).wait() == -signal.SIGKILL
@@ -176,6 +177,7 @@ def test_a_worker_that_was_out_of_reach_never_trains_in_the_next_job(launch, tmp
     assert jobs_in(run.directory)[1]["workers"] == ["following"]
 
 
+@pytest.mark.release
 def test_a_stray_worker_does_not_spoil_the_folder_for_a_script(launch, tmp_path):
     with up(tmp_path / "run", *SETTINGS) as run:
         words = [sys.executable, "-m", "anabranch", "worker", run.url, "--batch", "2"]

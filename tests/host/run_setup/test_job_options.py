@@ -99,6 +99,7 @@ def worker():
         child.wait()
 
 
+@pytest.mark.release
 @pytest.mark.processes
 def test_a_job_ends_and_is_restored_with_a_lower_learning_rate(tmp_path, worker):
     folder = tmp_path / "job"

@@ -175,6 +175,7 @@ def test_older_runs_and_named_rules_keep_the_fixed_factors():
     assert RunSpec().measures_rates
 
 
+@pytest.mark.release
 async def test_a_real_worker_scales_its_steps_and_the_merges_replay(run_url, run_name, monkeypatch, tmp_path):
     def train(url):
         model, random = torch.nn.ParameterList([torch.zeros(512) for _ in range(8)]), torch.Generator()

@@ -96,6 +96,7 @@ def test_a_host_that_is_down_is_awaited_for_a_limited_time(tmp_path):
             run.end()
 
 
+@pytest.mark.release
 def test_a_preemption_notice_terminates_the_program(url, tmp_path):
     class Metadata(BaseHTTPRequestHandler):
         def do_GET(self):

@@ -63,6 +63,7 @@ async def record(url: str, directory: Path, sections: dict[str, Any], more: int)
         return global_model.versions
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("sections", SECTIONS.values(), ids=list(SECTIONS))
 async def test_every_version_has_the_same_bits_again_under_leader_after_leader(
     server_factory: ServerFactory, tmp_path: Path, sections: dict[str, Any]

@@ -83,6 +83,7 @@ async def test_figures_that_change_by_themselves_are_stored_beside_the_rest(run_
         await wait_until(shown, "and so does whoever looks")
 
 
+@pytest.mark.release
 async def test_a_run_at_rest_hardly_writes(server_factory: ServerFactory, run_name: str) -> None:
     """However long it has lived: all that it stores passes through the append-only file."""
     server = server_factory(appendfsync="always")  # With `everysec`, a running fsync postpones the next write.

@@ -16,6 +16,7 @@ from tests.support.up import up
 from tests.support.wait import PATIENCE_S
 
 
+@pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
