@@ -22,7 +22,8 @@ _GIT_S = 5.0
 
 def requirements(task: TaskSpec) -> dict[str, str]:
     """Map each optional package that the task imports to the extra that installs it, or to "" if none does."""
-    needed, options = {} if task.name == SYNTHETIC else {"torch": "worker"}, task.options
+    needed = {} if task.name == SYNTHETIC else {"torch": "worker"}
+    options = task.options
     if task.name == "hf":
         needed["transformers"] = "hf"
         needed |= {package: "hf" for package, option in (("peft", "lora"), ("trl", "chat")) if options.get(option)}

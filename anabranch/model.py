@@ -37,7 +37,8 @@ def layout_for(
 
 def merger_for(spec: RunSpec, description: Mapping[str, Any] | None = None) -> Merger:
     """Return how this run merges. `description` comes from the worker that supplied version 0, and is not trusted."""
-    merge, about = spec.merge, description or {}
+    merge = spec.merge
+    about = description or {}
     automatic: Rule = "orthogonal" if about.get("from_scratch") is True else "lift"
     names = about.get("embeddings")
     rules = MergeRules(

@@ -57,7 +57,8 @@ def load_spec(
 def changed(spec: RunSpec, overrides: Iterable[str]) -> RunSpec:
     """Apply `section.key=value` overrides, including those of immutable settings. As with `--set`, an override also
     decides the settings whose defaults follow from it."""
-    data, typed = spec.model_dump(mode="json"), [("", *_override(item)) for item in overrides]
+    data = spec.model_dump(mode="json")
+    typed = [("", *_override(item)) for item in overrides]
     values = {key: parse_value(text) for _, key, text in typed}
     if "rounds.inner_steps" in values or values.get("rounds.later_inner_steps") is not None:
         del data["rounds"]["adaptive"]

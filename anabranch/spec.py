@@ -438,7 +438,8 @@ class RunSpec(Section):
     def overruled(self, stored: RunSpec, applied: Collection[str] = ()) -> list[str]:
         """List explicit mutable settings that differ from the running run `stored` and will not be `applied`."""
         keys = (MUTABLE | SCHEDULE) - {"rounds.adaptive", *applied}  # `adaptive` is derived from other settings
-        ours, theirs = self.explicit(), stored.flat()
+        ours = self.explicit()
+        theirs = stored.flat()
         if self.merge.weighting == AUTO and not stored.merge.by_tokens:  # The run has made the choice.
             keys -= {"merge.weighting"}
         different = [key for key in sorted(keys & ours.keys()) if ours[key] != theirs.get(key)]
@@ -559,7 +560,8 @@ def _unstorable(key: str, value: object, depth: int = 0) -> Iterator[str]:
     elif not _is_plain(value):
         allowed = "text, numbers, dates, lists or tables"
     if depth > _DEEPEST:
-        allowed, within = f"at most {_DEEPEST} levels of nesting", ()
+        allowed = f"at most {_DEEPEST} levels of nesting"
+        within = ()
     if allowed:
         yield f"{key} = {_shown(value)}: expected {allowed}"
     for name, item in within:
@@ -640,7 +642,8 @@ def explain(error: ValidationError, model: type[BaseModel], place: Place = lambd
             continue  # a consequence of invalid items, which were already reported
         parts = [part for part in item["loc"] if not _is_union_tag(part)]
         key = ".".join(map(str, parts)) or "spec"
-        assignment, where = f"{key} = {_shown(item['input'])}", place(parts)
+        assignment = f"{key} = {_shown(item['input'])}"
+        where = place(parts)
         if item["type"] == "extra_forbidden":
             line = f"{assignment}: unknown key; allowed here: {_allowed_keys(item['loc'], model)}"
         elif item["type"] == "missing":

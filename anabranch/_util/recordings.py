@@ -96,7 +96,8 @@ class Segments:
             self._path = self._folder / f"{number:08d}{_SUFFIX}"
             descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
             self._file = os.fdopen(descriptor, "wb", buffering=0)
-            self._compressor, self._written = zlib.compressobj(self._level), 0
+            self._compressor = zlib.compressobj(self._level)
+            self._written = 0
             self.add(frame)
             self.flush()
 
@@ -115,7 +116,8 @@ class Segments:
             data = self._compressor.compress(b"".join(self._waiting))
             data += self._compressor.flush(zlib.Z_SYNC_FLUSH)
             self._write(data)
-        self._waiting, self._waiting_bytes = [], 0
+        self._waiting = []
+        self._waiting_bytes = 0
 
     def _write(self, data: bytes) -> None:
         assert self._file is not None

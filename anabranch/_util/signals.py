@@ -23,7 +23,9 @@ def call_on_signals(ask: Callable[[str], None]) -> None:
 @contextmanager
 def set_on_signals(ending: asyncio.Event) -> Iterator[None]:
     """Set `ending` in the running event loop, until the block ends."""
-    loop, numbers, handle = asyncio.get_running_loop(), _numbers(), _once(lambda _: ending.set())
+    loop = asyncio.get_running_loop()
+    numbers = _numbers()
+    handle = _once(lambda _: ending.set())
     for number in numbers:
         loop.add_signal_handler(number, handle, number)
     try:

@@ -32,7 +32,9 @@ _BY_HAND = "copy it to the workers and pass --data there"
 async def share(url: RunUrl, data: Path | None = None, task: TaskSpec | None = None) -> list[str]:
     """Upload the data, replacing any earlier copy, and describe the result. `data` is its path on this machine.
     `up` passes its `task`, because the server may not have the run's definition yet."""
-    keys, manifest, lines = Keys(url.run), dict[str, Archive](), []
+    keys = Keys(url.run)
+    manifest = dict[str, Archive]()
+    lines = []
     async with operator(url) as redis:
         task = task or await _task(redis, url)
         places = _places(task, data)
@@ -84,7 +86,8 @@ def _places(task: TaskSpec, data: Path | None) -> dict[str, Path]:
 
 def _select(task: TaskSpec, key: str, place: Path) -> list[Path]:
     """List the files that the task reads. Other files in a folder stay private."""
-    what, options = f"task.options.{key} = {str(place)!r}", task.options
+    what = f"task.options.{key} = {str(place)!r}"
+    options = task.options
     if place.is_file():
         files = [place]
     elif not place.is_dir():
@@ -105,7 +108,8 @@ def _select(task: TaskSpec, key: str, place: Path) -> list[Path]:
 
 
 async def _upload(redis: Redis, keys: Keys, source: str, place: Path, files: list[Path]) -> Archive:
-    is_folder, chunks = files != [place], []
+    is_folder = files != [place]
+    chunks = []
     with tempfile.TemporaryFile() as packed:
         await asyncio.to_thread(_pack, place if is_folder else place.parent, files, packed)
         packed.seek(0)

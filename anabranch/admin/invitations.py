@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 FORGETS = "the server has no file for its users (aclfile), so they are lost when it restarts"
 UNSAVED = "the server did not save its users (ACL SAVE): if a file defines this one, remove it there too"
-MASKED, SOMEBODY = "PASSWORD", "NAME"
+MASKED = "PASSWORD"
+SOMEBODY = "NAME"
 
 
 async def invite(url: RunUrl, name: str, lasts_s: float | None) -> tuple[Invitation, str, list[str]]:
@@ -97,7 +98,8 @@ async def install_roles(url: RunUrl) -> tuple[dict[str, RunUrl], list[str]]:
     made = {}
     async with _servers(url) as (servers, notes):
         for role, rules in access.role_rules(Keys(url.run)).items():
-            user, password = access.role_user(url.run, role), access.new_password()
+            user = access.role_user(url.run, role)
+            password = access.new_password()
             for redis in servers:
                 await access.set_user(redis, user, password, rules)
             made[role] = url.with_user(user, password)
@@ -118,7 +120,8 @@ async def _keep(servers: list[Redis], otherwise: str) -> bool:
 async def _servers(url: RunUrl) -> AsyncIterator[tuple[list[Redis], list[str]]]:
     """Connect to each reachable server with its own ACL: the main server or cluster nodes, and the payload server."""
     async with AsyncExitStack() as stack:
-        servers, notes = [await stack.enter_async_context(operator(url))], list[str]()
+        servers = [await stack.enter_async_context(operator(url))]
+        notes = list[str]()
         record = await read_run(servers[0], Keys(url.run))
         nodes = await stack.enter_async_context(whole_cluster(servers[0]))
         if len(nodes) > 1:

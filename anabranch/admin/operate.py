@@ -62,7 +62,8 @@ FOLLOW_MS = 2000
 PAGE = 1000  # events read at once
 REMOVING_S = 600.0  # lease that locks out synchronizers; it is deleted with the run
 PATIENT_S = 10.0  # for workers that may have just left
-NOT_BEGUN, LEFT_OVER = "not begun", "gone, but for what anabranch remove takes away"
+NOT_BEGUN = "not begun"
+LEFT_OVER = "gone, but for what anabranch remove takes away"
 GONE_HEARTBEATS = 3  # missed heartbeats after which a member is gone
 
 
@@ -96,12 +97,14 @@ async def obeyed(
         after = newest[0][0].decode() if newest else "0-0"
         identity = await _send(redis, url, action, key, value, by)
         expected = 2 if action == "stop" else 1  # a stop is announced, then writes a checkpoint
-        reported_at, started = time.monotonic(), time.monotonic()
+        reported_at = time.monotonic()
+        started = time.monotonic()
         while True:
             # Block instead of polling: the server may exit right after a stop.
             found: Any = await redis.xread({keys.tape: after}, block=LOOK_MS)
             for entry, fields in found[0][1] if found else ():
-                after, event = entry.decode(), read_event(fields)
+                after = entry.decode()
+                event = read_event(fields)
                 if event is None or event.get("command") != identity:
                     continue
                 await _check_outcome(redis, action, event)
@@ -236,7 +239,8 @@ async def happened(url: RunUrl, most: int) -> list[dict[str, Any]]:
 
 async def tape(url: RunUrl, *, follow: bool = False) -> AsyncIterator[dict[str, Any]]:
     """Yield the server's events, oldest first, and with `follow` all later ones."""
-    keys, after = Keys(url.run), b"0-0"
+    keys = Keys(url.run)
+    after = b"0-0"
     async with operator(url) as redis:
         if await read_run(redis, keys) is None:
             raise UsageError(await no_such_run(redis, url.run))

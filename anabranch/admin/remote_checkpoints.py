@@ -78,7 +78,8 @@ async def download_checkpoint(url: RunUrl, location: str, folder: Path) -> Path:
 
 async def _download(client: _Client, location: str, size: int, path: Path) -> str:
     """Download the model file, and return its SHA-256."""
-    digest, waiting = hashlib.sha256(), Waiting()
+    digest = hashlib.sha256()
+    waiting = Waiting()
     with path.open("wb") as file:  # Nothing else runs on this loop.
         while (done := file.tell()) < size:
             waiting.on("the model", part_of([done, size - done], [True, False], waiting.waited_s))
@@ -93,7 +94,8 @@ class _Client:
     """Sends requests one at a time, and keeps its subscription between them."""
 
     def __init__(self, redis: Redis, keys: Keys) -> None:
-        self._redis, self._keys = redis, keys
+        self._redis = redis
+        self._keys = keys
         self._pubsub: PubSub | None = None
         self._name = ""
 
@@ -112,7 +114,8 @@ class _Client:
         return reply
 
     async def aclose(self) -> None:
-        pubsub, self._pubsub = self._pubsub, None
+        pubsub = self._pubsub
+        self._pubsub = None
         if pubsub is None:
             return
         with suppress(*OUTAGE):
@@ -134,7 +137,8 @@ class _Client:
 
     async def _ask_once(self, details: dict[str, Any]) -> bytes | None:
         """Return the reply, or None if nobody listens."""
-        pubsub, parts = await self._subscribed(), list[bytes]()
+        pubsub = await self._subscribed()
+        parts = list[bytes]()
         request = Request(client=self._name, **details)
         if not await self._redis.publish(self._keys.checkpoint_requests, request.model_dump_json()):
             return None

@@ -29,7 +29,8 @@ def rigid(away: Sequence[Away], seconds: float) -> float:
         if fault.since > now:
             since_checkpoint += fault.since - now
             kept = since_checkpoint // CHECKPOINT_S * CHECKPOINT_S
-            useful, since_checkpoint = useful + kept, since_checkpoint - kept
+            useful = useful + kept
+            since_checkpoint = since_checkpoint - kept
         if fault.lost:
             since_checkpoint = 0.0
         now = min(seconds, max(now, fault.until))
@@ -55,7 +56,9 @@ def _covered(spans: Sequence[tuple[float, float]], end: float) -> float:
     """Return the length of the spans' union before `end`."""
     total = reached = 0.0
     for since, until in sorted(spans):
-        since, until = max(since, reached), min(until, end)
+        since = max(since, reached)
+        until = min(until, end)
         if until > since:
-            total, reached = total + until - since, until
+            total = total + until - since
+            reached = until
     return total

@@ -52,7 +52,9 @@ def parse_kinds(text: str) -> tuple[Kind, ...]:
 
 def plan(kinds: Sequence[Kind], workers: int, seconds: float, per_hour: float, seed: int) -> list[Fault]:
     """In the order of time. Each of `kinds` is as likely as the others."""
-    chance, found, now = random.Random(seed), list[Fault](), 0.0
+    chance = random.Random(seed)
+    found = list[Fault]()
+    now = 0.0
     while per_hour > 0:
         now += chance.expovariate(per_hour / 3600)
         if now >= seconds:

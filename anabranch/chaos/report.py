@@ -36,7 +36,8 @@ async def under_faults(options: Options, log_line: Callable[[str], None]) -> Sto
 
 def summary(calm: Storm, storm: Storm) -> dict[str, Any]:
     """Return the results under stable keys, with shares in percent and times in seconds."""
-    options, seconds = storm.options, 60 * storm.options.minutes
+    options = storm.options
+    seconds = 60 * storm.options.minutes
     recovery = sorted(death.back_at - death.at for death in storm.deaths if death.back_at is not None)
     away = [barriers.Away(d.at, d.there_at or seconds, lost=True) for d in storm.deaths]
     away += [

@@ -137,7 +137,8 @@ class Storm:
 
     async def _everybody_takes_part(self) -> None:
         """Wait until all workers contribute, because an earlier fault would disturb nothing."""
-        began, reported = time.monotonic(), -1
+        began = time.monotonic()
+        reported = -1
         while True:
             shown = await self._look() or {}
             merged = len({m["name"] for m in shown.get("members", []) if m["applied"] > 0})
@@ -151,7 +152,8 @@ class Storm:
             await asyncio.sleep(LOOK_S)
 
     async def _inject_faults(self, server: EmbeddedServer) -> None:
-        seconds, left = 60 * self.options.minutes, list(self.faults)
+        seconds = 60 * self.options.minutes
+        left = list(self.faults)
         async with asyncio.TaskGroup() as tasks:
             while self.now < seconds:
                 while left and left[0].at_s <= self.now:

@@ -124,7 +124,8 @@ def _evaluation(place: Place, name: str) -> tuple[float | None, float | None]:
         return None, None
     with suppress(ValueError, TypeError, LookupError, OverflowError, RecursionError):
         stored = json.loads(data)
-        loss, score = stored["heldout_loss"], stored.get("score")
+        loss = stored["heldout_loss"]
+        score = stored.get("score")
         if (given := [value for value in (loss, score) if value is not None]) and all(map(math.isfinite, given)):
             return None if loss is None else float(loss), None if score is None else float(score)
     log.warning("%s: %s is ignored, because it has no finite heldout_loss or score", place.location(name), EVALUATION)

@@ -270,7 +270,8 @@ def _verified(place: Place, name: str, file: str, manifest: dict[str, Any], read
 
 
 def _check_size(place: Place, name: str, file: str, manifest: dict[str, Any]) -> None:
-    expected, found = _file_entry(manifest, file)["bytes"], place.size(name, file)
+    expected = _file_entry(manifest, file)["bytes"]
+    found = place.size(name, file)
     if found is None:
         raise CheckpointError(f"{file} is missing")
     if found != expected:

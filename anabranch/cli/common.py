@@ -106,7 +106,8 @@ def run_url(text: str) -> RunUrl:
 
 def running_url(text: str) -> RunUrl:
     """Like `run_url`, but raise `UsageError` if the directory's embedded server is not running."""
-    url, folder = run_url(text), folder_of(text)
+    url = run_url(text)
+    folder = folder_of(text)
     if folder is None or not (folder / "data").is_dir() or (listens := _listens(url)):
         return url
     if (beside := _server_url(folder)) is not None and _listens(beside):

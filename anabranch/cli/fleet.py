@@ -268,7 +268,8 @@ def attach(
 
 
 def _ask(record: Record, request: str) -> None:
-    file, give_up_at = record.ask(request), time.monotonic() + ANSWER_S
+    file = record.ask(request)
+    give_up_at = time.monotonic() + ANSWER_S
     while file.exists():
         if time.monotonic() > give_up_at:
             file.unlink(missing_ok=True)

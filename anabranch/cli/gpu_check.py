@@ -50,7 +50,8 @@ def gpu_check(
 @contextmanager
 def _hosting() -> Iterator[None]:
     """Keep the log of the checks' runs out of the results, and delete their files after SIGTERM too."""
-    level, handler = logs.log.level, signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    level = logs.log.level
+    handler = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     logs.log.setLevel(level if is_debugging() else logging.WARNING)
     try:
         yield

@@ -86,12 +86,14 @@ class _EndsAtTheProgram(GroupedCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         with_value = {name for one in self.get_params(ctx) if not getattr(one, "is_flag", True) for name in one.opts}
-        at, run_named = 0, False
+        at = 0
+        run_named = False
         while at < len(args) and args[at] != "--":
             if args[at].startswith("-"):
                 at += 2 if args[at] in with_value else 1
             elif not run_named and _names_a_run(args[at]):
-                at, run_named = at + 1, True
+                at = at + 1
+                run_named = True
             else:
                 args = [*args[:at], "--", *args[at:]]
         return super().parse_args(ctx, args)
@@ -182,7 +184,8 @@ def launch(
     Identity(shown_as, label)  # A bad name is refused before the program loads its model.
     if spot is not None:
         watch(spot, program.leave)
-    notice, launch_id = run_async(program.await_run(url, wait_s)), secrets.token_hex(8)
+    notice = run_async(program.await_run(url, wait_s))
+    launch_id = secrets.token_hex(8)
     draws = notice or Notice(first_job=0, salt=url.run)
     group = group or scheduler_group(os.environ)
     draw = draw_for(command, draws, again=again, job=job or 0, ignore=ignore or [], name=shown_as, group=group)

@@ -39,7 +39,8 @@ def speak_plainly() -> None:
     last: dict[str, str | None] = {}
 
     def is_news(record: logging.LogRecord) -> bool:
-        plain, event = getattr(record, "plain", None), getattr(record, "event", "")
+        plain = getattr(record, "plain", None)
+        event = getattr(record, "event", "")
         is_repeated = event in ("checkpoint", "job") and last.get(event) == plain
         last[event] = plain or last.get(event)
         return plain != "" and not is_repeated

@@ -55,7 +55,8 @@ def status(
     from anabranch.terminal.status_screen import print_status
 
     try:
-        where, typed = running_url(url), typed_address(url)
+        where = running_url(url)
+        typed = typed_address(url)
     except JobFinished as finished:
         if as_json:
             raise
@@ -82,7 +83,9 @@ def _watch(url: RunUrl, typed: str, *, as_json: bool) -> None:
     from anabranch.terminal.status_screen import status_screen
     from anabranch.terminal.wording import sentence, summary_line
 
-    console, shown, printed = plain_console(), dict[str, Any](), list[str]()
+    console = plain_console()
+    shown = dict[str, Any]()
+    printed = list[str]()
     draws = console.is_terminal and not as_json
     try:
         with Live(console=console, auto_refresh=False, screen=True) if draws else nullcontext() as live:
@@ -164,7 +167,8 @@ def doctor(
     """
     from anabranch.commands.doctor import examine, parse_count
 
-    where, count = run_url(url), parse_count(parameters) if parameters is not None else None
+    where = run_url(url)
+    count = parse_count(parameters) if parameters is not None else None
 
     async def run() -> list[Check]:
         found = []
@@ -245,7 +249,8 @@ def set_(
     key, separator, text = setting.partition("=")
     if not separator or "://" in key:
         raise UsageError(f"{setting!r}: expected section.key=value, for example rounds.quorum=2")
-    key, value = key.strip(), parse_value(text.strip())
+    key = key.strip()
+    value = parse_value(text.strip())
     check_mutable(key, value)
     _command(url, "set", wait=wait, key=key, value=value)
 
@@ -268,7 +273,8 @@ def restore(
     from anabranch.orchestrator.storage.restore import restore as put
     from anabranch.terminal.console import busy
 
-    there, folder = run_url(url), folder_of(url)
+    there = run_url(url)
+    folder = folder_of(url)
 
     async def run() -> str:
         if folder is None or not has_begun(folder):

@@ -229,7 +229,8 @@ async def _keep_up(start: _Start) -> None:
     from anabranch.host.services.safekeeping import Safekeeping
     from anabranch.host.up import bring_up
 
-    ending, printed = asyncio.Event(), dict[int, list[str]]()
+    ending = asyncio.Event()
+    printed = dict[int, list[str]]()
     host = Host(start.directory, stays=start.stay, linger_s=start.linger_s)
     with set_on_signals(ending):
         async with bring_up(
@@ -266,7 +267,8 @@ async def _lead(
     from anabranch.host.run_setup.remembered import Remembered
     from anabranch.host.up import members_left, run_stored
 
-    synchronizer, works = running.synchronizer, (running.task, running.supervisor, hosting)
+    synchronizer = running.synchronizer
+    works = (running.task, running.supervisor, hosting)
     # Print the join command only after the run exists on the server.
     await _first_of(ending, synchronizer.known, *works)
     await run_stored(running, ending)

@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 
 
 #: Section titles in `--help`.
-TRAINED, MACHINE, WATCHED = "Task", "This machine", "Monitoring"
+TRAINED = "Task"
+MACHINE = "This machine"
+WATCHED = "Monitoring"
 MEMORY = "Memory of the hf task"
 SERVING = "Training alongside inference"
 
@@ -208,7 +210,8 @@ def worker(
         warm_start=warm_start, task_options=local, diary=diary, serving=source,
         metrics_host=metrics_host, metrics_port=metrics_port,
     )  # fmt: skip
-    where, ending = run_url(url).limited(max_upload, max_download), _ending(drain_s, on_notice)
+    where = run_url(url).limited(max_upload, max_download)
+    ending = _ending(drain_s, on_notice)
     if spot is not None:
         watch(spot, ending.ask)
     run_worker(where, options, ending)

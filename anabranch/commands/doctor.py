@@ -43,7 +43,8 @@ if TYPE_CHECKING:
 PINGS = 20
 SLOW_PING_S = 0.3  # a heartbeat is a second
 OFF_S = 5.0  # clock skew worth reporting
-LEAST_BYTES, MOST_BYTES = 64 * 1024, 16 * 2**20  # size range of the bandwidth probe
+LEAST_BYTES = 64 * 1024
+MOST_BYTES = 16 * 2**20  # size range of the bandwidth probe
 LONG_ENOUGH_S = 0.5  # a shorter probe mostly measures latency
 PROBE_TTL_S = 60
 NODE_S = 3.0  # a node of a cluster that has not answered by then is left out
@@ -131,7 +132,8 @@ def _version(info: dict[str, Any], *, ours: bool = False) -> Check:
 def _eviction(info: dict[str, Any]) -> Check:
     if not info:
         return Check("eviction", None, "its policy is not known", "it has to be noeviction")
-    policy, wrong = info.get("maxmemory_policy", "noeviction"), unfit({**info, "redis_version": "99.0"})
+    policy = info.get("maxmemory_policy", "noeviction")
+    wrong = unfit({**info, "redis_version": "99.0"})
     return Check("eviction", wrong is None, wrong or f"maxmemory-policy {policy}: nothing is evicted")
 
 
@@ -179,7 +181,8 @@ async def _cluster(redis: Redis, info: dict[str, Any]) -> Check:
             "cluster", None, "the failover settings cannot be read (CONFIG is not permitted)",
             f"{names[0]} has to be no, and {names[1]} 0",
         )  # fmt: skip
-    wrong, remedies = [], []
+    wrong = []
+    remedies = []
     if config[names[0]] != "no":
         wrong.append(f"{names[0]} is {config[names[0]]}: every run stalls while any primary is down")
         remedies.append(f"{names[0]} no")
@@ -257,7 +260,8 @@ async def _clock(redis: Redis) -> Check:
 
 async def _bandwidth(redis: Redis, keys: Keys, spec: RunSpec, size: int | None, owner: str = "doctor") -> Check:
     """Measure both directions with a temporary value."""
-    key, amount = keys.blob(owner, secrets.token_hex(8), 0), LEAST_BYTES
+    key = keys.blob(owner, secrets.token_hex(8), 0)
+    amount = LEAST_BYTES
     try:
         while True:
             began = time.perf_counter()
@@ -272,7 +276,8 @@ async def _bandwidth(redis: Redis, keys: Keys, spec: RunSpec, size: int | None, 
         await redis.unlink(key)
     except (AnabranchError, RedisError) as error:
         return Check("bandwidth", None, f"not measured: {error}")
-    up, down = amount / up_s, amount / down_s
+    up = amount / up_s
+    down = amount / down_s
     message = f"{rate_text(up)} up, {rate_text(down)} down"
     if size is not None:
         up_s = encoded_bytes(spec.workers.codec, size) / up
@@ -303,7 +308,8 @@ def _memory(
     info: dict[str, Any], spec: RunSpec, size: int, workers: int, step_s: float | None, nodes: int = 1
 ) -> Check:
     """Check the memory of the smallest of the `nodes` that share the payloads."""
-    needed, limit = memory_needed(spec, size, workers, step_s), int(info.get("maxmemory", 0))
+    needed = memory_needed(spec, size, workers, step_s)
+    limit = int(info.get("maxmemory", 0))
     message = f"{size:,} parameters and {workers} worker{'s' * (workers != 1)} need up to {size_text(needed)}"
     coarse = "" if spec.workers.codec in COARSE else 'a smaller workers.codec ("int4"), or '
     smaller = f"use {coarse}--payloads for contributions"
@@ -401,7 +407,8 @@ def _writes(
 
 def _traffic(spec: RunSpec, size: int, step_s: float | None) -> Check:
     """Per worker: every fragment goes up and comes down once in a cycle of H steps."""
-    up, down = encoded_bytes(spec.workers.codec, size), encoded_bytes(spec.workers.broadcast, size)
+    up = encoded_bytes(spec.workers.codec, size)
+    down = encoded_bytes(spec.workers.broadcast, size)
     if not step_s:
         return Check("traffic", None, f"{size_text(up)} up and {size_text(down)} down per worker and {_cycle(spec)}")
     cycles = 3600 / (spec.rounds.inner_steps * step_s)
@@ -420,12 +427,16 @@ def _disk(folder: Path, spec: RunSpec, size: int | None, step_s: float | None) -
     message = f"{size_text(free)} are free in {folder}"
     if size is None:
         return Check("disk", True, message)
-    options, taken, elsewhere, fits = Remembered(folder), _taken(folder), "", True
+    options = Remembered(folder)
+    taken = _taken(folder)
+    elsewhere = ""
+    fits = True
     parts = folder_needed(spec, size, step_s, options.size_limits())
     if "://" in (location := options.text("checkpoints")):
         elsewhere = f"; checkpoints take up to {size_text(parts.pop('checkpoints'))} in the object store"
     elif location and _existing(there := Path(location)).stat().st_dev != _existing(folder).stat().st_dev:
-        wanted, left = parts.pop("checkpoints"), shutil.disk_usage(_existing(there)).free
+        wanted = parts.pop("checkpoints")
+        left = shutil.disk_usage(_existing(there)).free
         elsewhere = f"; checkpoints take up to {size_text(wanted)} in {there}, where {size_text(left)} are free"
         fits = left + _taken(there) >= wanted
     elif location and not Path(location).is_relative_to(folder.absolute()):

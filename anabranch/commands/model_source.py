@@ -120,7 +120,8 @@ async def _checkpoint(url: RunUrl) -> str:
 
 async def _from_server(url: RunUrl, scratch: Path) -> Path:
     """Read the latest version of each fragment, as any member may. Every payload is checked against its digest."""
-    keys, waiting = Keys(url.run), Waiting()
+    keys = Keys(url.run)
+    waiting = Waiting()
     async with AsyncExitStack() as stack:
         redis = await stack.enter_async_context(operator(url))
         if (record := await read_run(redis, keys)) is None:
@@ -130,7 +131,8 @@ async def _from_server(url: RunUrl, scratch: Path) -> Path:
             raise CheckpointError(f"run {url.run} has no model yet: start a worker")
         connection = RunConnection.to(url, "export")
         connection.close_with(stack)
-        sizes, versions = [4 * fragment.size for fragment in layout.fragments], list[Version]()
+        sizes = [4 * fragment.size for fragment in layout.fragments]
+        versions = list[Version]()
         log.info("downloading the model from the server: %s", size_text(sum(sizes)))
         for fragment in layout.fragments:
             waiting.on("the model", part_of(sizes, [i < fragment.index for i in range(len(sizes))], waiting.waited_s))

@@ -200,7 +200,8 @@ def sweep(
     if len(sweeps) > 2:
         raise UsageError(f"--sweep: at most two settings are supported, but {len(sweeps)} were given")
     keys, values = zip(*(_values(item) for item in (*sweeps, "")[:2]), strict=True)
-    plan, cells = read_plan(path), []
+    plan = read_plan(path)
+    cells = []
     for first, second in itertools.product(*values):
         chosen = [f"{key}={value}" for key, value in zip(keys, (first, second), strict=True) if key]
         report(", ".join(chosen))

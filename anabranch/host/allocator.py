@@ -7,7 +7,9 @@ import gc
 import os
 import platform
 
-_TRIM_THRESHOLD, _MMAP_MAX, _ARENA_MAX = -1, -4, -8  # from glibc's malloc.h
+_TRIM_THRESHOLD = -1
+_MMAP_MAX = -4
+_ARENA_MAX = -8  # from glibc's malloc.h
 
 
 def keep_freed_memory() -> None:

@@ -22,7 +22,8 @@ def memory_needed(spec: RunSpec, size: int, workers: int, step_s: float | None =
     """Bound the server's memory in bytes: the model, its replacement, superseded versions, and one contribution per
     worker and fragment. `step_s` is the pacing worker's step time, if known. Members that lag by more than a cycle
     keep further versions, for at most `limits.superseded_ttl_s`."""
-    rounds, workers_get = spec.rounds, {spec.workers.whole, spec.workers.broadcast}
+    rounds = spec.rounds
+    workers_get = {spec.workers.whole, spec.workers.broadcast}
     version = sum(encoded_bytes(codec, size) for codec in workers_get)
     being_replaced = min(1.0, (1 + rounds.in_flight) / rounds.fragments)
     pinned = "limits.superseded_ttl_s" in spec.pinned(stored=True)

@@ -81,7 +81,8 @@ async def bring_up(
     directory = RunDirectory(path)
     directory.lock()
     try:
-        before, requested_host = Remembered(directory.path), host
+        before = Remembered(directory.path)
+        requested_host = host
         host = before.address("host", host, "remote workers cannot join")
         is_mapped = options.page is not None and is_mapped_port(options.page.public_url)
         encrypted = before.encrypts("0.0.0.0" if is_mapped else host, tls)  # Others reach a mapped port too.
@@ -188,7 +189,8 @@ async def _servers(
 
 async def _synchronizers(url: RunUrl, payloads: str) -> RunUrl:
     """Create a least-privilege user for the synchronizer, and return its URL."""
-    user, password = access.role_user(url.run, "up"), access.new_password()
+    user = access.role_user(url.run, "up")
+    password = access.new_password()
     rules = access.role_rules(Keys(url.run))["synchronizer"]
     for place in (url, *([url.beside(payloads)] if payloads.isdecimal() else [])):
         redis = connect(place, name="anabranch-start")
@@ -202,7 +204,8 @@ async def _synchronizers(url: RunUrl, payloads: str) -> RunUrl:
 
 def _through(front: Front, url: RunUrl, host: str) -> RunUrl:
     """Rewrite the URL to go through the TLS proxy."""
-    parts, address = urlsplit(url.server), address_of(host)
+    parts = urlsplit(url.server)
+    address = address_of(host)
     place = f"{parts.netloc.rpartition('@')[0]}@{f'[{address}]' if ':' in address else address}:{front.ports[0]}"
     return replace(url, server=f"rediss://{place}{parts.path}", cert=front.certificate)
 

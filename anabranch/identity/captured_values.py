@@ -106,7 +106,8 @@ class Held:
         """Objects in `without` are not described."""
         self.mutable: list[Any] = []
         self.arrays: dict[str, Any] = {}
-        self.has_iterator, self.is_complete = False, True
+        self.has_iterator = False
+        self.is_complete = True
         self._without = {id(one) for one in without}
         self._seen: dict[int, Any] = {}
         self._values: dict[Place, list[str]] = defaultdict(list)
@@ -136,7 +137,8 @@ class Held:
 
     def digests(self) -> dict[str, str]:
         """Each digest begins with its grade, which `Outline.held` explains."""
-        texts, grades = defaultdict[str, list[str]](list), {}
+        texts = defaultdict[str, list[str]](list)
+        grades = {}
         for place, values in self._values.items():
             texts[place.key] += values if len(set(values)) > 1 else values[:1]  # Several modules may import it.
             is_plain = all(_CHOICE.fullmatch(value) or _is_number(value) for value in values)
@@ -148,7 +150,8 @@ class Held:
 
     def _take_named(self) -> bool:
         reads_all = not self._names.isdisjoint({"vars", "__dict__", "getattr"})
-        unnamed, self._unnamed = self._unnamed, []
+        unnamed = self._unnamed
+        self._unnamed = []
         for place, value in unnamed:
             is_read = place.name in self._names or (reads_all and isinstance(value, SCALARS))
             (self._waiting if is_read else self._unnamed).append((place, value))
@@ -235,7 +238,8 @@ class Held:
             self._waiting.extend([(place, part) for part in list(islice(value, 0, None, every))])
 
     def _visit_object(self, place: Place, value: Any, kind: type) -> None:
-        is_own, found = is_own_class(kind), attributes(value)
+        is_own = is_own_class(kind)
+        found = attributes(value)
         self.has_iterator |= place.depth <= 0 and not is_own and hasattr(kind, "__next__")
         self._waiting.append((place, kind))
         if callable(value) and not found:  # A compiled function, such as `torch.abs`, has only its name.

@@ -31,9 +31,11 @@ _Cause = Literal["ignored", "machine", "path", "file", "label", "place", "value"
 
 LENGTH_TOLERANCE = 0.05  # An epoch's last batch is rounded up, and its size depends on the number of devices.
 #: Relative tolerances on one platform, and between platforms, whose decoders, kernels and precisions differ.
-DATA_TOLERANCES, LOSS_TOLERANCES = (1e-6, 0.01), (1e-4, 0.03)
+DATA_TOLERANCES = (1e-6, 0.01)
+LOSS_TOLERANCES = (1e-4, 0.03)
 NAMED = 3  # differences in a message
-OF_THE_DATASET, WHOLE_FILE = "the dataset's ", "the content of a file"
+OF_THE_DATASET = "the dataset's "
+WHOLE_FILE = "the content of a file"
 _REORDERED = "the dataset has the same rows in another order than in JOB"
 
 _OF_DATA = {
@@ -119,7 +121,8 @@ def _contrast(name: str, here: str, there: str) -> str:
 
 class _Comparison:
     def __init__(self, ours: Outline, theirs: Outline) -> None:
-        self._ours, self._theirs = ours, theirs
+        self._ours = ours
+        self._theirs = theirs
         self._ignored = {*ours.ignored, *theirs.ignored} - {""}
         self._is_current = ours.revision == theirs.revision > 0
         self._resumes = ours.resumes or theirs.resumes
@@ -144,7 +147,8 @@ class _Comparison:
             yield Difference("doubt" if is_same else "experiment", "stage", f"it is the script's {text}")
 
     def _of_model(self) -> Iterator[Difference]:
-        ours, theirs = self._ours, self._theirs
+        ours = self._ours
+        theirs = self._theirs
         if ours.layout != theirs.layout:  # A checkpoint may have unfrozen layers.
             counts = f"{ours.parameters:,} trained parameters here and {theirs.parameters:,} in JOB"
             yield Difference(
@@ -168,7 +172,8 @@ class _Comparison:
             yield Difference("experiment", "model", f"the initial weights are not those of JOB, as in {name}")
 
     def _of_data(self) -> Iterator[Difference]:
-        ours, theirs = self._ours, self._theirs
+        ours = self._ours
+        theirs = self._theirs
         common = ours.sketches.keys() & theirs.sketches.keys()
         distance = max((_distance(ours.sketches[name], theirs.sketches[name]) for name in common), default=0.0)
         unused = ("any row", "content") if self._is_current else ("any row",)
@@ -183,7 +188,8 @@ class _Comparison:
             is_reordered = any(name.startswith("any row") for name, _ in ours.data.items() & theirs.data.items())
             text = next(texts, _REORDERED if is_reordered else "the dataset has other values than that of JOB")
         elif distance > DATA_TOLERANCES[0]:
-            kind, text = "doubt", f"the dataset's values differ from those of JOB by {100 * distance:.2g} %"
+            kind = "doubt"
+            text = f"the dataset's values differ from those of JOB by {100 * distance:.2g} %"
         else:
             self._is_site = (ours.own_data or theirs.own_data) and bool(ours.unchecked or theirs.unchecked)
             return
@@ -191,7 +197,8 @@ class _Comparison:
         yield Difference("doubt" if self._is_site else kind, "data", text)
 
     def _of_size(self) -> Iterator[Difference]:
-        ours, theirs = self._ours, self._theirs
+        ours = self._ours
+        theirs = self._theirs
         has_adapted = ours.adapts_batch and ours.batch != theirs.batch
         kind: Kind = "doubt" if self._is_site or has_adapted else "experiment"
         is_alike = (ours.batch, ours.devices) == (theirs.batch, theirs.devices) and theirs.micro_batch in (
@@ -246,7 +253,8 @@ class _Comparison:
             yield Difference("unchecked", "code", "an earlier release has recorded too little about JOB")
 
     def _of_code(self) -> Iterator[Difference]:
-        ours, theirs = self._ours, self._theirs
+        ours = self._ours
+        theirs = self._theirs
         if ours.key != theirs.key:  # Nothing that is keyed can be compared.
             what = "the code of the script" + " or ANABRANCH_KEY" * (ours.has_users_key or theirs.has_users_key)
             yield Difference(
@@ -257,11 +265,13 @@ class _Comparison:
                 yield Difference("experiment", "code", f"the code of {name} is not that of JOB")
 
     def _of_loss(self) -> Iterator[Difference]:
-        ours, theirs = self._ours, self._theirs
+        ours = self._ours
+        theirs = self._theirs
         if self._resumes or self._is_site or ours.quantized != theirs.quantized:
             return
         for name in ours.losses.keys() & theirs.losses.keys():
-            here, there = ours.losses[name], theirs.losses[name]
+            here = ours.losses[name]
+            there = theirs.losses[name]
             self._has_same_loss = math.isclose(here, there, rel_tol=LOSS_TOLERANCES[self._is_other_platform])
             if not self._has_same_loss and not self._is_unseeded:
                 text = _contrast("the loss on the same examples", f"{here:.5g}", f"{there:.5g}")
@@ -273,7 +283,8 @@ class _Comparison:
 
     def _role(self, here: Input | None, there: Input | None) -> _Cause:
         given = [one for one in (here, there) if one is not None]
-        roles, first = {one.role for one in given}, given[0]
+        roles = {one.role for one in given}
+        first = given[0]
         sets = set(here.sets) & set(there.sets) if here and there else set()
         if self._ignored & {short_name(first.name), first.file}:
             return "ignored"
@@ -292,7 +303,8 @@ class _Comparison:
         return "place" if "path" in roles or (sets and not first.shown) else "value"
 
     def _of_inputs(self) -> Iterator[Difference]:
-        ours, theirs = self._ours, self._theirs
+        ours = self._ours
+        theirs = self._theirs
         inputs = other_inputs(ours, theirs)
         roles = {name: self._role(*pair) for name, pair in inputs.items()}
         excused = {
@@ -322,7 +334,8 @@ class _Comparison:
 
     def _of_unexplained(self, held: Mapping[str, str], causes: set[_Cause]) -> Iterator[Difference]:
         """Judge values that differ although no input could be blamed, such as a random draw."""
-        ours, theirs = self._ours, self._theirs
+        ours = self._ours
+        theirs = self._theirs
         is_other_machine = (ours.devices, ours.micro_batch) != (theirs.devices, theirs.micro_batch) or self._is_site
         is_other_machine |= self._is_other_platform or ("machine" in causes and "file" not in causes)
         for name, grade in held.items():
@@ -333,10 +346,14 @@ class _Comparison:
 
     def _other_values(self, excused: set[tuple[str, str]]) -> dict[str, str]:
         """Return the grade of each held value that differs, unless it only repeats an `excused` pair of inputs."""
-        ours, theirs, found = self._ours.held, self._theirs.held, {}
+        ours = self._ours.held
+        theirs = self._theirs.held
+        found = {}
         for name in ours | theirs:
-            here, there = ours.get(name, ""), theirs.get(name, "")
-            is_ignored, is_own_data = short_name(name) in self._ignored, self._is_site and OF_THE_DATASET in name
+            here = ours.get(name, "")
+            there = theirs.get(name, "")
+            is_ignored = short_name(name) in self._ignored
+            is_own_data = self._is_site and OF_THE_DATASET in name
             if here[1:] != there[1:] and (here[1:], there[1:]) not in excused and not is_ignored and not is_own_data:
                 found[name] = (here or there)[0] if len({*here[:1], *there[:1]}) == 1 else "?"
         return {name: grade for name, grade in found.items() if grade == "!" or not self._is_site}

@@ -56,7 +56,8 @@ def optimizer_settings(optimizers: Sequence[Any]) -> dict[str, str]:
     """Describe optimizers by their constructors' arguments, which neither a scheduler nor a checkpoint changes."""
     settings = {}
     for number, optimizer in enumerate(map(inner, optimizers), 1):
-        suffix, defaults = f" of optimizer {number}" * (len(optimizers) > 1), getattr(optimizer, "defaults", {})
+        suffix = f" of optimizer {number}" * (len(optimizers) > 1)
+        defaults = getattr(optimizer, "defaults", {})
         settings[f"optimizer{suffix and f' {number}'}"] = type(optimizer).__name__
         settings |= {name + suffix: _shown(defaults[key]) for key, name in _OF_OPTIMIZERS.items() if key in defaults}
     return settings

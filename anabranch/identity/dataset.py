@@ -40,7 +40,9 @@ MOST_INDEXED = 1 << 23  # elements of a tensor that the loop indexes
 TABLE_ROWS = 8192  # that are read at a time
 SORTED = 4096  # examples up to which a message can say that only their order differs
 
-_WIDTH, _PROJECTIONS, _DEEPEST = 1 << 14, 6, 5
+_WIDTH = 1 << 14
+_PROJECTIONS = 6
+_DEEPEST = 5
 
 
 @dataclass
@@ -57,7 +59,8 @@ class Summary:
         again = again or content
         if is_stable := content.digest() == again.digest():
             self.digests[name] = content.digest()
-        sketches, others = content.sketches(), again.sketches()
+        sketches = content.sketches()
+        others = again.sketches()
         self.sketches |= {f"{name}: {key}": one for key, one in sketches.items() if others.get(key) == one}
         return is_stable and sketches == others
 
@@ -70,7 +73,9 @@ def _directions() -> NDArray[np.float64]:
 class _Sketch:
     def __init__(self) -> None:
         self._parts: list[Any] = []
-        self._size, self._square, self._sums = 0, 0.0, np.zeros(_PROJECTIONS)
+        self._size = 0
+        self._square = 0.0
+        self._sums = np.zeros(_PROJECTIONS)
         self._draws = np.random.RandomState(1)
 
     def add(self, values: NDArray[Any]) -> None:
@@ -85,7 +90,9 @@ class _Sketch:
             values[~(np.abs(values) < 1e30)] = 0  # Masks and missing values would drown the rest.
             rows = values.reshape(-1, _WIDTH) @ _directions()
             self._sums += (rows * self._draws.choice([-1, 1], rows.shape)).sum(axis=0)
-            self._parts, self._size, self._square = [], 0, self._square + float(values @ values)
+            self._parts = []
+            self._size = 0
+            self._square = self._square + float(values @ values)
         return [float(f"{one:.10g}") for one in (math.sqrt(self._square), *self._sums)]
 
 
@@ -93,7 +100,8 @@ class Content:
     """The values of some examples, batches or columns."""
 
     def __init__(self, values: Iterable[Any] = ()) -> None:
-        self._hash, self._floats = blake3(), defaultdict[str, _Sketch](_Sketch)
+        self._hash = blake3()
+        self._floats = defaultdict[str, _Sketch](_Sketch)
         self.is_readable = True
         for value in values:
             self.add(value)
@@ -156,7 +164,8 @@ class Content:
 def summary_of(dataset: Any, held: Held, arrays: Mapping[str, Any], *, is_drawn: bool) -> Summary:
     """`held` is the dataset's state, and `arrays` are those of the rest of the script. The examples of a dataset
     that `is_drawn` are random batches."""
-    summary, until = Summary(), time.monotonic() + READ_S
+    summary = Summary()
+    until = time.monotonic() + READ_S
     is_stored = type(dataset) in (list, tuple, range, TensorDataset)  # Reading it runs none of the script's code.
     is_safe = is_stored or can_be_undone(held)
     try:
@@ -198,7 +207,8 @@ def _add_first_format(dataset: Any, summary: Summary) -> None:
         with seeded(0):
             return [dataset[place] for place in np.linspace(0, len(dataset) - 1, count).astype(int).tolist()]
 
-    first, second = read(FEWEST), read(FEWEST)
+    first = read(FEWEST)
+    second = read(FEWEST)
     if (values := float_summary(first)) == float_summary(second):
         summary.values = values
     if list(map(exact_values, first)) == list(map(exact_values, second)):
@@ -231,7 +241,9 @@ def _table(dataset: Any, until: float) -> Content | None:
 
 def _read_examples(dataset: Any, held: Held, summary: Summary, most: int, until: float) -> bool:
     """Read ever larger samples, and return whether they have covered the dataset."""
-    size, start, is_complete = len(dataset), 0, True
+    size = len(dataset)
+    start = 0
+    is_complete = True
     stride = next(one for one in range(int(0.618 * size), 2 * size + 2) if math.gcd(one, size) == 1)
 
     def read(numbers: range) -> Content | None:
@@ -249,5 +261,6 @@ def _read_examples(dataset: Any, held: Held, summary: Summary, most: int, until:
         again = content if type(dataset) in (list, tuple) else read(numbers)  # An augmentation may be unseeded.
         if content is None or again is None or not summary.add(f"{numbers.stop} examples", content, again):
             return False
-        start, is_complete = numbers.stop, is_complete and content.is_readable
+        start = numbers.stop
+        is_complete = is_complete and content.is_readable
     return is_complete and start == size

@@ -20,7 +20,8 @@ from anabranch.launch.hook.startup.sitecustomize import SETTINGS
 from anabranch.queue.protocol.host import Input, Role
 
 MOST_FILES = 32
-PARTS, PART_BYTES = 16, 4096
+PARTS = 16
+PART_BYTES = 4096
 MOST_KEYS = 200  # A file with more holds data, and is compared as a whole.
 
 _NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)(e[-+]?\d+)?", re.IGNORECASE)
@@ -48,7 +49,8 @@ def inputs_of(words: Sequence[str], texts: Collection[str], local: Mapping[str, 
 def arguments(words: Sequence[str]) -> dict[str, str]:
     """Map options to their values, whatever their order and spelling. Positional arguments are numbered from 1."""
     found: dict[str, list[str]] = {}
-    option, position = "", 0
+    option = ""
+    position = 0
     for word in words:
         awaits_value = bool(option) and not found[option] and not word.startswith("-")
         if not awaits_value and (assignment := _ASSIGNMENT.fullmatch(word)):
@@ -66,7 +68,8 @@ def arguments(words: Sequence[str]) -> dict[str, str]:
 def _input(name: str, value: str, local: Mapping[str, Any], role: Role, file: str = "") -> Input:
     text = portable(float(value) if _NUMBER.fullmatch(value) and not value.isdecimal() else value)
     if text == PATH:
-        role, text = "path", value
+        role = "path"
+        text = value
     elif is_local(name) or text == HARDWARE or ((launch := launched()) is not None and value == launch.name):
         role = "machine"
     sets = [setting for setting, its in local.items() if str(its) == value]
@@ -82,7 +85,8 @@ def _content(path: str) -> str:
     with suppress(OSError, ValueError):
         if os.path.isfile(path) and not path.lower().endswith((*SETTINGS, ".log")) and not is_placeholder(path):
             with open(path, "rb") as file:
-                size, parts = os.path.getsize(path), []
+                size = os.path.getsize(path)
+                parts = []
                 for start in range(0, size, max(PART_BYTES, size // PARTS)):
                     file.seek(start)
                     parts.append(file.read(PART_BYTES))

@@ -57,7 +57,9 @@ _LOCATION = re.compile(r"(/|~/|\.\.?/|[A-Za-z]:\\|\w+://)[^\n<>]+")
 _RELATIVE = re.compile(r"([\w.-]+)[/\\][^\s<>]*")
 _HOST = socket.gethostname()
 
-PATH, HARDWARE, SCRIPT = "a path", "this machine's", "the script"
+PATH = "a path"
+HARDWARE = "this machine's"
+SCRIPT = "the script"
 
 
 def plain_name(name: str) -> str:

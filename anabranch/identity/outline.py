@@ -50,11 +50,14 @@ def outline_of(
     script: Script, model: torch.nn.Module, optimizers: Sequence[Any], batches: Sequence[Any] = ()
 ) -> Outline:
     """Rank 0 calls this alone. `batches` are the first ones of a stream, if they were read."""
-    loader, ranks, source = plain_loader(script.loader), rank_and_size()[1], Source()
+    loader = plain_loader(script.loader)
+    ranks = rank_and_size()[1]
+    source = Source()
     micro = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or 1
     local = {"micro-batch": micro, "accumulation": script.accumulation, "loader processes": loader.num_workers}
     inputs = inputs_of(sys.argv[1:], source.texts, local | {"devices": ranks * script.devices} | dict(script.local))
-    description, launch = described(model), launched() or LaunchOptions("")
+    description = described(model)
+    launch = launched() or LaunchOptions("")
     return Outline(
         revision=OUTLINE_REVISION,
         steps=max(1, script.steps),
@@ -109,7 +112,8 @@ def _weights(model: torch.nn.Module, precision: str) -> dict[str, Any]:
     hardware = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     decoder = getattr(sys.modules.get("PIL"), "__version__", "")
     software = platform.machine(), torch.backends.cpu.get_cpu_capability(), torch.__version__, np.__version__, decoder
-    readable, frozen = {name: p for name, p in trained.items() if is_readable(p)}, frozen_tensors(model)
+    readable = {name: p for name, p in trained.items() if is_readable(p)}
+    frozen = frozen_tensors(model)
     return {
         "layout": digest([(name, tuple(p.shape)) for name, p in trained.items()]),
         "parameters": sum(p.numel() for p in trained.values()),
@@ -137,7 +141,8 @@ def _behavior(
     digests["the model's layers"] = f"!{short_digest(str(layers))}"
     unchecked = [] if held.is_complete and of_data.is_complete else ["all of the script's objects"]
     if is_stream(loader):
-        summary, probed = Summary(), f"a stream in batches of {loader.batch_size}"
+        summary = Summary()
+        probed = f"a stream in batches of {loader.batch_size}"
         if batches:
             summary.add(probed, Content(batches[:1]))
         unchecked.append("the whole stream")

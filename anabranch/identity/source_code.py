@@ -51,7 +51,8 @@ class Source:
         if files is None:
             files = _imported()
             self.digests = {name: short_digest("\0".join(self._words(one))) for name, one in notebook_code().items()}
-        large, waiting = _large_packages(files), list(files.items())
+        large = _large_packages(files)
+        waiting = list(files.items())
         for name, file in waiting:
             if name.partition(".")[0] in large or (tree := _parsed(file)) is None:
                 self.digests[name] = short_digest(_content(file).replace(b"\r\n", b"\n"))
@@ -105,7 +106,8 @@ def parsed_files() -> list[str]:
 
 
 def _imported() -> dict[str, str]:
-    main, written = file_of(sys.modules["__main__"]), files_seen().written
+    main = file_of(sys.modules["__main__"])
+    written = files_seen().written
     files = {name: file_of(module) for name, module in list(sys.modules.items()) if name != "sitecustomize"}
     own = {name: file for name, file in files.items() if file.endswith(".py") and file != main and is_project(file)}
     own[SCRIPT] = script_file()

@@ -50,9 +50,12 @@ class Admission:
     scales_clipping = False
 
     def __init__(self, session: Participation, script: Script) -> None:
-        self._session, self._script, self._choice = session, script, choice_of(session)
+        self._session = session
+        self._script = script
+        self._choice = choice_of(session)
         self._strict = script.strict and not self._choice.is_forced
-        lead, least = session._on_rank_0, 1
+        lead = session._on_rank_0
+        least = 1
         existing, start = lead(self._look)
         setting = lead(lambda controls: _settings(controls).job.micro_batch)
         self.groups = groups = self._groups(existing, setting)
@@ -114,7 +117,9 @@ class Admission:
         return groups if counts_prompts else None
 
     def _source(self, existing: JobStatus | None) -> Source:
-        script, plain, (rank, ranks) = self._script, plain_loader(self._script.loader), rank_and_size()
+        script = self._script
+        plain = plain_loader(self._script.loader)
+        (rank, ranks) = rank_and_size()
         own_seed = self._session.data_seed if script.own_data else None
         if self._choice.stream is not None:
             return self._choice.stream
@@ -149,8 +154,11 @@ class Admission:
         return self._session._on_rank_0(lambda _: work())
 
     def _enter(self, controls: Controls, splitting: Splitting) -> None:
-        source, sizes, own_data = self.source, splitting.sizes(), self._script.own_data
-        settings, optimizers = _settings(controls), [inner(one) for one in self._session._optimizers]
+        source = self.source
+        sizes = splitting.sizes()
+        own_data = self._script.own_data
+        settings = _settings(controls)
+        optimizers = [inner(one) for one in self._session._optimizers]
         responses = [response_of(optimizer) for optimizer in optimizers]
         may_average = settings.measures_rates and not own_data and _schema(controls) >= AVERAGING_SCHEMA
         recipe = self._own.model_copy(update={"averaged": may_average and bool(responses) and all(responses)})
@@ -185,7 +193,8 @@ class Admission:
                     "divided batch, so several workers may learn more slowly per step than one. Compare the loss"
                 )
         if status is not None and status.recipe.averaged:
-            batch, earlier = status.recipe.batch, self._script.start // self.reuse
+            batch = status.recipe.batch
+            earlier = self._script.start // self.reuse
             self.link.scalings = [Scaling(response or Response(), batch, earlier) for response in responses]
 
     def _admit(self, link: JobLink) -> JobStatus | None:
@@ -200,7 +209,10 @@ class Admission:
 
     def _compare(self, data: dict[str, Any]) -> None:
         assert self.status is not None
-        own, recipe, facts, finished = self._own, self.recipe, self.facts, self.status.stage == "trained"
+        own = self._own
+        recipe = self.recipe
+        facts = self.facts
+        finished = self.status.stage == "trained"
         check_joined(self._session, self._script, self._choice, facts, own, self.status, data)
         if isinstance(self.source, DatasetSource) and not self._script.own_data:
             check_order(facts, self.source.order, recipe.seed)

@@ -28,7 +28,8 @@ class Attachments:
         """Return a reference for `download`."""
 
         async def work(connection: RunConnection) -> Any:
-            claims, put = list[Claim](), partial(connection.blobs.put, self._member.name, ttl_s=ttl_s)
+            claims = list[Claim]()
+            put = partial(connection.blobs.put, self._member.name, ttl_s=ttl_s)
             async with connection.blobs.keeping(claims, ttl_s):
                 for start in range(0, len(data), STATE_LIMIT):
                     claim = await put(memoryview(data)[start : start + STATE_LIMIT], "msgpack")

@@ -30,7 +30,8 @@ _TRANSIENT = re.compile(r"evaluation at (\d+)[^,]*, (?!by callbacks)")
 
 class JobFacts:
     def __init__(self, controls: Controls) -> None:
-        self._controls, self._client = controls, controls.client
+        self._controls = controls
+        self._client = controls.client
         self._read_by = 0  # the incarnation that has read all pages
         self._has_read_stored = False
         self.attachments = Attachments(controls.client.connection)
@@ -87,7 +88,10 @@ class JobFacts:
 
     def append(self, name: str, value: Any, within_s: float = APPEND_S) -> None:
         """Add a value that the series lacks. This works in any thread, and while the worker is leaving."""
-        data, number, proposed, until = messages.pack(value), 0, -1, time.monotonic() + within_s
+        data = messages.pack(value)
+        number = 0
+        proposed = -1
+        until = time.monotonic() + within_s
         while (found := self._client.facts.get(f"{name} {number}")) != data:
             if found is not None:
                 number += 1
@@ -107,7 +111,8 @@ class JobFacts:
         return value
 
     def _read_pages(self) -> None:
-        heard, page = self._client.fact_pages, 0
+        heard = self._client.fact_pages
+        page = 0
         heard.clear()
         while page < max(heard.copy().values(), default=1):
             request = partial(messages.FactsRequest, page=page)

@@ -46,7 +46,8 @@ class JobLink:
     def __init__(
         self, controls: Controls, recipe: Recipe, sizes: StepSizes, items: int, fingerprint: str, *, own_data: bool
     ) -> None:
-        client, background = controls.client, controls.background
+        client = controls.client
+        background = controls.background
         incarnation = client.current
         assert incarnation is not None
         if incarnation.record.schema < SCHEMA:
@@ -54,7 +55,8 @@ class JobLink:
                 f"the run uses message schema {incarnation.record.schema}, which has no shared jobs: restart its "
                 "synchronizer with this release while no worker is live"
             )
-        self._controls, self._vitals = controls, client.vitals
+        self._controls = controls
+        self._vitals = client.vitals
         self._tells_noise = incarnation.record.schema >= NOISE_SCHEMA
         wake = partial(client.range_requests.wake_through, background.call_soon)
         request = JobRequest(recipe, sizes.capacity, own_data)
@@ -85,7 +87,8 @@ class JobLink:
 
     def turn(self, ahead: int = 0, *, timed: bool = True, with_held: bool = False) -> Turn:
         """End the previous step, which says nothing about the speed unless it was `timed`, and wait for the next."""
-        planner, reserved = self.planner, []
+        planner = self.planner
+        reserved = []
         if not timed:
             self._clock.discard()
         self._end_step()
@@ -126,7 +129,8 @@ class JobLink:
                 self.planner.sizes.record(size, seconds)
             self.planner.end(self._current, None)
             self.planner.sizes.noise = self._tells_noise * noise_of(self.scalings)
-            self._vitals.capacity, self._current = self.planner.sizes.capacity, None
+            self._vitals.capacity = self.planner.sizes.capacity
+            self._current = None
 
     def _wait(self, *, idle: bool) -> bool:
         self._controls.background.check()
@@ -153,7 +157,8 @@ class JobLink:
         Returns whether it is.
         """
         self._await_model()
-        controls, deadline = self._controls, time.monotonic() + MERGES_S
+        controls = self._controls
+        deadline = time.monotonic() + MERGES_S
         while (latest := controls.client.current) and latest.ledger.most_held():
             if controls.stopped() or controls.client.paused or time.monotonic() > deadline:
                 break
@@ -180,7 +185,8 @@ class JobLink:
 
     def stop(self, reason: str) -> None:
         """Stop the job for all workers, and wait until their last updates are merged."""
-        self._current, ask_at = None, 0.0
+        self._current = None
+        ask_at = 0.0
         self._reserved.clear()
         while not self.is_trained and self._wait(idle=True):
             if self.planner.is_training and time.monotonic() >= ask_at:
@@ -211,7 +217,9 @@ class JobLink:
 
     def publish(self) -> dict[str, Any]:
         """Upload the local weights, and return a reference for `load`."""
-        store, layout, connection = self._controls.store, self._controls.layout, self._controls.client.connection
+        store = self._controls.store
+        layout = self._controls.layout
+        connection = self._controls.client.connection
         assert store is not None
         assert layout is not None
         weights = (store.initial(fragment.index) for fragment in layout.fragments)
@@ -219,7 +227,8 @@ class JobLink:
 
     def load_best(self) -> str:
         """Load the run's best checkpoint. Returns "", or why that is not possible."""
-        deadline, ask_at = time.monotonic() + RESULT_S, 0.0
+        deadline = time.monotonic() + RESULT_S
+        ask_at = 0.0
         while (status := self.planner.status) is None or not (status.best or status.no_best):
             if (stopped := self._controls.stopped()) or time.monotonic() > deadline:
                 return stopped or "the run does not answer"

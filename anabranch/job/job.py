@@ -70,13 +70,16 @@ class Job:
         seed: int = 0,
         start: int = 0,
     ) -> None:
-        self._session, self._scheduler = session, scheduler
+        self._session = session
+        self._scheduler = scheduler
         self._accumulation = whole("accumulation", accumulation)
-        own_data, seed = with_launch_options(own_data=own_data)["own_data"], whole("seed", seed, 0) % 2**31
+        own_data = with_launch_options(own_data=own_data)["own_data"]
+        seed = whole("seed", seed, 0) % 2**31
         script = Script(loader, 0, self._accumulation, divisible, whole_steps, own_data, seed)
         self.epoch_steps = script.epoch_steps
         self.total_steps = total_steps(epochs, steps, self.epoch_steps)
-        self.step, self.finished = min(whole("start", start, 0), self.total_steps), False
+        self.step = min(whole("start", start, 0), self.total_steps)
+        self.finished = False
         plain_loader(loader)
         if session._has_job:
             raise UsageError("the session has had a job, and a run has only one: train each stage in its own run")
@@ -117,7 +120,8 @@ class Job:
 
     def _follow(self) -> None:
         """Follow the job's progress. The last step is reached only with the final model."""
-        step, final = max(self.step, self._worker.step), self._worker.finished
+        step = max(self.step, self._worker.step)
+        final = self._worker.finished
         if final and not self.finished:
             self._worker.announce_end(step)
         if self._scheduler is not None:
@@ -125,7 +129,8 @@ class Job:
                 warnings.filterwarnings("ignore", ".*lr_scheduler.step|.*optimizer.step")
                 for _ in range(step - self.step):
                     self._scheduler.step()
-        self.step, self.finished = step, final
+        self.step = step
+        self.finished = final
 
     # --- evaluation and the end ---------------------------------------------------------------------------
 

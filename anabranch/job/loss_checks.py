@@ -38,8 +38,10 @@ SHARE = 0.01
 LEAST_JOB_S = 50.0  # A shorter job gets the checks of this one, since starting the script takes longer than they do.
 FEW = 4  # parts of the first comparison, which is cheap enough to repeat with every seed
 FIRST_BATCHES = 3
-FIRST_INTERVAL, INTERVALS = 8, 16  # The steps between two checks double from the first, up to a share of the job.
-MOST_VALUES, MOST_ELEMENTS = 16, 4096  # of a tensor that is taken for labels or a mask
+FIRST_INTERVAL = 8
+INTERVALS = 16  # The steps between two checks double from the first, up to a share of the job.
+MOST_VALUES = 16
+MOST_ELEMENTS = 4096  # of a tensor that is taken for labels or a mask
 SIGHTINGS = 2  # checks that must have had a label
 
 

@@ -13,7 +13,9 @@ _SPARE = 64  # bytes for the structure around each set of metrics
 
 def shareable(metrics: Mapping[str, Any], needed: str | None = None, parts: int = 1) -> dict[str, Any]:
     """Return the numbers and lists of them that fit into one of `parts` of a fact. `needed` always does."""
-    sizes, values, room = {}, {}, FACT_LIMIT // parts - _SPARE
+    sizes = {}
+    values = {}
+    room = FACT_LIMIT // parts - _SPARE
     for name, value in metrics.items():
         values[name] = value.tolist() if hasattr(value, "tolist") else value
         if any(True for _ in texts_in(values[name])):  # A generated sample may quote the data.

@@ -23,7 +23,9 @@ MISSED = 0.1  # the share of the job that an average may lack without a warning
 class Result:
     def __init__(self, model: torch.nn.Module, link: JobLink | None, facts: JobFacts) -> None:
         """Without a `link` the run has stopped, and the model has its final weights already."""
-        self._model, self._link, self._facts = model, link, facts
+        self._model = model
+        self._link = link
+        self._facts = facts
         self._average: Any = None  # the reference to it, once it has replaced the final model
         self._loaded: list[str] = []  # the checksum of the weights that were loaded last
 

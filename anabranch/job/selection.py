@@ -51,7 +51,8 @@ from anabranch.workers.session.participation import Participation
 log = logging.getLogger("anabranch.worker")
 
 QUIET_S = 5.0  # for which a script waits without a message
-FIRST_POLL_S, LAST_POLL_S = 0.01, 0.25
+FIRST_POLL_S = 0.01
+LAST_POLL_S = 0.25
 ANSWER_S = 60.0  # that a host may need at least, as to store the previous job
 
 
@@ -140,7 +141,9 @@ def _first_batches(script: Script, choice: Choice) -> list[Any]:
 class _Asking:
     def __init__(self, url: str | RunUrl | None, name: str | None, choice: Choice) -> None:
         self._url = url = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
-        self._launch, self._choice, self._ending = launched() or LaunchOptions(""), choice, threading.Event()
+        self._launch = launched() or LaunchOptions("")
+        self._choice = choice
+        self._ending = threading.Event()
         self._history = history = _latest[0] = _histories.setdefault((url.server, url.run), History())
         history.name = history.name or name_for(url, member_name(None))
         self._name = name_for(url, member_name(name)) if name else history.name
@@ -151,7 +154,8 @@ class _Asking:
         """Ask from another thread, because this one may have an event loop already, as in a notebook."""
         request = self._request(outline)
         assert self._choice.sealer is not None
-        self._plain, self._revealed = outline, self._choice.sealer.revealed
+        self._plain = outline
+        self._revealed = self._choice.sealer.revealed
         chosen: queue.Queue[tuple[RunUrl, str] | BaseException] = queue.Queue()
 
         def choose() -> None:
@@ -171,8 +175,10 @@ class _Asking:
             thread.join(REPEAT_S)
 
     def _request(self, outline: Outline) -> Request:
-        choice, (joined, finished) = self._choice, self._history.of_launch()
-        job, allows = 0 if finished or self._history.joined else self._launch.job, choice.is_forced
+        choice = self._choice
+        (joined, finished) = self._history.of_launch()
+        job = 0 if finished or self._history.joined else self._launch.job
+        allows = choice.is_forced
         choice.is_forced |= bool(job)
         stage = {"after": self._history.finished, "follows": joined[-1] if joined else 0}
         choice.sealer = Sealer(outline.model_copy(update=stage), users_key())
@@ -223,7 +229,10 @@ class _Asking:
 
     async def _await_answer(self, redis: Any, visitor: Visitor) -> Answer | None:
         """Return the final answer, or None if the run has no host."""
-        repeat_at, poll_s, heard_at, wait_s = 0.0, FIRST_POLL_S, time.monotonic(), self._launch.wait_s
+        repeat_at = 0.0
+        poll_s = FIRST_POLL_S
+        heard_at = time.monotonic()
+        wait_s = self._launch.wait_s
         began = heard_at
         while not self._ending.is_set():
             problem = "the host does not answer"
@@ -244,7 +253,8 @@ class _Asking:
             except (CommandRefused, *STALL) as error:
                 if isinstance(error, CommandRefused) or words(error) != NO_ANSWER:
                     raise
-                problem, repeat_at = f"{self._url.redacted}: {out_of_reach(error)}", 0.0
+                problem = f"{self._url.redacted}: {out_of_reach(error)}"
+                repeat_at = 0.0
             if time.monotonic() - heard_at >= wait_s:
                 raise ServerUnreachable(f"{problem.rstrip('.')}. Gave up after {wait_s:g} s (--wait-s)")
             if problem != self._said and time.monotonic() - began > QUIET_S:

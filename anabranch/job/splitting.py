@@ -37,7 +37,8 @@ class Splitting:
         count = f"one {unit}" if recipe.batch == 1 else f"{recipe.batch:,} {unit}{'es' * unit.endswith('h') or 's'}"
         batch = f"with a batch of {recipe.batch:,}" if unit == "example" else f"of {count}"
         company = f", together with {others} other worker{'s' * (others != 1)}" if others else ""
-        useful, why = recipe.batch // self.least, f" ({self.why})" if self.why else ""
+        useful = recipe.batch // self.least
+        why = f" ({self.why})" if self.why else ""
         if useful > 1:
             gain = f"Up to {useful:,} workers can split each batch{why}"
             if why:
@@ -67,7 +68,8 @@ def choose(
     whole_steps: bool,
 ) -> Splitting:
     """Divide gradient accumulation always, and a micro-batch where that is safe. `setting` is `job.micro_batch`."""
-    micro, ranks = source.micro, rank_and_size()[1]
+    micro = source.micro
+    ranks = rank_and_size()[1]
     if whole_steps:
         return Splitting(batch, batch, batch, batch, "the script needs whole steps")
     if micro <= ranks:

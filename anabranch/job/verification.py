@@ -81,7 +81,8 @@ def _descriptions(facts: JobFacts, data: Mapping[str, Any]) -> tuple[Mapping[str
     if not data:
         return {}, {}
     # The ranks of a worker may each read a shard of a stream.
-    ranks, key = f" on {rank_and_size()[1]} ranks" * ("stream" in data), script_key()
+    ranks = f" on {rank_and_size()[1]} ranks" * ("stream" in data)
+    key = script_key()
     if (unsealed := facts.known(f"data{ranks}")) is not None:  # An earlier release has stored it.
         return data, unsealed
     if facts.agree("key", key.id) != key.id:

@@ -68,11 +68,17 @@ class JobWorker:
 
     def __init__(self, session: Participation, script: Script, stack: ExitStack) -> None:
         """Join the job. Its hooks on the optimizers are removed when `stack` closes."""
-        self._session, self.script = session, script
-        self.total_steps, self.epoch_steps = script.steps, script.epoch_steps
+        self._session = session
+        self.script = script
+        self.total_steps = script.steps
+        self.epoch_steps = script.epoch_steps
         self._admission = admission = Admission(session, script)
-        self._source, self._recipe, self._link = admission.source, admission.recipe, admission.link
-        self.groups, self._reuse, self.repeats = admission.groups, admission.reuse, 0
+        self._source = admission.source
+        self._recipe = admission.recipe
+        self._link = admission.link
+        self.groups = admission.groups
+        self._reuse = admission.reuse
+        self.repeats = 0
         self._turns = -(-script.steps // self._reuse)  # the script's length in steps of a recipe
         if self._link is not None and isinstance(self._source, DatasetSource):
             self._link.planner.is_ragged = self._source.is_ragged
@@ -84,10 +90,12 @@ class JobWorker:
         self._factors: Sequence[Factors] = ()
         self._reserved = self.has_trained = False
         self._loaded: list[Any] = []
-        self._timed, self._read_at = True, time.monotonic()
+        self._timed = True
+        self._read_at = time.monotonic()
         self._over = self._lead(lambda _: self._link is None)  # no more steps will come
         self.complete = self._over and self._lead(_load_from_a_stopped_run)
-        self.step, self.finished = 0, False
+        self.step = 0
+        self.finished = False
         self.division: Division | None = None
         self._lead(self._equip)
         self._read_progress()
@@ -147,15 +155,19 @@ class JobWorker:
 
     def place(self, step: int) -> Place:
         """Locate the step that follows `step` completed ones. A stream is read up to there."""
-        accumulation, source = self.script.accumulation, self._source
+        accumulation = self.script.accumulation
+        source = self._source
         if isinstance(source, StreamSource) and not (self.script.own_data and self.epoch_steps):
             batch = self._recipe.batch
             epoch = source.epoch_at(self.point(step) * batch, self.point(step + 1) * batch)
-            number, index = epoch.number, max(0, step - self._own_step(epoch.first // batch))
-            is_last, batches = epoch.stop is not None, epoch.batches
+            number = epoch.number
+            index = max(0, step - self._own_step(epoch.first // batch))
+            is_last = epoch.stop is not None
+            batches = epoch.batches
         else:
             number, index = divmod(step, self.epoch_steps)
-            is_last, batches = index == self.epoch_steps - 1, self.script.epoch_batches
+            is_last = index == self.epoch_steps - 1
+            batches = self.script.epoch_batches
         return Place(number, index, (batches - 1) % accumulation + 1 if is_last else accumulation, is_last)
 
     def _read_progress(self) -> None:
@@ -188,8 +200,11 @@ class JobWorker:
                     self._source.expect(items.indices)
             if isinstance(self._source, StreamSource):
                 self._source.held = turn.held
-            self._size, self._boost, self._factors = turn.size, turn.boost, turn.factors
-            self._timed, self._over = True, not turn.size
+            self._size = turn.size
+            self._boost = turn.boost
+            self._factors = turn.factors
+            self._timed = True
+            self._over = not turn.size
             if self._over:
                 self._end()
                 break
@@ -209,9 +224,12 @@ class JobWorker:
         self._reserved = self._timed = False
 
     def _end(self) -> None:
-        self._over, self._reserved, self.repeats = True, False, 0
+        self._over = True
+        self._reserved = False
+        self.repeats = 0
         self.optimizer_step.set_part(WHOLE)
-        self._suspects.new_shape, self._suspects.holds_memory = 0, False
+        self._suspects.new_shape = 0
+        self._suspects.holds_memory = False
         if self._placement is not None:
             self._placement.vacate()
         self.complete = self._on_link(lambda link: link.is_complete)
@@ -259,7 +277,8 @@ class JobWorker:
         """Load the micro-batches that `take` will return, if any, before the script has caught up with the job."""
         self._memory.stop_tracing()
         if not self._loaded and self.reserve():
-            self._loaded, self._timed = self._load(), False
+            self._loaded = self._load()
+            self._timed = False
         return self._loaded
 
     def take(self, step: int = 0) -> list[Any]:
@@ -269,10 +288,12 @@ class JobWorker:
             return [[]]
         self._memory.end_step()
         self.repeats = min(self._reuse, self.total_steps - step) - 1
-        self._reserved, self.has_trained = False, True
+        self._reserved = False
+        self.has_trained = True
         rate = self._session.warmup_factor * self._boost
         self.optimizer_step.begin(Part(self._size, self._recipe.batch, rate, self._factors))
-        batches, self._loaded = self._loaded, []
+        batches = self._loaded
+        self._loaded = []
         batches = batches or self._load()
         self._memory.begin_step(batches)
         return batches

@@ -72,7 +72,8 @@ class RecentDirection:
         differ. A repeated update scores 0.0, unless the whole model keeps moving in that direction."""
         if sample is None or self._recent is None or (norm := math.sqrt(_dot(self._recent, self._recent))) < NOTHING:
             return None
-        cosine, last = _dot(sample, self._recent) / norm, self._last.get(sender)
+        cosine = _dot(sample, self._recent) / norm
+        last = self._last.get(sender)
         repeats = last is not None and _dot(sample, last) > SAME
         return 0.0 if repeats and abs(cosine) < STRAIGHT else cosine
 

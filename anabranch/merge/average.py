@@ -82,7 +82,8 @@ LONGEST = 4.0
 
 _DELICATE = 1 / 32  # below this ratio the direction is computed in float64, lest float32's rounding shows
 _EVEN = 1e-9  # halves that differ by less weigh the same: sums are rounded
-_SAFE_LOW, _SAFE_HIGH = 2.0**-60, 2.0**60  # coefficients and norms the float32 path may meet
+_SAFE_LOW = 2.0**-60
+_SAFE_HIGH = 2.0**60  # coefficients and norms the float32 path may meet
 
 
 @dataclass(frozen=True)
@@ -304,7 +305,8 @@ class _Merge:
         exact = [position for position in self.means if not plans[position].safe]
         factors: dict[int, np.float32] = {}
         for position in fast:
-            radius, norm = plans[position].radius, norms[position][0]
+            radius = plans[position].radius
+            norm = norms[position][0]
             if radius is None:
                 continue
             if radius > 0 and not _DELICATE * radius < norm < math.inf:
@@ -398,7 +400,8 @@ class _Merge:
 
     def _stacks(self) -> list[list[int]]:
         """List the tensors with a spectral rule: thin ones in groups of one shape, and the others alone."""
-        stacks, growing = list[list[int]](), dict[tuple[int, ...], list[int]]()
+        stacks = list[list[int]]()
+        growing = dict[tuple[int, ...], list[int]]()
         for position, tensor in enumerate(self.fragment.tensors):
             if self._is_stacked(position):
                 if (stack := growing.get(tensor.shape)) is None or len(stack) * tensor.size >= STACK:
@@ -423,7 +426,8 @@ class _Merge:
 
     def _transform(self, position: int) -> None:
         tensor, start, stop = self.fragment.segments[position]
-        update, rule = self.out[start:stop], self.spectral[self.rules[position]]
+        update = self.out[start:stop]
+        rule = self.spectral[self.rules[position]]
         if not self.whole_tensors:
             pairs = zip(self.plans[position].coefficients, self.deltas, strict=True) if self.plans else ()
             theta = None if self.theta is None else self.theta[start:stop]
@@ -443,14 +447,16 @@ class _Merge:
             direction = self._totals(
                 lambda b: (sum_squares_exact(self._combine_wide(b, plan.coefficients)),), [position]
             )
-            radius, norm = plan.radius or 0.0, direction[position][0]
+            radius = plan.radius or 0.0
+            norm = direction[position][0]
             if norm > CANCELLED * radius:
                 coefficients = tuple(c * (radius / norm) for c in plan.coefficients)
         run_blocks(self.map_blocks, lambda b: self._store_wide(b, coefficients), self.blocks[position])
 
     def _combine_wide(self, block: _Block, coefficients: tuple[float, ...]) -> Float64:
         size = block.stop - block.start
-        total, term = scratch(np.float64, size, "total"), scratch(np.float64, size, "term")
+        total = scratch(np.float64, size, "total")
+        term = scratch(np.float64, size, "term")
         total[:] = 0.0
         with np.errstate(all="ignore"):
             for delta, coefficient in zip(self.deltas, coefficients, strict=True):

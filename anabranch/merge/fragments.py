@@ -56,7 +56,8 @@ class Fragment:
     @cached_property
     def segments(self) -> tuple[tuple[TensorSpec, int, int], ...]:
         """(tensor, start, stop): where each tensor lies in the flat vector (in order, C order)."""
-        found, start = [], 0
+        found = []
+        start = 0
         for tensor in self.tensors:
             found.append((tensor, start, start + tensor.size))
             start += tensor.size
@@ -104,7 +105,8 @@ class Layout:
         """Validate the output of `to_wire` and plan its fragments. Raise MalformedMessage for the first problem."""
         if not isinstance(obj, dict) or set(obj) != {"tensors", "fragments"}:
             raise MalformedMessage("layout: must be a map with exactly the keys 'tensors' and 'fragments'")
-        rows, fragments = obj["tensors"], obj["fragments"]
+        rows = obj["tensors"]
+        fragments = obj["fragments"]
         if not isinstance(rows, list | tuple) or len(rows) > _MAX_TENSORS:
             raise MalformedMessage(f"layout: 'tensors' must be a list of at most {_MAX_TENSORS} tensors")
         if type(fragments) is not int:
@@ -134,7 +136,8 @@ class Layout:
         if there:
             return f"tensor {next(iter(there))!r} of the run does not exist here"
         if len(self.fragments) != len(other.fragments):
-            here, count = len(self.fragments), len(other.fragments)
+            here = len(self.fragments)
+            count = len(other.fragments)
             return f"the model is split into {here} fragments here, {count} in the run"
         return None
 

@@ -50,7 +50,8 @@ class OuterOptimizer:
         map_blocks: MapBlocks = map,
     ) -> tuple[Float32, Float32 | None]:
         """Return new parameters and momentum for a whole outer gradient. No argument is modified; see `begin`."""
-        step, new_theta = self.begin(theta, buf, weights), np.empty_like(theta)
+        step = self.begin(theta, buf, weights)
+        new_theta = np.empty_like(theta)
         _check(theta, gradient)
 
         def update(span: tuple[int, int]) -> None:
@@ -98,7 +99,8 @@ class OuterStep:
     def _advance(self, part: slice, block: Float32) -> None:
         """Turn the gradient into the update to subtract, in place."""
         if self.momentum is not None:
-            speed, change = self.momentum[part], scratch(np.float32, block.size)
+            speed = self.momentum[part]
+            change = scratch(np.float32, block.size)
             if self.buf is None:
                 np.add(block, np.float32(0.0), out=speed)  # not a copy: -0.0 + 0.0 is 0.0
             else:

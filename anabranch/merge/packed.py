@@ -19,7 +19,9 @@ class PackedUpdate:
     dtype = np.dtype(np.float32)
 
     def __init__(self, payload: bytes | memoryview, size: int, exact: int) -> None:
-        self.size, self.shape, self._weights = size, (size,), size - exact
+        self.size = size
+        self.shape = (size,)
+        self._weights = size - exact
         self._kernels = kernels_for(size)
         cut = linear_bytes(self._weights, 4)
         self._scales, self._codes = linear_parts(np.frombuffer(payload, np.uint8, cut), self._weights, 4)
@@ -33,7 +35,8 @@ class PackedUpdate:
         return self.groups(slice(start // SHARING, -(-stop // SHARING)))[start % SHARING :][: stop - start]
 
     def briefly(self, start: int, stop: int) -> Float32:
-        first, end = start // SHARING, -(-stop // SHARING)
+        first = start // SHARING
+        end = -(-stop // SHARING)
         if start >= self._weights or (count := (end - first) * SHARING) > BLOCK:
             return self[start:stop]
         values = scratch(np.float32, count, "decoded")
@@ -44,7 +47,8 @@ class PackedUpdate:
         """Do `add_multiple` in one pass over the groups that lie wholly within the range."""
         stop = start + total.size
         groups = slice(-(-start // SHARING), min(stop, self._weights) // SHARING)
-        low, high = groups.start * SHARING, groups.stop * SHARING
+        low = groups.start * SHARING
+        high = groups.stop * SHARING
         if low < high:
             whole = total[low - start : high - start].reshape(-1, SHARING)
             self._kernels.accumulate(self._scales[groups], self._codes[groups], coefficient, whole)

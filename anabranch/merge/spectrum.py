@@ -15,7 +15,9 @@ from threadpoolctl import threadpool_limits
 
 from anabranch.merge._blocks import Float32, Float64
 
-A, B, C = 3.4445, -4.7750, 2.0315
+A = 3.4445
+B = -4.7750
+C = 2.0315
 """Steepest at zero; singular values end between 0.7 and 1.2."""
 
 ITERATIONS = 4
@@ -33,7 +35,8 @@ Terms = Iterable[tuple[float, Float32]]
 
 Spectral = Callable[[Float32, Terms], None]
 
-LEAST_NORM, MOST_NORM = 2.0**-60, 2.0**60  # norms whose squares float32 can hold
+LEAST_NORM = 2.0**-60
+MOST_NORM = 2.0**60  # norms whose squares float32 can hold
 
 
 def flatten(matrix: Float32) -> None:
@@ -57,7 +60,8 @@ def lift(matrix: Float32, terms: Terms = ()) -> None:
     The Frobenius norm grows by less than √2. Matrices that `flatten` leaves unchanged stay unchanged here too.
     """
     if matrix.shape[0] > matrix.shape[1]:
-        matrix, terms = matrix.T, ((coefficient, update.T) for coefficient, update in terms)
+        matrix = matrix.T
+        terms = ((coefficient, update.T) for coefficient, update in terms)
     if (scaled := _near_one(matrix)) is None:
         return
     near_one = scaled[0]
@@ -77,11 +81,13 @@ def damp(gains: Float32, to_rms: Float32, left: Float32, right: Float32, terms: 
 
 def _consensus(left: Float32, right: Float32, terms: Terms) -> Float64:
     """Return Σ p / Σ |p| for each singular vector in `left`, where p is a worker's component in that direction."""
-    net, gross = np.zeros(len(left)), np.zeros(len(left))
+    net = np.zeros(len(left))
+    gross = np.zeros(len(left))
     with np.errstate(all="ignore"):
         for coefficient, update in terms:
             component = coefficient * np.einsum("ij,ij->i", left @ update, right).astype(np.float64)
-            net, gross = net + component, gross + np.abs(component)
+            net = net + component
+            gross = gross + np.abs(component)
         return np.nan_to_num(net / gross, nan=1.0)
 
 

@@ -21,7 +21,8 @@ from anabranch.merge.spectrum import CHECKED, CONTESTED, MOST_GAIN, one_thread
 
 THIN = 64  # the longest short side
 STACK = 4 * BLOCK  # elements that are handled together
-_LEAST_SQUARES, _MOST_SQUARES = 2.0**-60, 2.0**60  # sums of squares for which float32 needs no rescaling
+_LEAST_SQUARES = 2.0**-60
+_MOST_SQUARES = 2.0**60  # sums of squares for which float32 needs no rescaling
 
 
 class Matrix(NamedTuple):
@@ -46,7 +47,8 @@ def lift_stack(
     has to handle extreme values, and untrained rows that change the number of singular values."""
     one_thread()
     spans = [slice(matrix.start, matrix.start + shape[0] * shape[1]) for matrix in matrices]
-    stack, is_tall = np.concatenate([merged[span] for span in spans]).reshape(-1, *shape), shape[0] > shape[1]
+    stack = np.concatenate([merged[span] for span in spans]).reshape(-1, *shape)
+    is_tall = shape[0] > shape[1]
     trained = _trained_rows(stack, None if theta is None else [theta[span].reshape(shape) for span in spans])
     if is_tall and not trained.all():
         stack[~trained] = 0
@@ -90,7 +92,8 @@ def _consensus(
     stack: Float32, strongest: Float32, matrices: Sequence[Matrix], spans: Sequence[slice], deltas: Sequence[Update]
 ) -> Float64:
     """As in `spectrum.py`. `strongest` [matrices, thin side, CHECKED] has the singular vectors of the thin side."""
-    shape, thin = stack.shape[1:], strongest.mT.copy()
+    shape = stack.shape[1:]
+    thin = strongest.mT.copy()
     is_tall = shape[0] > shape[1]
     long = (stack @ strongest.copy()).mT.copy() if is_tall else thin @ stack  # [matrices, CHECKED, long side]
     projected = np.empty((len(deltas), *thin.shape), np.float32)

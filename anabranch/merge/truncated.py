@@ -75,7 +75,8 @@ def _apply(exact: Spectral, rule: Callable[[_Strongest, Terms], _Gains], matrix:
     squares, vectors = np.linalg.eigh(projected @ projected.T)
     top = _Strongest(np.maximum(squares, 1e-12), (basis @ vectors).T, vectors.T @ projected, min(matrix.shape))
     gains, common = rule(top, terms)
-    correction, height = top.left.T * ((gains - common) * norm), -(-BLOCK // matrix.shape[1])
+    correction = top.left.T * ((gains - common) * norm)
+    height = -(-BLOCK // matrix.shape[1])
     for row in range(0, len(matrix), height):
         block = matrix[row : row + height]
         block *= common

@@ -46,7 +46,8 @@ def split(theta: Float32, exact: int = 0, *, map_blocks: MapBlocks = map) -> tup
     """
     weights = theta.size - exact
     bits = theta[:weights].view(np.uint32)
-    high, low = np.empty(weights, "<u2"), np.empty(weights, "<u2")
+    high = np.empty(weights, "<u2")
+    low = np.empty(weights, "<u2")
 
     def cut(span: tuple[int, int]) -> None:
         part = slice(*span)
@@ -65,7 +66,8 @@ def join(members: memoryview, rest: memoryview, size: int, exact: int = 0) -> Fl
     """The float32 vector of `size` elements that was split, bit for bit. `UnusablePayload` for other lengths."""
     weights = size - exact
     _check_halves(members, rest, size, exact)
-    high, low = np.frombuffer(members, "<u2", weights), np.frombuffer(rest, "<u2")
+    high = np.frombuffer(members, "<u2", weights)
+    low = np.frombuffer(rest, "<u2")
     theta = np.empty(size, np.float32)
     bits = theta[:weights].view(np.uint32)
     for start, stop in spans(0, weights):
@@ -131,8 +133,10 @@ def differ(
 
     Return None on overflow. `in_place` overwrites `theta`, even then.
     """
-    size, kernels = theta.size - exact, kernels_for(theta.size)
-    old, stored = np.frombuffer(before, "<u2", size), theta if in_place else theta.copy()
+    size = theta.size - exact
+    kernels = kernels_for(theta.size)
+    old = np.frombuffer(before, "<u2", size)
+    stored = theta if in_place else theta.copy()
     made = np.empty(2 * size + 4 * exact, np.uint8), np.empty(encoded_bytes("int4", theta.size, exact), np.uint8)
     new = made[0][: 2 * size].view("<u2")
     scales, codes = linear_parts(made[1][: linear_bytes(size, _BITS)], size, _BITS)
@@ -157,7 +161,8 @@ def follow(before: memoryview, difference: memoryview, size: int, exact: int = 0
         raise UnusablePayload(f"a difference of {difference.nbytes} bytes, {expected} expected ({size} elements)")
     cut = linear_bytes(weights, _BITS)
     scales, codes = linear_parts(np.frombuffer(difference, np.uint8, cut), weights, _BITS)
-    old, worker_weights = np.frombuffer(before, "<u2", weights), np.empty(2 * weights + 4 * exact, np.uint8)
+    old = np.frombuffer(before, "<u2", weights)
+    worker_weights = np.empty(2 * weights + 4 * exact, np.uint8)
     halves = worker_weights[: 2 * weights].view("<u2")
     kernels = kernels_for(size)
     for part in _blocks(weights):
@@ -176,14 +181,18 @@ def implied_rest(worker_weights: memoryview, difference: memoryview, size: int, 
     bfloat16's rounding error at most. The previous copy is recovered by subtraction, so that workers need not keep
     it. That fails for a weight that is at or has passed a power of two, which then has the precision of bfloat16.
     """
-    weights, kernels = size - exact, kernels_for(size)
+    weights = size - exact
+    kernels = kernels_for(size)
     scales, codes = linear_parts(np.frombuffer(difference, np.uint8, linear_bytes(weights, _BITS)), weights, _BITS)
-    new, rest = np.frombuffer(worker_weights, "<u2", weights), np.empty(weights, "<u2")
+    new = np.frombuffer(worker_weights, "<u2", weights)
+    rest = np.empty(weights, "<u2")
     for part in _blocks(weights):
-        at, count = _groups(part), part.stop - part.start
+        at = _groups(part)
+        count = part.stop - part.start
         step = scratch(np.float32, len(scales[at]) * SHARING)
         kernels.decode(scales[at], codes[at], step.reshape(-1, SHARING))
-        step, old = step[:count], widened(new[part], scratch(np.float32, count, "old"))
+        step = step[:count]
+        old = widened(new[part], scratch(np.float32, count, "old"))
         with np.errstate(all="ignore"):
             bits = np.subtract(old, step, out=old).view(np.uint32)
             bits += _HALF - 1  # Ties go toward zero, because the addition rounded them away from it.
@@ -196,7 +205,8 @@ def implied_rest(worker_weights: memoryview, difference: memoryview, size: int, 
 def lack(theta: Float32, worker_weights: memoryview, exact: int = 0, *, map_blocks: MapBlocks = map) -> memoryview:
     """Return the residual Θ − `worker_weights`, for a Θ from `differ` or `complete`."""
     size = theta.size - exact
-    halves, made = np.frombuffer(worker_weights, "<u2", size), np.empty(size, "<u2")
+    halves = np.frombuffer(worker_weights, "<u2", size)
+    made = np.empty(size, "<u2")
     residual = kernels_for(theta.size).residual
     run_blocks(map_blocks, lambda part: residual(theta[part], halves[part], made[part]), _blocks(size))
     return made.view(np.uint8).data
@@ -206,7 +216,8 @@ def complete(worker_weights: memoryview, lacking: memoryview, size: int, exact: 
     """Θ from its two halves, bit for bit. `UnusablePayload` for other lengths."""
     weights = size - exact
     _check_halves(worker_weights, lacking, size, exact)
-    halves, rest = np.frombuffer(worker_weights, "<u2", weights), np.frombuffer(lacking, "<u2")
+    halves = np.frombuffer(worker_weights, "<u2", weights)
+    rest = np.frombuffer(lacking, "<u2")
     theta = np.empty(size, np.float32)
     for part in _blocks(weights):
         kernels_for(size).combine(halves[part], rest[part], theta[part])

@@ -126,7 +126,8 @@ log = logging.getLogger("anabranch.synchronizer")
 
 MOST_BYTES = 8 * 2**20  # reply size limit; larger replies are read in pieces or skipped
 BLOCK_S = 0.2  # maximum delay before a blocking read includes new streams
-MANY, REST_S = 500, 1e-5  # Above this many streams, pause this long per stream after a read.
+MANY = 500
+REST_S = 1e-5  # Above this many streams, pause this long per stream after a read.
 LOOK_EVERY_S = 1.0
 SILENT_S = 10.0  # idle time before the join channel's connection is pinged
 

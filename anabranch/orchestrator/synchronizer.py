@@ -63,7 +63,8 @@ T = TypeVar("T")
 
 UNFIT_S = 1.0  # interval between failed preflight checks
 QUICK_S = 10.0  # Back off from the third consecutive term that a server change ends within this time.
-FIRST_WAIT_S, LONGEST_WAIT_S = 0.5, 30.0
+FIRST_WAIT_S = 0.5
+LONGEST_WAIT_S = 30.0
 RELEASE_S = 2.0  # timeout for releasing the lease, which otherwise expires
 CHECKPOINTS = "checkpoints"  # folder in the run directory
 
@@ -123,7 +124,8 @@ class Synchronizer:
         self.replicas = Replicas()
         self.spec = spec
         self._write_budget = (options.write_budget_gb or 0.0) * GB
-        self._applied, self._stay = options.applied, options.stay
+        self._applied = options.applied
+        self._stay = options.stay
         self._pinned = options.pinned | (spec or RunSpec()).pinned()
         self.init = options.init
         keep = (spec or RunSpec()).checkpoint.keep
@@ -143,7 +145,8 @@ class Synchronizer:
         self._succession: tuple[Callable[[], Coroutine[Any, Any, None]], asyncio.Event] | None = None
 
     def _open_logs(self) -> None:
-        directory, options = self.directory, self._options
+        directory = self.directory
+        options = self._options
         self.tape = Tape(directory, options.tape_mb * MB)
         self.journal = Journal(directory, options.journal_mb * MB) if directory and options.journal_mb else None
         self.archive = Archive(directory, options.archive_mb * MB) if directory and options.archive_mb else None
@@ -180,7 +183,8 @@ class Synchronizer:
         """
         await self._run()
         while self._succession is not None and not self._is_over:
-            (make_room, has_begun), self._succession = self._succession, None
+            (make_room, has_begun) = self._succession
+            self._succession = None
             self.term = self._memory = None
             self._ending.clear()
             if not await self._unless_ending(make_room(), "make room for the next run"):
@@ -264,7 +268,8 @@ class Synchronizer:
     def end(self, drain_s: float = 0.0) -> None:
         """Ask `run` to return, allowing `drain_s` for merges and saves. The next leader redoes unstored decisions.
         A later call with 0 cuts the drain short."""
-        self._drain_s, self._is_over = drain_s, True
+        self._drain_s = drain_s
+        self._is_over = True
         self._ending.set()
         if drain_s <= 0:
             self._hurried.set()
@@ -295,7 +300,8 @@ class Synchronizer:
                     if isinstance(error, ServerChanged | ServerUnfit):
                         self._memory = self.term.memory() or self._memory
                 self._lost = self._lost or isinstance(error, ServerChanged)
-                self.term, self.fresh = None, False
+                self.term = None
+                self.fresh = False
                 raise
 
     async def _lead(
@@ -337,7 +343,8 @@ class Synchronizer:
                 self.term = Term(context, await load_run(context, self._memory))
                 self.term.begin()
                 self.loaded.set()
-                self._memory, self._lost = None, False
+                self._memory = None
+                self._lost = False
         except BaseExceptionGroup as group:
             if not isinstance(leaf(group), _Ended):
                 raise leaf(group) from group

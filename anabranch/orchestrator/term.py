@@ -55,7 +55,8 @@ from anabranch.queue.protocol import messages
 
 log = logging.getLogger("anabranch.synchronizer")
 
-STORE_EVERY_S, STORE_RAREST_S = 1.0, 3.0  # heartbeat data, for `anabranch status` and the next leader
+STORE_EVERY_S = 1.0
+STORE_RAREST_S = 3.0  # heartbeat data, for `anabranch status` and the next leader
 STORED_PER_S = 500  # members per second; larger runs are stored less often
 PART_S = 2.0  # timeout for a term's last writes, without which a new timeline may start
 BATCH = 256  # events handled in one transaction
@@ -146,7 +147,8 @@ class Term:
 
     def snapshot(self) -> Snapshot | None:
         """Capture the run if it has a model. Unstored decisions are included, because they are never undone."""
-        state, global_model = self.core.state, self.global_model
+        state = self.core.state
+        global_model = self.global_model
         if global_model.layout is None or not state.initialized:
             return None
         versions = global_model.matching([fragment.digest for fragment in state.fragments])
@@ -167,7 +169,8 @@ class Term:
 
     def _bring(self) -> Callable[[int, Version], Version]:
         """Return a function with which a checkpoint thread fetches remote tensors."""
-        loop, global_model = asyncio.get_running_loop(), self.global_model
+        loop = asyncio.get_running_loop()
+        global_model = self.global_model
 
         async def fetch(fragment: int, version: Version) -> Version:
             bring = partial(global_model.with_tensors, fragment, version)
@@ -185,7 +188,9 @@ class Term:
     # --- acting -------------------------------------------------------------------------------------------
 
     async def _act(self) -> None:
-        core, loaded, context = self.core, self._loaded, self._context
+        core = self.core
+        loaded = self._loaded
+        context = self._context
         opening = self._batch_writer.opening(
             context.instance.run_id, loaded.restored, loaded.broadcast, loaded.replaced
         )
@@ -222,7 +227,8 @@ class Term:
 
     async def _next_events(self) -> list[Event]:
         """All events that wait. If a timer is due, the streams are read to their end first."""
-        next_at, now = self._timers.next_at, self._clock.now
+        next_at = self._timers.next_at
+        now = self._clock.now
         wait_s = BLOCK_S if next_at is None else max(0.0, min(BLOCK_S, next_at - now))
         if self._events.empty() and wait_s > 0:
             with suppress(TimeoutError):
@@ -318,7 +324,8 @@ class Term:
     async def _store(self, transaction: Transaction, *, names_versions: bool) -> Written:
         """Write until it is stored. Payloads that expired during an outage are uploaded again. `names_versions`: the
         transaction names the current versions for the first time, as for the initial model."""
-        context, global_model = self._context, self.global_model
+        context = self._context
+        global_model = self.global_model
         while True:
             try:
                 with context.metrics.writing.time():

@@ -75,7 +75,9 @@ async def watch(source: Source, every_s: float, on_load: Callable[[Load], None])
     """Poll until cancelled. An unreadable source makes the pressure unknown and is logged once."""
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ANSWER_S)) as http:
         look = _look_of(source, http)
-        answered_at, known, load = time.monotonic(), True, Load(pressure=None)
+        answered_at = time.monotonic()
+        known = True
+        load = Load(pressure=None)
         while True:
             started = time.monotonic()
             try:
@@ -86,7 +88,8 @@ async def watch(source: Source, every_s: float, on_load: Callable[[Load], None])
                     log.info("%s answers again", source)
             except Exception as error:  # A faulty source must not stop training.
                 if known and time.monotonic() - answered_at > UNKNOWN_AFTER_S:
-                    known, load = False, load.model_copy(update={"pressure": None})
+                    known = False
+                    load = load.model_copy(update={"pressure": None})
                     log.warning(
                         "%s: %s. While the serving pressure is unknown, this worker synchronizes like any other",
                         source, str(error) or type(error).__name__,
@@ -106,8 +109,13 @@ def _look_of(source: Source, http: aiohttp.ClientSession) -> Look:
 
 class _Scraper:
     def __init__(self, http: aiohttp.ClientSession, url: str, names: Names, objective_s: float) -> None:
-        self._http, self._url, self._names, self._objective_s = http, url, names, objective_s
-        self._pressure, self._lines, self._disks = Pressure(names.slots), Lines(), Disks()
+        self._http = http
+        self._url = url
+        self._names = names
+        self._objective_s = objective_s
+        self._pressure = Pressure(names.slots)
+        self._lines = Lines()
+        self._disks = Disks()
 
     async def __call__(self) -> Load:
         async with self._http.get(self._url) as answer:
@@ -139,12 +147,15 @@ class _File:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._written, self._seen_at = -1, 0.0
+        self._written = -1
+        self._seen_at = 0.0
 
     def read(self, clock: Callable[[], float]) -> float:
-        written, now = self._path.stat().st_mtime_ns, clock()
+        written = self._path.stat().st_mtime_ns
+        now = clock()
         if written != self._written:
-            self._written, self._seen_at = written, now
+            self._written = written
+            self._seen_at = now
         if now - self._seen_at > OLD_S:
             raise ValueError(f"not written for {now - self._seen_at:.0f} s")
         return float(unquoted(self._path.read_text(encoding="utf-8")))

@@ -61,7 +61,8 @@ def calibrate(recordings: Sequence[Loads]) -> Chosen:
         )
     first, second = ([_half(history, part) for history in histories] for part in (0, 1))
     shipped = recordings[-1].spec.serving
-    lasts_s, slope = _lasts_s(histories), _slope(histories)
+    lasts_s = _lasts_s(histories)
+    slope = _slope(histories)
 
     def judged(settings: ServingSpec, halves: Sequence[Sequence[Look]]) -> float:
         seeds = range(DRAWS if settings.policy == "random" else 1)
@@ -129,7 +130,9 @@ def _cost(look: Look, slope: float) -> float:
 
 def _late(history: Sequence[Look], settings: ServingSpec, lasts_s: float, slope: float, seed: int) -> float:
     """Requests that the live policy would have made late, in per cent."""
-    serving, late, until = Serving(), 0.0, 0.0
+    serving = Serving()
+    late = 0.0
+    until = 0.0
     for number, look in enumerate(history):
         observe(serving, look.pressure, settings, settings.every_s, look.passed_s)
         if look.at_s < until:

@@ -106,7 +106,8 @@ class Engine:
 
     def elapse(self, seconds: float) -> list[Instruction]:
         """Let time pass; returns what was decided meanwhile."""
-        mark, end = len(self.log), self.now + seconds
+        mark = len(self.log)
+        end = self.now + seconds
         while self.advance(end):
             pass
         self.now = end

@@ -77,13 +77,15 @@ class FleetStep(NamedTuple):
 
 def steps(chips: Sequence[float], failures: Failures, rng: np.random.Generator) -> Iterator[FleetStep]:
     """Yield the steps of independently failing workers with these chip counts. Times are in seconds."""
-    slices, step_s = failures.slices, failures.step_s
+    slices = failures.slices
+    step_s = failures.step_s
     rate = np.asarray(chips, float) / slices / failures.mtbf_s  # per slice
     away = max(chips) / failures.mtbf_s * failures.return_s  # slices, on average
     back_at = np.full((rate.size, min(slices, int(away + 10 * away**0.5 + 20))), _PRESENT)  # return times
     now = np.zeros(rate.size)
     while True:
-        began, present = now, slices - (back_at != _PRESENT).sum(axis=1)
+        began = now
+        present = slices - (back_at != _PRESENT).sum(axis=1)
         lost = rng.binomial(present, -np.expm1(-rate * step_s))
         for number in range(lost.max()):
             rows = np.flatnonzero(lost > number)
@@ -98,9 +100,11 @@ def steps(chips: Sequence[float], failures: Failures, rng: np.random.Generator) 
 
 def elastic(chips: Sequence[float], failures: Failures, *, hours: float = 16.0, seed: int = 0) -> list[Shares]:
     """Simulate each worker size `_REPEATS` times for `hours`."""
-    count, step_s = len(chips) * _REPEATS, failures.step_s
+    count = len(chips) * _REPEATS
+    step_s = failures.step_s
     took, stepped, useful = (np.zeros(count) for _ in range(3))
-    alike, number = [each for each in chips for _ in range(_REPEATS)], int((_WARM_UP_S + 3600 * hours) / step_s)
+    alike = [each for each in chips for _ in range(_REPEATS)]
+    number = int((_WARM_UP_S + 3600 * hours) / step_s)
     for step in islice(steps(alike, failures, np.random.default_rng(seed)), number):
         measured = step.began >= _WARM_UP_S
         took += measured * step.took

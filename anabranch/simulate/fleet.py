@@ -111,4 +111,5 @@ def _serve(world: World, worker: Worker, serves: Serves) -> None:
         server.advance(world.now)
         server.shares(until, serves.moving)
 
-    worker.load, worker.moves = load, moves
+    worker.load = load
+    worker.moves = moves

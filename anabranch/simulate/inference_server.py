@@ -44,7 +44,9 @@ class Server:
     def __init__(self, speed: Speed, requests: Sequence[Request], objective_s: float = math.inf, share: float = 1.0):
         """An answer is late if its first token takes longer than `objective_s`."""
         self.first_token_s: list[tuple[float, float]] = []  # arrival, and how long that took
-        self._speed, self._objective_s, self._share = speed, objective_s, share
+        self._speed = speed
+        self._objective_s = objective_s
+        self._share = share
         self._coming = deque(requests)
         self._waiting: deque[Request] = deque()
         self._reading: list[_Running] = []  # heap: prompts
@@ -53,11 +55,14 @@ class Server:
         self._now = 0.0
         self._shared_until = 0.0
         self._shared = 1.0
-        self._late, self._latency_s, self._spent_s = 0, 0.0, 0.0
+        self._late = 0
+        self._latency_s = 0.0
+        self._spent_s = 0.0
 
     def shares(self, until: float, share: float) -> None:
         """Scale the server's capacity by `share` until the given time."""
-        self._shared_until, self._shared = max(self._shared_until, until), share
+        self._shared_until = max(self._shared_until, until)
+        self._shared = share
 
     def advance(self, now: float) -> None:
         while self._now < now:
@@ -84,7 +89,8 @@ class Server:
             if ends_at > until:
                 self._iterations += (until - self._now) * rate
                 break
-            self._now, self._iterations = ends_at, next_end
+            self._now = ends_at
+            self._iterations = next_end
             self._finish(next_end)
         self._now = until
 

@@ -73,7 +73,8 @@ class Watcher:
         self._last[message.incarnation] = now, message, serving.synchronizations
         if then is None or then[1].load is None or not 0 < now - then[0] <= LONGEST_S:
             return
-        load, earlier = message.load, then[1].load
+        load = message.load
+        earlier = then[1].load
         self.looks.append(
             Look(
                 member.name, now - self._began, now - then[0], load.pressure, member.synchronizing,
@@ -110,7 +111,8 @@ def by_hour(loads: Loads, price_per_hour: float = 0.0) -> list[dict[str, Any]]:
 
 def _row(worker: str, hour: int, looks: Iterable[Look], price_per_hour: float) -> dict[str, Any]:
     looks = list(looks)
-    seconds, requests = sum(look.passed_s for look in looks), sum(look.requests for look in looks)
+    seconds = sum(look.passed_s for look in looks)
+    requests = sum(look.requests for look in looks)
     meanwhile = [look for look in looks if look.synchronizing]
     pressures = [(look.pressure, look.passed_s) for look in looks if look.pressure is not None]
     known_s = sum(passed_s for _, passed_s in pressures)

@@ -154,7 +154,8 @@ def _decimals(published: float) -> int:
 
 
 LEARNERS = 8
-SLOWEST, SPREAD = 0.82, 0.10  # speed of the slowest, of the fastest's; standard deviation of every step
+SLOWEST = 0.82
+SPREAD = 0.10  # speed of the slowest, of the fastest's; standard deviation of every step
 STEPS = 600.0  # steps of the fastest worker
 JOIN = 0.2  # delay between joins, because concurrent model downloads are limited
 QUORUMS: dict[str, tuple[dict[str, Any], int]] = {
@@ -209,7 +210,8 @@ def scavenged(seed: int = 0) -> dict[str, Any]:
 def _time_to(steps: float, more: float, seed: int) -> float:
     """Return the time needed to merge `steps` steps of all `LEARNERS`."""
     wanted = steps * LEARNERS * TOKENS
-    until, extra = steps / 2 / (1 + more), range(LEARNERS, round((1 + more) * LEARNERS))
+    until = steps / 2 / (1 + more)
+    extra = range(LEARNERS, round((1 + more) * LEARNERS))
     machines = [Machine(f"w{number}", 1.0, SPREAD, joins_at=JOIN * number) for number in range(LEARNERS)]
     machines += [Machine(f"w{n}", 1.0, SPREAD, joins_at=JOIN * n, leaves_at=until) for n in extra]
     reached: list[float] = []

@@ -68,7 +68,8 @@ class Recording:
     def __init__(self, state: State, now: float) -> None:
         self.state = state
         self.first = self.last = now
-        self.merged, self.rounds = state.tokens, state.merges  # before it
+        self.merged = state.tokens
+        self.rounds = state.merges  # before it
         self.incarnations: dict[int, Seen] = {}
         self.merges_s: list[float] = []
         self._called: dict[int, float] = {}  # by round
@@ -76,7 +77,8 @@ class Recording:
 
     def watch(self, state: State, what: Event | Decisions, now: float) -> None:
         """An event that the core was given, or a batch that it gave."""
-        self.state, self.last = state, now
+        self.state = state
+        self.last = now
         if isinstance(what, Decisions):
             for instruction in what.instructions:
                 if isinstance(instruction, Send) and isinstance(instruction.message, messages.Call):
@@ -128,7 +130,8 @@ class Recording:
 def what_if(recording: Recording, changed: RunSpec, seed: int = 0) -> dict[str, Any]:
     """Rounds per minute, tokens merged and goodput: as recorded, played as it was, and played with other settings."""
     state = recording.state
-    tokens, rounds = state.tokens - recording.merged, state.merges - recording.rounds
+    tokens = state.tokens - recording.merged
+    rounds = state.merges - recording.rounds
     recorded = _row("recorded", recording.seconds, rounds, tokens, goodput(state))
     return {
         "seed": seed,

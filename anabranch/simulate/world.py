@@ -244,7 +244,8 @@ class World:
                 self._merge(work)
 
     def _fetched_payload(self, offer: Offer) -> Fetched:
-        fragment, delta = self.layout.fragments[offer.message.fragment], self._payloads[offer.entry]
+        fragment = self.layout.fragments[offer.message.fragment]
+        delta = self._payloads[offer.entry]
         course = self._courses[fragment.index]
         sample = self._samples[offer.entry] = course.sample(delta)
         agreement = course.agreement(offer.sender, sample)
@@ -308,7 +309,8 @@ class World:
 
     def _worker_weights(self, fragment: int) -> Float32:
         """Return the workers' copy of the newest version."""
-        version, exact = self._versions[fragment], self.layout.fragments[fragment].exact
+        version = self._versions[fragment]
+        exact = self.layout.fragments[fragment].exact
         if self.spec.workers.broadcast == "fp32":
             return version.theta
         return decode("bf16", worker_copy(version.theta, version.worker_weights, exact), version.theta.size, exact)

@@ -29,7 +29,8 @@ def print_line(console: Console, line: str | Text) -> None:
 @contextmanager
 def busy(what: str) -> Iterator[None]:
     """Show a spinner on a terminal, or periodic lines elsewhere, during the block."""
-    console, done = plain_console(stderr=True), threading.Event()
+    console = plain_console(stderr=True)
+    done = threading.Event()
     if console.is_terminal:
         columns = SpinnerColumn(), TextColumn("{task.description}"), TimeElapsedColumn()
         with Progress(*columns, console=console, transient=True) as progress:

@@ -35,7 +35,8 @@ def members_table(members: list[dict[str, Any]], width: int) -> Table:
         }
         if not evaluator:
             cells["recent"] = share_text((member["lately"] or {}).get("merged"))
-            cells["steps"], cells["step"] = str(member["steps"]), f"{member['step_s'] * 1000:.0f} ms"
+            cells["steps"] = str(member["steps"])
+            cells["step"] = f"{member['step_s'] * 1000:.0f} ms"
             cells["trained"], cells["merged"] = quantity(member["processed"]), quantity(member["applied"])
             cells["behind"] = str(member["behind"])
         table.add_row(*(cells.get(str(column.header), "") for column in table.columns))
@@ -46,7 +47,8 @@ def job_lines(jobs: list[dict[str, Any]]) -> list[str]:
     """Describe each job in a few lines, which stay copyable in a narrow terminal."""
     lines = []
     for job in jobs:
-        metric, settings = job["metric"], job["settings"]
+        metric = job["metric"]
+        settings = job["settings"]
         figures = [
             ("interrupted" if job["interrupted"] else job["state"])
             + (f" after {duration_text(job['seconds'])}" if job["seconds"] is not None else ""),

@@ -50,7 +50,8 @@ def summary_line(shown: dict[str, Any]) -> str:
     """Summarize the run's status in one line."""
     if not shown.get("fragments"):
         return str(shown["phase"])
-    heldout, rounds = shown["heldout"], shown["rounds"]
+    heldout = shown["heldout"]
+    rounds = shown["rounds"]
     parts = [
         f"held-out loss {heldout[-1][1]:.3f}" if heldout else "",
         f"{quantity(shown['tokens'])} tokens merged",
@@ -78,11 +79,14 @@ class RecentLoss:
 
 def progress_line(shown: dict[str, Any], loss: float | None) -> str:
     """Say how far training is, in the job's own terms."""
-    job, done, left_s = shown.get("job") or {}, shown.get("progress"), shown.get("pace", {}).get("left_s")
+    job = shown.get("job") or {}
+    done = shown.get("progress")
+    left_s = shown.get("pace", {}).get("left_s")
     spares = job.get("spares", ())
     reached = f"{quantity(shown['tokens'])} tokens"
     if job.get("steps"):  # The share follows the whole steps that are shown.
-        reached, done = f"step {job['step']:,} of {job['steps']:,}", job["step"] / job["steps"]
+        reached = f"step {job['step']:,} of {job['steps']:,}"
+        done = job["step"] / job["steps"]
     parts = [
         reached if done is None else f"{reached} ({done:.0%})",
         f"loss {loss:.4g}" if loss is not None else "",
@@ -98,12 +102,14 @@ class _Narrator:
     """Chooses the plain text of each summary: the progress at intervals, and once whatever holds it up."""
 
     def __init__(self) -> None:
-        self._progress_at, self._obstacle = -math.inf, ""
+        self._progress_at = -math.inf
+        self._obstacle = ""
 
     def line(self, shown: dict[str, Any], now: float, loss: float | None) -> str:
         finding = next((one for one in shown.get("findings", ()) if one["says"] == shown["phase"]), None)
         if finding is not None and finding["kind"] not in _PASSING:
-            before, self._obstacle = self._obstacle, _without_numbers(finding["says"])
+            before = self._obstacle
+            self._obstacle = _without_numbers(finding["says"])
             has_event = finding["says"] == FINISHED and self._progress_at > -math.inf
             return "" if has_event or before == self._obstacle else sentence(finding)
         self._obstacle = ""
@@ -119,14 +125,22 @@ def _without_numbers(text: str) -> str:
 
 async def report(current_status: Callable[[], dict[str, Any]]) -> None:
     """Log phase changes, periodic summaries and new findings."""
-    phase, logged_at, logged, narrator, recent = "", 0.0, "", _Narrator(), RecentLoss()
+    phase = ""
+    logged_at = 0.0
+    logged = ""
+    narrator = _Narrator()
+    recent = RecentLoss()
     seen: dict[str, float] = {}  # when each finding was last seen, keyed by its text without numbers
     while True:
-        shown, now = current_status(), time.monotonic()
-        line, loss = summary_line(shown), recent.take(shown, now)
+        shown = current_status()
+        now = time.monotonic()
+        line = summary_line(shown)
+        loss = recent.take(shown, now)
         news = f"{line} {shown.get('progress')}"
         if shown["phase"] != phase or (news != logged and now - logged_at >= SUMMARY_EVERY_S):
-            phase, logged_at, logged = shown["phase"], now, news
+            phase = shown["phase"]
+            logged_at = now
+            logged = news
             log.info("· %s", line, extra={"plain": narrator.line(shown, now, loss)})
         for finding in shown.get("findings", ()):
             about = _without_numbers(finding["says"])

@@ -127,7 +127,8 @@ def restored_globals() -> Iterator[None]:
 
 def _samplers(outer: object) -> Iterator[Any]:
     """Yield a sampler and all samplers inside it, each once, also those in lists, tuples and dictionaries."""
-    found, seen = [outer], {id(outer)}
+    found = [outer]
+    seen = {id(outer)}
     for sampler in found:
         yield sampler
         for name, value in getattr(sampler, "__dict__", {}).items():

@@ -32,7 +32,8 @@ def heldout_loss(task: Task, model: torch.nn.Module, batches: Sequence[Batch]) -
         raise UsageError(f"{type(task).__name__}.heldout_batches() returned no batches to evaluate on")
     model.eval()
     where = next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
-    total, tokens = 0.0, 0
+    total = 0.0
+    tokens = 0
     try:
         for batch in batches:
             count = whole("tokens of a held-out batch", batch.tokens)
@@ -78,7 +79,8 @@ def new_models(session: Session, every_s: float, ending: Callable[[], bool] = la
         due = session.paused or time.monotonic() - measured_at >= every_s
         if versions != measured and min(versions) >= 0 and due:
             yield session.tokens
-            measured, measured_at = versions, time.monotonic()
+            measured = versions
+            measured_at = time.monotonic()
 
 
 def evaluator(

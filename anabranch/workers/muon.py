@@ -206,7 +206,8 @@ class Muon(torch.optim.Optimizer):
         """Apply Muon to parameters of one shape, device and dtype."""
         momentum, rate, decay = (float(group[key]) for key in ("momentum", "lr", "weight_decay"))
         dtype = _kept(parameters[0])
-        values, gradients = [local(p).to(dtype) for p in parameters], _gradients(parameters, dtype)
+        values = [local(p).to(dtype) for p in parameters]
+        gradients = _gradients(parameters, dtype)
         buffers = self._averages(parameters, "momentum_buffer")
         torch._foreach_lerp_(buffers, gradients, 1 - momentum)
         ahead = torch._foreach_lerp(gradients, buffers, momentum)
@@ -223,7 +224,8 @@ class Muon(torch.optim.Optimizer):
 
     def _step_others(self, group: dict[str, Any], parameters: list[torch.nn.Parameter]) -> None:
         """Apply AdamW to parameters of one device and dtype."""
-        dtype, device = _kept(parameters[0]), parameters[0].device
+        dtype = _kept(parameters[0])
+        device = parameters[0].device
         values = [local(p).to(dtype) for p in parameters]
         for parameter in parameters:
             self.state[parameter].setdefault("step", torch.tensor(0.0, dtype=torch.float32))

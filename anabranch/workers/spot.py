@@ -107,7 +107,8 @@ def watch(cloud: str, tell: Callable[[str], object]) -> threading.Event:
 
 
 def _watch(name: str, address: str, tell: Callable[[str], object], over: threading.Event) -> None:
-    reachable, enabled = True, name != "azure"
+    reachable = True
+    enabled = name != "azure"
     while not over.wait(ASK_EVERY_S):
         try:
             if not enabled:

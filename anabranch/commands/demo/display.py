@@ -60,7 +60,8 @@ class DemoDisplay:
         if phase != self._phase or now - self._line_at >= LINE_EVERY_S:
             if not self._phase:
                 self._console.print(f"status page: {state.page}", soft_wrap=True)
-            self._phase, self._line_at = phase, now
+            self._phase = phase
+            self._line_at = now
             self._console.print(self._line(state), soft_wrap=True, highlight=False)
 
     def _line(self, state: DemoState) -> str:
@@ -87,7 +88,9 @@ class DemoDisplay:
 
 
 def print_summary(console: Console, summary: dict[str, Any], directory: str) -> None:
-    rounds, goodput, page = summary["rounds"], summary["goodput"], summary["page"]
+    rounds = summary["rounds"]
+    goodput = summary["goodput"]
+    page = summary["page"]
     answers = summary.get("answers")
     how = ", ".join(f"{count} {name}" for name, count in rounds.items())
     console.print(

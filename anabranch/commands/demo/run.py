@@ -36,7 +36,8 @@ log = logging.getLogger("anabranch.run")
 
 RUN = "demo"
 EVALUATOR = "evaluator"
-QUESTIONS, ANSWERS = "questions.jsonl", "answers.jsonl"  # in the run directory, with --adapter
+QUESTIONS = "questions.jsonl"
+ANSWERS = "answers.jsonl"  # in the run directory, with --adapter
 _NAMES = ("full", "half", "quarter", "eighth")
 _TICK_S = 0.25
 _START_S = 90.0  # to import torch and measure version 0 on a loaded machine
@@ -229,7 +230,8 @@ class Demo:
         ]
         self._start_child(up, EVALUATOR, ["evaluator", "--name", EVALUATOR, *(asks if self._options.model else [])])
         for index in range(self._options.workers):
-            name, duty = worker_name(index), duty_of(index)
+            name = worker_name(index)
+            duty = duty_of(index)
             self._start_child(
                 up, name, ["worker", "--name", name, "--duty", str(duty), "--label", f"duty cycle {duty:g}"]
             )
@@ -250,7 +252,8 @@ class Demo:
         shown = current_status(up.synchronizer)
         heldout = shown.get("heldout") or [[0, None]]
         same = {name: shown.get(name) for name in ("tokens", "parameters", "goodput", "bytes_sent", "checkpoint")}
-        rounds, refused = shown.get("rounds", {}), shown.get("refused", {})
+        rounds = shown.get("rounds", {})
+        refused = shown.get("refused", {})
         return {
             **same,
             "heldout_loss_start": heldout[0][1],

@@ -62,7 +62,9 @@ def check(
     require_gpu: bool = False,
 ) -> bool:
     """Returns whether every check has passed. Raises `UsageError`."""
-    names, began, passed = _chosen(only), time.monotonic(), True
+    names = _chosen(only)
+    began = time.monotonic()
+    passed = True
     with tempfile.TemporaryDirectory(prefix="anabranch-") as folder:
         runs = Runs(Path(folder), began + LIMIT_S)
         [probe] = runs.run([SCRIPT, "probe", wish, launched.size(quick), "1"])
@@ -79,7 +81,8 @@ def check(
         show(f"{probe['name']}, torch {probe['torch']}{scripts if launched.TITLES.keys() & names else ''}")
         for name in names:
             show(launched.TITLES.get(name, name))
-            started, outcome = time.monotonic(), _attempt(name, bench)
+            started = time.monotonic()
+            outcome = _attempt(name, bench)
             if report:
                 report.add(name, outcome, time.monotonic() - started)
             for line in _lines(outcome):

@@ -14,7 +14,9 @@ from anabranch.commands.gpu_check.runs import SCRIPT
 from anabranch.workers.member.steps.shapes import FEWEST
 
 TITLES = {"trainer": "Trainer script", "share": "loop with anabranch.share"}
-TRAINING_S, FEWEST_STEPS, MOST_STEPS = 8.0, 100, 500  # of each of the six runs
+TRAINING_S = 8.0
+FEWEST_STEPS = 100
+MOST_STEPS = 500  # of each of the six runs
 TOLERANCE = 0.05  # by which a launched script's loss may exceed its loss alone
 
 

@@ -45,7 +45,9 @@ class LiveRun:
     """A run and its members' processes. Its waits raise `AnabranchError` if a member ends or the time is up."""
 
     def __init__(self, up: Up, folder: Path, bench: Bench) -> None:
-        self.up, self.bench, self._folder = up, bench, folder
+        self.up = up
+        self.bench = bench
+        self._folder = folder
         # The least number of merges, the least time of training, and the time over which a speed is measured.
         self.rounds, self.train_s, self._window_s = (4, 1.0, 1.5) if bench.quick else (24, 15.0, 8.0)
         self.losses: dict[str, list[float]] = defaultdict(list)
@@ -104,7 +106,8 @@ class LiveRun:
             raise AnabranchError("the synchronizer exited unexpectedly")
         status = current_status(self.up.synchronizer)
         for name, member in _workers(status).items():
-            losses, reports = self.losses[name], self._reports[name]
+            losses = self.losses[name]
+            reports = self._reports[name]
             if member["loss"] is not None and member["loss"] not in losses[-1:]:
                 losses.append(member["loss"])
             if not reports or member["processed"] != reports[-1][1]:
@@ -139,7 +142,8 @@ async def worker(live: LiveRun) -> Outcome:
     await command(live.up.url, "pause", by=RUN)
     await live.until(lambda s: not s["open"] and s["heldout"][-1][0] == s["tokens"], "the last held-out loss")
     status = await live.stop()
-    heldout, losses = [loss for _, loss in status["heldout"]], live.losses["one"]
+    heldout = [loss for _, loss in status["heldout"]]
+    losses = live.losses["one"]
     device = _workers(training)["one"]["device"]
     figures = {
         "parameters": status["parameters"],
@@ -190,7 +194,8 @@ def island(bench: Bench) -> Outcome:
         torchrun = ["torch.distributed.run", "--standalone", "--nproc-per-node", str(RANKS), "-m"]
         live.start("island", *torchrun, SCRIPT, "island", kind, "toy", "100")
         training = await live.until(lambda s: "island" in _workers(s) and _merges(s) >= live.rounds, "merges")
-        status, losses = await live.stop(), live.losses["island"]
+        status = await live.stop()
+        losses = live.losses["island"]
         figures = {"fits": True, "device": _workers(training)["island"]["device"], **_training(status, losses)}
         return Outcome(figures, list(_faults(status, losses)))
 
@@ -216,7 +221,8 @@ def _training(status: Figures, losses: list[float]) -> Figures:
 
 def _ledger(status: Figures) -> Figures:
     """Whether every worker's tokens add up, and how often the synchronizer found that they did not."""
-    mismatches, rows = status["refused"].get("ledger mismatches", 0), map(whole_tokens, status["ledger"])
+    mismatches = status["refused"].get("ledger mismatches", 0)
+    rows = map(whole_tokens, status["ledger"])
     rest = sum(abs(row["tokens_processed"] - sum(row[f"tokens_{part}"] for part in LEDGER[1:])) for row in rows)
     return {
         "rounds_merged": _merges(status),

@@ -25,9 +25,11 @@ class Report:
     """
 
     def __init__(self, path: Path, bench: Bench, names: Sequence[str]) -> None:
-        probe, kind = bench.probe, bench.device.partition(":")[0]
+        probe = bench.probe
+        kind = bench.device.partition(":")[0]
         device = re.sub(r"[^a-z0-9]+", "-", "cpu" if kind == "cpu" else probe["name"].lower()).strip("-")
-        self.path, self._names = path.with_name(path.name.replace("{device}", device)), names
+        self.path = path.with_name(path.name.replace("{device}", device))
+        self._names = names
         not_run: Figures = {"ok": None, "error": "not run", "seconds": 0.0, "figures": {}}
         self._checks: dict[str, Figures] = dict.fromkeys([*ALWAYS_LISTED, *names], not_run)
         self._head = {

@@ -26,7 +26,8 @@ from anabranch.frontends.task_runner.fit import choose_device, describe, make_cu
 from anabranch.queue.client.url import URL_VARIABLE
 from anabranch.workers.model.devices import memory_of
 
-BATCH, VOCABULARY = 32, 32
+BATCH = 32
+VOCABULARY = 32
 NOISE = 0.2  # the share of random labels, which gives the loss a floor
 WARM_UP = 10  # steps that are not timed
 SIZES = {"toy": (128, 2, 64), "full": (1024, 8, 256)}  # width, layers, tokens per example
@@ -35,7 +36,8 @@ SIZES = {"toy": (128, 2, 64), "full": (1024, 8, 256)}  # width, layers, tokens p
 class Model(torch.nn.Module):
     def __init__(self, width: int, layers: int) -> None:
         super().__init__()
-        self.embedding, self.head = torch.nn.Embedding(VOCABULARY, width), torch.nn.Linear(width, VOCABULARY)
+        self.embedding = torch.nn.Embedding(VOCABULARY, width)
+        self.head = torch.nn.Linear(width, VOCABULARY)
         self.layers = torch.nn.ModuleList(torch.nn.Linear(width, width) for _ in range(layers))
 
     def forward(self, input_ids: torch.Tensor, labels: torch.Tensor) -> dict[str, torch.Tensor]:
@@ -128,11 +130,13 @@ def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
         return {"refusal": str(error)}
     torch.manual_seed(0)
     width, layers, length = SIZES["toy" if device.type == "cpu" else size]
-    model, data = Model(width, layers).to(device), examples(steps * BATCH, length)
+    model = Model(width, layers).to(device)
+    data = examples(steps * BATCH, length)
     device = model.head.weight.device
     heldout = {name: values.to(device) for name, values in examples(BATCH, length).datasets.items()}
     if kind == "probe":
-        count, step_s = sum(one.numel() for one in model.parameters()), min(_step_s(model, heldout) for _ in range(3))
+        count = sum(one.numel() for one in model.parameters())
+        step_s = min(_step_s(model, heldout) for _ in range(3))
         return _description(device) | {"parameters": count, "step_s": step_s}
     shapes: set[int] = set()
     times: list[float] = []
@@ -147,7 +151,8 @@ def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
     model.embedding.register_forward_pre_hook(note)
     optimizer = torch.optim.AdamW(model.parameters(), 0.4 / width)
     {"share": with_share, "trainer": with_trainer}[kind](model, optimizer, data, device)
-    memory, seconds = memory_of(device), [end - start for start, end in pairwise(times[WARM_UP:])] or [0.0]
+    memory = memory_of(device)
+    seconds = [end - start for start, end in pairwise(times[WARM_UP:])] or [0.0]
     with torch.no_grad():
         return {
             "loss": model(**heldout)["loss"].item(),

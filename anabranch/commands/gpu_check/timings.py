@@ -66,7 +66,9 @@ class Training:
     """A model of the task `gpt` on the device."""
 
     def __init__(self, timer: Timer, spec: RunSpec, size: str) -> None:
-        self.timer, self.spec, self._task = timer, spec, GPTTask(GPTS[size])
+        self.timer = timer
+        self.spec = spec
+        self._task = GPTTask(GPTS[size])
         self.model = self._task.build_model(timer.device)
         self.layout = layout_of(spec, self.model, {})
         self._optimizer, self._batches = self._task.build_optimizer(self.model), self._task.batches(0, "gpu-check")
@@ -117,7 +119,8 @@ def _packed_path(training: Training) -> dict[str, float]:
     version = PackedVersion(encode("bf16", store.initial(0)), b"0")
     store.load_packed(0, version)
     training.step()
-    expected, update = encode("int4", store.delta(0)), store.quantize(0)
+    expected = encode("int4", store.delta(0))
+    update = store.quantize(0)
     training.step()  # As in a run, another thread fetches the update while the device trains.
     with ThreadPoolExecutor(1) as pool:
         if pool.submit(update.data).result() != expected:
@@ -133,7 +136,8 @@ class Float32Path:
     """The step boundaries of a real learner, whose calls and versions come from here instead of the I/O thread."""
 
     def __init__(self, training: Training, *, offload_base: bool) -> None:
-        self._training, settings = training, training.spec.workers
+        self._training = training
+        settings = training.spec.workers
         self._store = TorchStore(training.model, training.layout, offload_base=offload_base)
         self._ledger = Ledger(len(training.layout.fragments))
         self._learner = Learner(self._store, adoption_of(settings), self._ledger, settings.codec)
@@ -142,14 +146,16 @@ class Float32Path:
 
     def measure(self) -> dict[str, float]:
         """Return the median seconds of each kind of boundary."""
-        count, ledger = len(self._training.layout.fragments), self._ledger
+        count = len(self._training.layout.fragments)
+        ledger = self._ledger
         for fragment in range(count):
             self._adopt(fragment)
         taken = defaultdict(list)
         for fragment in (number % count for number in range(self._training.timer.repeats + 1)):
             self._step()
             taken["snapshot"].append(self._snapshot(fragment))
-            base, tokens = ledger.version(fragment), ledger.holds(fragment)
+            base = ledger.version(fragment)
+            tokens = ledger.holds(fragment)
             ledger.outcome(Verdict(incarnation=1, fragment=fragment, base=base, applied=True, tokens=tokens))
             taken["adopt"].append(self._adopt(fragment))
             self._step()
@@ -168,7 +174,8 @@ class Float32Path:
         expected = theta + (live - self._bases[fragment]) if carried else theta
         version = self._ledger.version(fragment) + 1
         self._learner.offer(NewVersion(fragment, version, version.to_bytes(32), theta))
-        seconds, found = self._boundary(), self._store.initial(fragment)
+        seconds = self._boundary()
+        found = self._store.initial(fragment)
         is_right = np.allclose(found, expected, rtol=1e-5, atol=1e-6) if carried else np.array_equal(found, expected)
         if self._ledger.version(fragment) != version or not is_right:
             raise AnabranchError(f"fragment {fragment} differs from the version that it should have adopted")
@@ -179,7 +186,8 @@ class Float32Path:
         self._sent.clear()
         base = self._ledger.version(fragment)
         self._learner.call(Call(round=1, fragment=fragment, timeline="", base=base, called=[1]))
-        seconds, expected = self._boundary(), self._bases[fragment] - self._store.initial(fragment)
+        seconds = self._boundary()
+        expected = self._bases[fragment] - self._store.initial(fragment)
         match self._sent:
             case [Outgoing() as answer] if expected.any():
                 if np.allclose(answer.encoded.as_sent(), expected, rtol=ROUNDING, atol=1e-12):
@@ -198,7 +206,8 @@ def codecs(timer: Timer, size: str) -> Figures:
     def speed(work: Callable[[], object]) -> float:
         return flat.nbytes / timer.median_s(work) / 1e9
 
-    down, up = speed(lambda: flat.to("cpu", copy=True)), speed(lambda: host.to(timer.device, copy=True))
+    down = speed(lambda: flat.to("cpu", copy=True))
+    up = speed(lambda: host.to(timer.device, copy=True))
 
     def measured(codec: Codec) -> Figures:
         data = encode(codec, host.numpy())
@@ -209,7 +218,8 @@ def codecs(timer: Timer, size: str) -> Figures:
         absolute = SMALLEST_FP16 if codec == "fp16" else GROUP_ERRORS.get(codec, 0.0) * float(flat.abs().max())
         if not torch.allclose(decoded(), flat, rtol=0.0 if codec == "fp32" else ROUNDING, atol=absolute):
             raise AnabranchError(f"{codec}: the decoded tensor differs from the encoded one")
-        encoding, decoding = speed(lambda: encode(codec, flat.cpu().numpy())), speed(decoded)
+        encoding = speed(lambda: encode(codec, flat.cpu().numpy()))
+        decoding = speed(decoded)
         return {
             "encode_gb_per_s": round(encoding, 2),
             "decode_gb_per_s": round(decoding, 2),

@@ -90,7 +90,8 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         """Join the run and adopt the global model."""
         self._leave("training restarted", contribute=False)  # even if the check below fails
         _check(args)
-        trainer, loader = _trainer_of(state), kwargs.get("train_dataloader")
+        trainer = _trainer_of(state)
+        loader = kwargs.get("train_dataloader")
         # SetFit shows the callbacks a wrapper of the model that it trains.
         model = kwargs["model"] if trainer is None or isinstance(kwargs["model"], torch.nn.Module) else trainer.model
         own_loss = trainer is None or type(trainer).compute_loss is not Trainer.compute_loss
@@ -123,7 +124,8 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
             data_order.reseed_globals(self.session.data_seed)
             self._reseed_again = False
         if self.session is not None and self.learning_rate is not None:
-            groups, rate = kwargs["optimizer"].param_groups, self.learning_rate(self.session.tokens)
+            groups = kwargs["optimizer"].param_groups
+            rate = self.learning_rate(self.session.tokens)
             if len(groups) != len(self._factors):
                 self._factors = rate_factors(groups, args.learning_rate)
             for group, factor in zip(groups, self._factors, strict=True):
@@ -230,7 +232,8 @@ class _Counter:
         self, model: torch.nn.Module, count: Callable[[Mapping[str, Any]], Count], *, keeps_graphs: bool = False
     ) -> None:
         """With `keeps_graphs`, the hook does nothing in compiled code. Otherwise it interrupts that code."""
-        self._count, self._keeps_graphs = count, keeps_graphs
+        self._count = count
+        self._keeps_graphs = keeps_graphs
         self._tokens: Count = 0
         self._loss: torch.Tensor | None = None
         self._step_loss: torch.Tensor | None = None  # the Trainer's own, in case the hook sees none
@@ -239,14 +242,17 @@ class _Counter:
         self._handle = model.register_forward_hook(hook, with_kwargs=True)
 
     def count_ahead(self, batches: list[Any]) -> None:
-        self._tokens, self._is_counted, self._step_loss = sum(int(self._count(one)) for one in batches), True, None
+        self._tokens = sum(int(self._count(one)) for one in batches)
+        self._is_counted = True
+        self._step_loss = None
 
     def _after_forward(self, module: torch.nn.Module, args: Any, kwargs: Mapping[str, Any], output: Any) -> None:
         # In compiled code, counters would break the graph or compile it again. `training_step` counts instead.
         if torch.compiler.is_compiling() or self._is_counted or not (module.training and torch.is_grad_enabled()):
             return
         kwargs = _by_name(module, args, kwargs)
-        tokens, self._called = self._add(kwargs), True
+        tokens = self._add(kwargs)
+        self._called = True
         loss = output.get("loss") if isinstance(output, Mapping) else None
         if isinstance(loss, torch.Tensor) and loss.numel() == 1:
             # With `num_items_in_batch` the model divided by the tokens of the whole step, else by its own.
@@ -279,10 +285,14 @@ class _Counter:
 
     def take(self, factor: float = 1.0) -> tuple[int, torch.Tensor | None]:
         """Tokens since the last call, and their mean loss (nats per token; None if the model returned none)."""
-        tokens, total = whole("tokens", self._tokens, 0), self._loss
+        tokens = whole("tokens", self._tokens, 0)
+        total = self._loss
         summed = self._step_loss if self._step_loss is None or factor == 1 else factor * self._step_loss
         loss = summed if total is None or not tokens else total / tokens
-        self._tokens, self._loss, self._step_loss, self._is_counted = 0, None, None, False
+        self._tokens = 0
+        self._loss = None
+        self._step_loss = None
+        self._is_counted = False
         return tokens, loss
 
     def remove(self) -> None:

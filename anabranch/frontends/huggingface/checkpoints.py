@@ -110,7 +110,9 @@ def _complete(folder: Path) -> dict[int, int]:
 
 class Checkpoints:
     def __init__(self, trainer: Any, worker: JobWorker, step: Callable[[], int], stack: ExitStack) -> None:
-        self._trainer, self._worker, self._step = trainer, worker, step
+        self._trainer = trainer
+        self._worker = worker
+        self._step = step
         self._folder = Path(trainer.args.output_dir)
         self._before = _complete(self._folder)  # Earlier runs' checkpoints are overwritten, as they are alone.
         self.has_trained = False  # since the last checkpoint
@@ -123,10 +125,13 @@ class Checkpoints:
         wrap(stack, trainer, "_save_checkpoint", self._save)
 
     def _save(self, original: Callable[..., None], *args: Any, **named: Any) -> None:
-        state, worker = self._trainer.state, self._worker
+        state = self._trainer.state
+        worker = self._worker
         if state.best_global_step == state.global_step:
             self._best = state.global_step
-        self.has_saved, is_due, self.has_trained = False, self.has_trained or worker.finished, False
+        self.has_saved = False
+        is_due = self.has_trained or worker.finished
+        self.has_trained = False
         if not is_due:  # A worker that catches up would save the same weights under many steps.
             return
         with worker.paused(), _locked(self._folder, waits=worker.finished) as is_held:
@@ -151,7 +156,9 @@ class Checkpoints:
 
     def settle_best(self, has_missed_some: bool) -> None:
         """Write the run's best weights into the best checkpoint, and keep them with `load_best_model_at_end`."""
-        trainer, worker, keeps = self._trainer, self._worker, self._trainer.args.load_best_model_at_end
+        trainer = self._trainer
+        worker = self._worker
+        keeps = self._trainer.args.load_best_model_at_end
         if self._best is None and not (keeps and has_missed_some):
             return
         trainer.state.best_model_checkpoint = folder = self._best_folder()
@@ -171,7 +178,8 @@ class Checkpoints:
             worker.reload_final()
 
     def _settle_files(self, folder: str, missing: str) -> None:
-        trainer, args = self._trainer, self._trainer.args
+        trainer = self._trainer
+        args = self._trainer.args
         if not missing:
             trainer.save_model(folder, _internal_call=True)
         elif self._worker.on_rank_0(Path(folder).is_dir):

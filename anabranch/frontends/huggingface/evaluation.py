@@ -47,7 +47,10 @@ class Evaluations:
         stop_if_asked: Callable[[Any], None],
         stack: ExitStack,
     ) -> None:
-        self._trainer, self._worker, self._step, self._stop_if_asked = trainer, worker, step, stop_if_asked
+        self._trainer = trainer
+        self._worker = worker
+        self._step = step
+        self._stop_if_asked = stop_if_asked
         self.has_trained = False  # since the last evaluation
         self.has_missed_some = worker.first_step > worker.script.start
         self._events: list[tuple[str, dict[str, Any]]] | None = None  # while they are held back
@@ -83,13 +86,18 @@ class Evaluations:
         return metrics
 
     def _evaluate_for_the_job(self, evaluate: Callable[[], Any], stack: ExitStack) -> dict[str, Any]:
-        worker, step, control = self._worker, self._step(), self._trainer.control
-        key, own_data = f"evaluation at {worker.point(step)}", worker.script.own_data
+        worker = self._worker
+        step = self._step()
+        control = self._trainer.control
+        key = f"evaluation at {worker.point(step)}"
+        own_data = worker.script.own_data
         # The Trainer ranks neither `eval_on_start`, nor a model that it does not save.
         is_ranked = control.should_evaluate and (control.should_save or self._saves_after_every_evaluation())
-        results, own = worker.known(key), None
+        results = worker.known(key)
+        own = None
         if results is None and self._only_logs() and (evaluator := worker.delegate(key)) is not None:
-            state, control.should_evaluate = self._trainer.state, False
+            state = self._trainer.state
+            control.should_evaluate = False
             self._delegated.append(_Delegated(key, evaluator, state.global_step, state.epoch))
             return {}
         self.announce_delegated(waits=worker.finished)
@@ -149,7 +157,8 @@ class Evaluations:
         return {name: one for name, one in metrics.items() if not is_site or is_needed_metric(name, [self._metric])}
 
     def _saves_after_every_evaluation(self) -> bool:
-        args, state = self._trainer.args, self._trainer.state
+        args = self._trainer.args
+        state = self._trainer.state
         return (
             not args.load_best_model_at_end or args.save_strategy != "steps" or state.save_steps == state.eval_steps
         )
@@ -157,7 +166,8 @@ class Evaluations:
     def _measure(self, evaluate: Callable[[], Any]) -> list[tuple[str, dict[str, Any]]]:
         """Return the events that the callbacks have yet to get, and then the result."""
         history = self._trainer.state.log_history
-        length, events = len(history), list[tuple[str, dict[str, Any]]]()
+        length = len(history)
+        events = list[tuple[str, dict[str, Any]]]()
         self._events = events
         try:
             result = evaluate()
@@ -167,7 +177,9 @@ class Evaluations:
         return [*events, ("result", result or {})]
 
     def _announce(self, results: list[Any], own: list[tuple[str, dict[str, Any]]] | None) -> dict[str, Any]:
-        trainer, handler, state = self._trainer, self._trainer.callback_handler, self._trainer.state
+        trainer = self._trainer
+        handler = self._trainer.callback_handler
+        state = self._trainer.state
         events = [(event, dict(values)) for event, values in results]
         if own is not None and [event for event, _ in own] == [event for event, _ in events]:
             # Values that could not be shared stay, and so do the logs of a site's own held-out data.
@@ -186,7 +198,8 @@ class Evaluations:
         return metrics
 
     def _rank(self, step: int, metrics: Mapping[str, Any]) -> None:
-        sign, best = -1 if self._trainer.args.greater_is_better else 1, self._trainer.state.best_metric
+        sign = -1 if self._trainer.args.greater_is_better else 1
+        best = self._trainer.state.best_metric
         score = sign * metrics[self._metric] if self._metric in metrics else None
         if self._saves_after_every_evaluation() or score is None or best is None or score < sign * best:
             losses = (

@@ -32,11 +32,13 @@ def divide_predictions(trainer: Any, division: Division, stack: ExitStack) -> No
 
 
 def _evaluation_loop(loop: partial[Any], trainer: Any) -> Any:
-    args, division = trainer.args, _divisions.get(trainer)
+    args = trainer.args
+    division = _divisions.get(trainer)
     if division is None or "inputs" in args.include_for_metrics:
         return loop()
     call = signature(loop.func).bind(*loop.args, **loop.keywords)
-    loader, loss_only = call.arguments["dataloader"], call.arguments.get("prediction_loss_only")
+    loader = call.arguments["dataloader"]
+    loss_only = call.arguments.get("prediction_loss_only")
     loss_only = args.prediction_loss_only if loss_only is None else loss_only
     if not is_a(loader, "accelerate.data_loader.DataLoaderShard"):
         return loop()
@@ -54,14 +56,18 @@ class _Step:
     """Does what the loop does with a batch until it has the values that it keeps."""
 
     def __init__(self, trainer: Any, loader: Any, ignore_keys: Any, *, loss_only: bool) -> None:
-        self._trainer, self._device = trainer, loader.device
-        self._predict, self._preprocess = trainer.prediction_step, trainer.preprocess_logits_for_metrics
-        self._loss_only, self._ignore_keys = loss_only, ignore_keys
+        self._trainer = trainer
+        self._device = loader.device
+        self._predict = trainer.prediction_step
+        self._preprocess = trainer.preprocess_logits_for_metrics
+        self._loss_only = loss_only
+        self._ignore_keys = ignore_keys
         self.holds = {"the trainer": [trainer, self._predict, self._preprocess]}
         self.without = [trainer.callback_handler, trainer.train_dataset, trainer.eval_dataset, loader.dataset]
 
     def __call__(self, number: int, batch: Any) -> Any:
-        trainer, utils = self._trainer, import_module("accelerate.utils")
+        trainer = self._trainer
+        utils = import_module("accelerate.utils")
         batch = batch if self._device is None else utils.send_to_device(batch, self._device)
         size = import_module("transformers.trainer_pt_utils").find_batch_size(batch)
         logs: dict[str, Any] = {name: defaultdict(partial(defaultdict, list)) for name in _logs_of(trainer)}
@@ -86,14 +92,18 @@ class _Batch(dict[str, Any]):
 
     def __init__(self, size: int | None, predicted: Any, logged: list[Any]) -> None:
         super().__init__({} if size is None else {"rows": torch.empty(size, 0)})
-        self.predicted, self.logged = predicted, logged
+        self.predicted = predicted
+        self.logged = logged
 
 
 class _Results:
     """Stands for the loader, so that the other workers' examples are not even loaded."""
 
     def __init__(self, trainer: Any, loader: Any, step: _Step, count: int, results: Iterator[Any]) -> None:
-        self._trainer, self._loader, self._count, self._results = trainer, loader, count, results
+        self._trainer = trainer
+        self._loader = loader
+        self._count = count
+        self._results = results
         self._step = step
         self.dataset = loader.dataset
 

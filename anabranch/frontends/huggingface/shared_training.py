@@ -98,7 +98,9 @@ class _SharedLoop:
 
     def __init__(self, trainer: Any, callback: Any, stack: ExitStack, loaded: Callable[[], None]) -> None:
         """`loaded` is called once the Trainer has read its checkpoint."""
-        self._trainer, self._callback, self._loaded = trainer, callback, loaded
+        self._trainer = trainer
+        self._callback = callback
+        self._loaded = loaded
         self._training = stack.enter_context(ExitStack())  # `auto_find_batch_size` may begin it again
         self._skipping = stack.enter_context(ExitStack())
         self._is_training = False
@@ -121,7 +123,8 @@ class _SharedLoop:
 
     def _emit_without_outputs(self, emit: Emit, event: str) -> Any:
         """Pass over a callback that fails because this worker has had no batch in the epoch, as an average does."""
-        handler, control = self._trainer.callback_handler, self._trainer.control
+        handler = self._trainer.callback_handler
+        control = self._trainer.control
         for callback in list(handler.callbacks):
             with ExitStack() as stack:
                 replace(stack, handler, "callbacks", [callback])
@@ -139,11 +142,15 @@ class _SharedLoop:
         return script_of(self._trainer, self._callback.own_data)
 
     def _on_train_begin(self, emit: Emit) -> Any:
-        trainer, callback, stack = self._trainer, self._callback, self._training
+        trainer = self._trainer
+        callback = self._callback
+        stack = self._training
         self._is_training = False
         stack.close()
         self._loaded()
-        control, args, script = emit(), trainer.args, self.script()
+        control = emit()
+        args = trainer.args
+        script = self.script()
         stack.enter_context(callback.session.notice.watching())
         stack.enter_context(training_draws(callback.session.data_seed, reseed=callback.reseed))
         self._worker = JobWorker(callback.session, script, stack)
@@ -191,7 +198,9 @@ class _SharedLoop:
         worker = self._worker
         if self._epoch_is_over or self._step >= worker.total_steps:  # The Trainer then ends a stream's epoch.
             return [], None
-        self._batches, self._count, items = [], count, None
+        self._batches = []
+        self._count = count
+        items = None
         if worker.groups is not None:
             self._count = count * worker.groups.per_step // worker.script.accumulation
         self._totals.begin_step()
@@ -227,7 +236,8 @@ class _SharedLoop:
     def _on_device(self, batches: list[Any]) -> Iterator[Any]:
         """Move a step's micro-batches as Accelerate's loader does when the script runs alone."""
         self._callback.begin_step(batches)
-        self._done, loader = 0, self._worker.script.loader
+        self._done = 0
+        loader = self._worker.script.loader
         if not hasattr(loader, "base_dataloader") or (device := getattr(loader, "device", None)) is None:
             return iter(batches)
         send = import_module("accelerate.utils").send_to_device
@@ -243,7 +253,9 @@ class _SharedLoop:
             losses = self._accumulate([copy.copy(batch) for batch in batches])
             gradients = [(one, one.grad) for one in self._trainer.model.parameters() if one.grad is not None]
             self._trainer.model_wrapped.zero_grad()
-            self._early, self._batches, self._loss = _Early(losses, gradients), [], 0 * self._loss
+            self._early = _Early(losses, gradients)
+            self._batches = []
+            self._loss = 0 * self._loss
 
     def _training_step(self, original: Callable[..., Any], model: Any, inputs: Any, *more: Any, **named: Any) -> Any:
         """The Trainer averages the returned losses over all steps, so a skipped step repeats the last own loss."""
@@ -293,14 +305,16 @@ class _SharedLoop:
         return emit() if self._batches else self._trainer.control
 
     def _on_optimizer_step(self, emit: Emit) -> Any:
-        trainer, worker = self._trainer, self._worker
+        trainer = self._trainer
+        worker = self._worker
         self._skipping.close()
         control = emit() if self._batches else trainer.control
         self._totals.end_step(worker.part if self._batches else 0.0)
         if self._batches:
             worker.compare_rates(self._step)
             self._note_own_step()
-            self._last_loss, self._unknown_losses = self._loss, 0
+            self._last_loss = self._loss
+            self._unknown_losses = 0
         elif not worker.has_trained:
             self._unknown_losses += 1
         self._epoch_is_over = worker.place(self._step).is_last
@@ -323,7 +337,9 @@ class _SharedLoop:
 
     def _train_until(self, step: int) -> None:
         """Make optimizer steps without the Trainer's loop, until the job has done `step` steps."""
-        trainer, accelerator, model = self._trainer, self._trainer.accelerator, self._trainer.model_wrapped
+        trainer = self._trainer
+        accelerator = self._trainer.accelerator
+        model = self._trainer.model_wrapped
         for batches in self._worker.extra_steps(step):
             self._accumulate(batches)
             if (trainer.args.max_grad_norm or 0) > 0:
@@ -337,7 +353,9 @@ class _SharedLoop:
 
     def _accumulate(self, batches: list[Any]) -> list[torch.Tensor]:
         """Compute a step's gradient outside the Trainer's loop, and return the losses of its micro-batches."""
-        trainer, accelerator, model = self._trainer, self._trainer.accelerator, self._trainer.model_wrapped
+        trainer = self._trainer
+        accelerator = self._trainer.accelerator
+        model = self._trainer.model_wrapped
         model.zero_grad()
         items = self._begin(batches)
         losses = []
@@ -372,7 +390,8 @@ class _SharedLoop:
     # --- the end of an epoch, and of the job --------------------------------------------------------------
 
     def _on_epoch_end(self, emit: Emit) -> Any:
-        control, worker = self._trainer.control, self._worker
+        control = self._trainer.control
+        worker = self._worker
         self._skipping.close()
         if self._step >= worker.total_steps:  # The script may have resumed from its last checkpoint.
             self._train_until(worker.total_steps)
@@ -392,7 +411,8 @@ class _SharedLoop:
                 "a callback set should_epoch_stop, which a job can follow only if its length is in whole epochs: "
                 "set num_train_epochs instead of max_steps"
             )
-        cut, self._step = self._step, self._step + worker.epoch_steps - worker.place(self._step).index
+        cut = self._step
+        self._step = self._step + worker.epoch_steps - worker.place(self._step).index
         worker.skip(cut, self._step)
         self._train_until(self._step)
 
@@ -404,7 +424,8 @@ class _SharedLoop:
         return control
 
     def _on_train_end(self, emit: Emit) -> Any:
-        worker, control = self._worker, self._trainer.control
+        worker = self._worker
+        control = self._trainer.control
         if self._step >= worker.total_steps:  # The script has resumed from its last checkpoint.
             self._train_until(worker.total_steps)
         control.should_training_stop = True

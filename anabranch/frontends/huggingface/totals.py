@@ -9,8 +9,10 @@ class Totals:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._before = self._read()
-        self._own, self._added = [0.0, 0.0], [0.0, 0.0]
-        self._parts, self._steps = 0.0, 0
+        self._own = [0.0, 0.0]
+        self._added = [0.0, 0.0]
+        self._parts = 0.0
+        self._steps = 0
 
     def _read(self) -> list[float]:
         return [self._trainer.state.num_input_tokens_seen, self._trainer.current_flos]
@@ -20,7 +22,8 @@ class Totals:
 
     def end_step(self, part: float) -> None:
         """Count a step of the job, of which this worker has trained this `part`."""
-        self._parts, self._steps = self._parts + part, self._steps + 1
+        self._parts = self._parts + part
+        self._steps = self._steps + 1
         self._own = [
             own + now - before for own, now, before in zip(self._own, self._read(), self._before, strict=True)
         ]

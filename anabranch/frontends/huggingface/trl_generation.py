@@ -58,13 +58,12 @@ def shares_generations(args: Any) -> bool:
 
 def groups_of(trainer: Any, loader: Any) -> Groups | None:
     """Return None unless the trainer draws and buffers its prompts as TRL's GRPO does."""
-    args, plain = trainer.args, plain_loader(loader)
+    args = trainer.args
+    plain = plain_loader(loader)
     if not shares_generations(args):
         return None
-    uses, accumulation = (
-        args.steps_per_generation * getattr(args, "num_iterations", 1),
-        args.gradient_accumulation_steps,
-    )
+    uses = args.steps_per_generation * getattr(args, "num_iterations", 1)
+    accumulation = args.gradient_accumulation_steps
     sampler = _repeating_sampler(trainer, plain, uses)
     if accumulation % uses and (sampler is None or uses % accumulation):
         other = "" if sampler is None else ", or be a multiple of it"
@@ -74,7 +73,8 @@ def groups_of(trainer: Any, loader: Any) -> Groups | None:
         )
     if sampler is None:
         return None
-    once, prompts = copy.copy(sampler), copy.copy(plain)
+    once = copy.copy(sampler)
+    prompts = copy.copy(plain)
     once.mini_repeat_count = once.repeat_count = 1
     vars(prompts).update(
         batch_size=once.batch_size,
@@ -96,7 +96,8 @@ def groups_of(trainer: Any, loader: Any) -> Groups | None:
 def _repeating_sampler(trainer: Any, loader: Any, uses: int) -> Any:
     if is_stream(loader) or not all(hasattr(trainer, name) for name in ("_buffered_inputs", *_METHODS[:3])):
         return None
-    args, batches = trainer.args, getattr(loader.batch_sampler, "batch_sampler", loader.batch_sampler)
+    args = trainer.args
+    batches = getattr(loader.batch_sampler, "batch_sampler", loader.batch_sampler)
     sampler = getattr(batches, "sampler", None)
     if (
         type(sampler) not in library_types(*(f"trl.trainer.{at}.RepeatSampler" for at in ("utils", "grpo_trainer")))
@@ -146,7 +147,8 @@ class Generations:
     """
 
     def __init__(self, trainer: Any, groups: Groups, stack: ExitStack) -> None:
-        self._trainer, self._groups = trainer, groups
+        self._trainer = trainer
+        self._groups = groups
         self.completions = 0
         self._rows: Any = []
         self._steps = 0  # that have trained on the last generation
@@ -156,16 +158,22 @@ class Generations:
         wrap(stack, trainer, "_generate_and_score_completions", self._generate)
 
     def _training_step(self, original: Callable[..., Any], model: Any, rows: Any, *more: Any, **named: Any) -> Any:
-        trainer, args, accelerator = self._trainer, self._trainer.args, self._trainer.accelerator
+        trainer = self._trainer
+        args = self._trainer.args
+        accelerator = self._trainer.accelerator
         if len(rows):
-            self._rows, self._steps = rows, 0
+            self._rows = rows
+            self._steps = 0
             trainer._buffered_inputs = []  # This frees the last completions. With None, TRL would assume a resume.
             trainer._last_loaded_step = -1  # vLLM gets new weights only when the Trainer's step has changed.
-        step, total = _fewest_micro_batches(args), len(self._rows)
+        step = _fewest_micro_batches(args)
+        total = len(self._rows)
         fitting = (n for n in range(step, total + 1, step) if total <= n * args.per_device_train_batch_size)
         micro_batches = next(n for n in fitting if total % n == 0)
         count = micro_batches * getattr(args, "num_iterations", 1) // self._groups.reuse
-        trainer._step, syncs, losses = self._steps * count, accelerator.sync_gradients, []
+        trainer._step = self._steps * count
+        syncs = accelerator.sync_gradients
+        losses = []
         with ExitStack() as stack:
             replace(stack, args, "per_device_train_batch_size", total // micro_batches)
             replace(stack, args, "steps_per_generation", micro_batches)
@@ -195,7 +203,8 @@ class Generations:
         The part's own tokens would give short answers more weight than they have alone. The other workers' groups
         are unknown, so this worker's latest ones stand in for them.
         """
-        earlier, missing = self._earlier, self._whole - rows
+        earlier = self._earlier
+        missing = self._whole - rows
         while earlier and sum(count for count, _ in earlier) - earlier[0][0] >= missing:
             earlier.popleft()
         others = sum(one for _, one in earlier) / sum(count for count, _ in earlier) if earlier else tokens / rows

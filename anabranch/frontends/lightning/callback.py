@@ -84,7 +84,8 @@ class AnabranchCallback(Membership, Callback):
         self._count = self.tokens or _by_name(
             getattr(pl_module, trained_child(pl_module) or "", model), may_fail=not self.share_job
         )
-        self._seen, self._steps = 0, trainer.global_step
+        self._seen = 0
+        self._steps = trainer.global_step
         owners = pl_module, trainer.datamodule
         processors = [getattr(owner, name, None) for name in ("processor", "tokenizer") for owner in owners]
         script = script_of(trainer, self.own_data) if self.share_job else None
@@ -128,7 +129,9 @@ class AnabranchCallback(Membership, Callback):
         self._seen = self._seen + (self._count(batch) if self._counted is None else self._counted)
         if trainer.global_step == self._steps:
             return  # gradients are accumulated
-        tokens, self._seen, self._steps = whole("tokens", self._seen, 0), 0, trainer.global_step
+        tokens = whole("tokens", self._seen, 0)
+        self._seen = 0
+        self._steps = trainer.global_step
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, torch.Tensor):
             loss = loss * trainer.accumulate_grad_batches  # Lightning has divided it by that

@@ -43,7 +43,9 @@ def _step_on_plateau(step: partial[None], scheduler: Any) -> None:
 
 class Monitors:
     def __init__(self, trainer: Any, worker: JobWorker, step: Callable[[], int], stack: ExitStack) -> None:
-        self._trainer, self._worker, self._step = trainer, worker, step
+        self._trainer = trainer
+        self._worker = worker
+        self._step = step
         self._loop = trainer.fit_loop.epoch_loop
         self.index = step()  # of the step that is being passed, or was passed last
         self.has_trained = False  # since the last checkpoint
@@ -79,7 +81,9 @@ class Monitors:
     # --- validation ---------------------------------------------------------------------------------------
 
     def _validate(self, original: Callable[[], Any]) -> Any:
-        worker, loop, step = self._worker, self._loop, self._step()
+        worker = self._worker
+        loop = self._loop
+        step = self._step()
         within = 0 if step > self.index else loop.batch_progress.current.ready % worker.script.accumulation
         self._key = f"evaluation at {worker.point(step)}" + f" + {within} batches" * bool(within)
         is_known = self.is_for_job and worker.known(self._key) is not None
@@ -108,7 +112,8 @@ class Monitors:
 
     def _share_validation(self, original: Callable[[], None]) -> None:
         original()
-        worker, saver = self._worker, self._savers[0] if self._savers else None
+        worker = self._worker
+        saver = self._savers[0] if self._savers else None
         if not self.is_for_job or self._is_before_the_job:
             return
         logged = {result.meta.name for result in self._loop.val_loop._results.values()}
@@ -180,9 +185,11 @@ class Monitors:
 
     def _save(self, original: Callable[..., None], path: Any, *args: Any, **named: Any) -> None:
         """Skip the checkpoint callbacks' saves while catching up, which would all have the same weights."""
-        step, worker = self._step(), self._worker
+        step = self._step()
+        worker = self._worker
         if self.has_trained or worker.finished:
-            self._saved_at, self.has_trained = step, False
+            self._saved_at = step
+            self.has_trained = False
         folders = tuple(str(saver.dirpath) for saver in self._savers)
         self._saved[str(path)] = step
         (self._provisional.discard if worker.finished else self._provisional.add)(str(path))
@@ -220,7 +227,8 @@ class Monitors:
                 saver.best_model_path = ""
 
     def _settle_best(self, saver: Any) -> None:
-        worker, path = self._worker, saver.best_model_path
+        worker = self._worker
+        path = saver.best_model_path
         if not path or self._saved.get(path, worker.script.start) <= worker.first_step:
             return
         if self._saved.get(path) == worker.total_steps:
@@ -234,7 +242,8 @@ class Monitors:
 
     def _write_weights(self, saver: Any, path: str) -> None:
         """Save the current weights, with the counters and the optimizer state of the checkpoint's own step."""
-        trainer, strategy = self._trainer, self._trainer.strategy
+        trainer = self._trainer
+        strategy = self._trainer.strategy
         checkpoint = trainer._checkpoint_connector.dump_checkpoint(saver.save_weights_only)
         unsaved_path, progress = self._unsaved.get(saver, ("", {}))
         is_readable = True

@@ -109,7 +109,8 @@ def script_of(trainer: Any, own_data: bool) -> Script:
 
 
 def _loss(trainer: Any, batch: Any) -> Any:
-    module, plugin = trainer.lightning_module, trainer.precision_plugin
+    module = trainer.lightning_module
+    plugin = trainer.precision_plugin
     with ExitStack() as stack, plugin.train_step_context():
         for name in ("log", "log_dict"):
             replace(stack, module, name, lambda *_, **__: None)

@@ -41,7 +41,8 @@ class _Fetcher:
     """Hands Lightning one batch."""
 
     def __init__(self, batch: Any, *, is_last: bool) -> None:
-        self._batch, self.done = batch, is_last
+        self._batch = batch
+        self.done = is_last
 
     def __next__(self) -> tuple[Any, int, int]:
         return self._batch, 0, 0
@@ -51,13 +52,17 @@ class SharedLoop:
     """Takes over the epoch loop until `stack` closes."""
 
     def __init__(self, trainer: Any, callback: Any, script: Script, stack: ExitStack) -> None:
-        self._trainer, self._callback, self._loop = trainer, callback, trainer.fit_loop.epoch_loop
-        self._module, session = trainer.lightning_module, callback.session
+        self._trainer = trainer
+        self._callback = callback
+        self._loop = trainer.fit_loop.epoch_loop
+        self._module = trainer.lightning_module
+        session = callback.session
         self._is_manual = not self._module.automatic_optimization
         self._per_step, self._trackers = optimizer_steps(trainer), self._progress()
         self._step = steps_done(trainer)  # the job's steps that Lightning has passed
         self.is_training = False  # whether Lightning's current batch is work for the job
-        self._gradient_factor, self._has_batch = 1.0, False
+        self._gradient_factor = 1.0
+        self._has_batch = False
         self._compares_rates = True  # Leaving an epoch at another step than the job shifts this worker's schedule.
         self._scheduler_steps: set[tuple[int, ...]] = set()  # how a manual module has stepped each one in a batch
         stack.enter_context(session.notice.watching(leave_on=[signal.SIGTERM]))
@@ -72,14 +77,16 @@ class SharedLoop:
 
     def _resume(self) -> None:
         """Continue with the step after the checkpoint's, in whichever hook that was saved."""
-        fit_loop, place = self._trainer.fit_loop, self.worker.place(self._step)
+        fit_loop = self._trainer.fit_loop
+        place = self.worker.place(self._step)
         if not (place.index and fit_loop.restarted_mid_epoch):
             for tracker in (fit_loop.epoch_progress.current, fit_loop.epoch_progress.total):
                 tracker.ready = tracker.started = tracker.processed = tracker.completed = place.epoch
             fit_loop.on_iteration_done()
         for loop in (self._loop, self._loop.val_loop):
             loop.on_iteration_done()
-        total, accumulated = self._loop.batch_progress.total, self._loop.batch_progress.current.ready
+        total = self._loop.batch_progress.total
+        accumulated = self._loop.batch_progress.current.ready
         unfinished = accumulated % self.worker.script.accumulation if place.index else 0
         total.ready = total.started = total.processed = total.completed = total.ready - unfinished
         self._loop._batches_that_stepped = self._step
@@ -88,7 +95,9 @@ class SharedLoop:
     # --- an epoch -----------------------------------------------------------------------------------------
 
     def _run(self, original: Callable[[Any], None], fetcher: Any) -> None:
-        trainer, loop, worker = self._trainer, self._loop, self.worker
+        trainer = self._trainer
+        loop = self._loop
+        worker = self.worker
         if worker.finished:  # The epoch in which an average gets its BatchNorm statistics.
             self._monitors.is_for_job = False
             return original(fetcher)
@@ -123,7 +132,8 @@ class SharedLoop:
             )
         if worker.agree(f"end of epoch {place.epoch}", worker.point(self._step)) != worker.point(self._step):
             self._compares_rates = False
-        cut, self._step = self._step, (place.epoch + 1) * worker.epoch_steps
+        cut = self._step
+        self._step = (place.epoch + 1) * worker.epoch_steps
         worker.skip(cut, self._step)
         for batches in worker.extra_steps(self._step):
             self._train_extra(batches, None)
@@ -131,7 +141,8 @@ class SharedLoop:
 
     def _stops(self) -> bool:
         """End the job if the script asks for that, and the script if the job has ended."""
-        trainer, worker = self._trainer, self.worker
+        trainer = self._trainer
+        worker = self.worker
         asks = trainer.should_stop and trainer.fit_loop._can_stop_early
         if asks and not worker.finished and self._own_reason_to_stop() is None:
             worker.stop(self._step, "a callback asked for it")
@@ -150,9 +161,13 @@ class SharedLoop:
     # --- a step -------------------------------------------------------------------------------------------
 
     def _pass_step(self, place: Place, fetcher: Any) -> None:
-        trainer, loop, worker = self._trainer, self._loop, self.worker
+        trainer = self._trainer
+        loop = self._loop
+        worker = self.worker
         batches, is_rehearsal = self._batches_of(place)
-        others, before, optimized = place.size - len(batches), self._counters(), trainer.global_step
+        others = place.size - len(batches)
+        before = self._counters()
+        optimized = trainer.global_step
         self._monitors.index = self._step
         if batches and others and not self._is_manual:  # Lightning clears the gradients at a step's first batch.
             self._module.optimizer_zero_grad(trainer.current_epoch, loop.batch_idx + 1, trainer.optimizers[0])
@@ -207,7 +222,8 @@ class SharedLoop:
 
     def _train(self, batch: Any, *, is_last: bool) -> None:
         """Let Lightning run a batch. The checkpoint callbacks get it later, after any extra steps."""
-        trainer, savers = self._trainer, self._trainer.checkpoint_callbacks
+        trainer = self._trainer
+        savers = self._trainer.checkpoint_callbacks
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         before = [getattr(scheduler, "last_epoch", 0) for scheduler in schedulers]
         with ExitStack() as stack:
@@ -222,11 +238,14 @@ class SharedLoop:
 
     @contextmanager
     def _own_work(self, gradient_factor: float) -> Iterator[None]:
-        self.is_training, self._gradient_factor, self._monitors.has_trained = True, gradient_factor, True
+        self.is_training = True
+        self._gradient_factor = gradient_factor
+        self._monitors.has_trained = True
         try:
             yield
         finally:
-            self.is_training, self._gradient_factor = False, 1.0
+            self.is_training = False
+            self._gradient_factor = 1.0
 
     def scale_gradients(self) -> None:
         """Lightning has divided the losses as if this worker had all batches of the step."""
@@ -248,7 +267,8 @@ class SharedLoop:
 
     def _count_batch(self, *, ends_step: bool, is_last: bool) -> None:
         """Do what Lightning does around a batch that another worker has trained."""
-        trainer, loop = self._trainer, self._loop
+        trainer = self._trainer
+        loop = self._loop
         loop.batch_progress.increment_by(1, is_last_batch=is_last)
         if not ends_step:
             return
@@ -296,7 +316,8 @@ class SharedLoop:
 
     def _train_extra(self, batches: list[Any], counters: list[Any] | None) -> None:
         """Train a step under the `counters` and rates of the one that has just been passed."""
-        trainer, loop = self._trainer, self._loop
+        trainer = self._trainer
+        loop = self._loop
         with ExitStack() as stack:
             stack.callback(self._load_counters, self._counters())
             for config in trainer.lr_scheduler_configs if self._is_manual else ():

@@ -24,12 +24,14 @@ from anabranch.workers.common.patching import replace, wrap
 
 _BATCH_HOOKS = ("on_validation_batch_start", "on_validation_batch_end")
 _PACKAGES = ("pytorch_lightning.", "lightning.pytorch.")
-_METRIC, _COLLECTION = "torchmetrics.metric.Metric", "torchmetrics.collections.MetricCollection"
+_METRIC = "torchmetrics.metric.Metric"
+_COLLECTION = "torchmetrics.collections.MetricCollection"
 
 
 def divide_validation(trainer: Any, division: Division, stack: ExitStack) -> None:
     """Apply the `division` to the validation that runs before `stack` closes."""
-    loop, package = trainer.fit_loop.epoch_loop.val_loop, type(trainer.fit_loop).__module__.partition(".loops")[0]
+    loop = trainer.fit_loop.epoch_loop.val_loop
+    package = type(trainer.fit_loop).__module__.partition(".loops")[0]
     hooks = (getattr(one, name) for one in (trainer.lightning_module, *trainer.callbacks) for name in _BATCH_HOOKS)
     loop.setup_data()
     if loop.skip or not loop._is_sequential or loop.restarting:
@@ -53,7 +55,9 @@ class _Placeholder:
     """Stands for a loader, and for each of its batches."""
 
     def __init__(self, step: _Step, count: int, results: Iterator[Any]) -> None:
-        self.step, self._count, self.results = step, count, results
+        self.step = step
+        self._count = count
+        self.results = results
 
     def __len__(self) -> int:
         return self._count
@@ -88,7 +92,9 @@ class _Step:
     """Runs `validation_step`, and records its calls instead of making them."""
 
     def __init__(self, trainer: Any, index: int, package: str, loaders: list[Any]) -> None:
-        self._trainer, self._index, self._module = trainer, index, trainer.lightning_module
+        self._trainer = trainer
+        self._index = index
+        self._module = trainer.lightning_module
         own_callbacks = [one for one in trainer.callbacks if not type(one).__module__.startswith(_PACKAGES)]
         self.holds = {
             "the module": self._module,
@@ -101,7 +107,10 @@ class _Step:
         self._is_within = False
 
     def __call__(self, number: int, batch: Any) -> list[Any]:
-        trainer, module, index, calls = self._trainer, self._module, self._index, list[Any]()
+        trainer = self._trainer
+        module = self._module
+        index = self._index
+        calls = list[Any]()
         loop = trainer.fit_loop.epoch_loop.val_loop
         batch = module._on_before_batch_transfer(trainer.precision_plugin.convert_input(batch), dataloader_idx=index)
         batch = trainer.strategy.batch_to_device(batch, dataloader_idx=index)

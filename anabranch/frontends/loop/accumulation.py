@@ -36,7 +36,8 @@ def check_accelerate(optimizers: Sequence[Any], accumulation: int) -> None:
 class AccelerateLoader:
     """Takes the prepared loader's place during a step. Accelerate ends its accumulation at the end of a loader."""
 
-    end_of_dataloader, remainder = False, -1
+    end_of_dataloader = False
+    remainder = -1
 
     def __init__(self, optimizers: Sequence[Any], stack: ExitStack) -> None:
         if (state := _gradient_state(optimizers)) is not None:

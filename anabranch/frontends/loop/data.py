@@ -35,8 +35,10 @@ class LoopData:
             self._draws = _Draws(data, DRAWN_STEPS * plan.accumulation * rank_and_size()[1])
             data = DataLoader(self._draws, batch_size=None, collate_fn=lambda batch: batch)
         elif not isinstance(data, DataLoader) and isinstance(getattr(data, "loader", None), DataLoader):
-            self._wrapper, data = data, data.loader  # as timm's PrefetchLoader
-        self.loader, self.is_stream = data, is_stream(plain_loader(data))
+            self._wrapper = data
+            data = data.loader  # as timm's PrefetchLoader
+        self.loader = data
+        self.is_stream = is_stream(plain_loader(data))
         if self.is_stream and accelerate_steps(plan.optimizers) > 1 and hasattr(data, "base_dataloader"):
             raise UsageError(
                 "a prepared stream would end Accelerate's accumulation in other workers' steps: pass a DataLoader "
@@ -68,7 +70,8 @@ class LoopData:
 
 class _Draws(Dataset[Any]):
     def __init__(self, function: Callable[[], Any], length: int) -> None:
-        self.function, self._length = function, length
+        self.function = function
+        self._length = length
 
     def __len__(self) -> int:
         return self._length

@@ -11,7 +11,8 @@ from anabranch.job.worker import JobWorker
 
 class Decisions:
     def __init__(self, worker: JobWorker) -> None:
-        self._worker, self._point = worker, "the start"
+        self._worker = worker
+        self._point = "the start"
         self._calls: Counter[str] = Counter()
 
     def move_to(self, point: str) -> None:

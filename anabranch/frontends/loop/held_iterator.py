@@ -23,14 +23,16 @@ from anabranch.frontends.loop.exits import fatal_errors, instruction
 class HeldIterator:
     def __init__(self, left: Callable[[bool], None], stack: ExitStack) -> None:
         """`left` is told whether the script has left its loop on purpose, before the next line runs."""
-        self._left, self._stack = left, stack
+        self._left = left
+        self._stack = stack
         self._frame: FrameType | None = None
         self._lines = range(0)
         self._handled = sys.exception()  # The whole loop may be inside an `except` block.
 
     def watch(self, frame: FrameType, created_at: tuple[str, int]) -> None:
         """`frame` asks for the first item of an iterator that was created in this file and line."""
-        loop, (file, line) = _for_statement(frame), created_at
+        loop = _for_statement(frame)
+        (file, line) = created_at
         header = range(loop.lineno, (loop.iter.end_lineno or 0) + 1) if loop else [frame.f_lineno]
         if file == frame.f_code.co_filename and line in header:
             return
@@ -53,7 +55,8 @@ class HeldIterator:
         atexit.unregister(self._fail)
         self.pause()
         if self._frame is not None:
-            self._frame.f_trace, self._frame = None, None
+            self._frame.f_trace = None
+            self._frame = None
 
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
         if event == "return":

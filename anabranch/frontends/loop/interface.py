@@ -29,7 +29,8 @@ class Loop(ABC):
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
-        self.step, self.total_steps = plan.start, plan.steps
+        self.step = plan.start
+        self.total_steps = plan.steps
         self._has_begun = False
         self._iterator: Callable[[], object] = lambda: None  # returns the script's iterator of batches
         self._has_batches = False  # The current epoch or step has not been asked for them yet.
@@ -147,7 +148,8 @@ class _Outer:
     """Only the `for` statement holds the generator, so `break` closes it at once, even inside a progress bar."""
 
     def __init__(self, iterate: Callable[[], Iterator[int]], length: int | None) -> None:
-        self._iterate, self._length = iterate, length
+        self._iterate = iterate
+        self._length = length
 
     def __iter__(self) -> Iterator[int]:
         return self._iterate()

@@ -63,12 +63,15 @@ class LaunchedLoop(Loop):
         self._variables = Variables(plan, consumer(inspect.currentframe()))
         self._data, self._inventory = LoopData(plan), Inventory(plan, self._variables)
         plain_state(plan, self._inventory.holders())
-        self._stack, self._pause = ExitStack(), ExitStack()
+        self._stack = ExitStack()
+        self._pause = ExitStack()
         self._held = HeldIterator(self._left, self._stack)
         self._epoch: range | None = None  # its steps
         self._seen = plan.start  # the job's step at this worker's last turn
         self._may_zip = True  # until an epoch has shown that the script does not
-        self._is_open, self._wait_at, self._passes = True, 0.0, 0
+        self._is_open = True
+        self._wait_at = 0.0
+        self._passes = 0
         self._writes_last = False  # after the loop
         script = script_of(plan, self._data.loader, divisible=divisible)
         self._session = session = join_job(None, plan.model, plan.optimizers, script, step=plan.start, **options)
@@ -84,14 +87,17 @@ class LaunchedLoop(Loop):
             self._leave()
 
     def _enter(self, script: Script) -> None:
-        plan, session, stack = self._plan, self._session, self._stack
+        plan = self._plan
+        session = self._session
+        stack = self._stack
         stack.callback(self._variables.release)
         stack.enter_context(session.notice.heeded())
         stack.enter_context(session.notice.watching())
         self._worker = worker = JobWorker(session, script, stack)
         stack.enter_context(training_draws(session.data_seed, own_data=script.own_data))
         self._data.begin()
-        inventory, self._decisions = self._inventory, Decisions(worker)
+        inventory = self._inventory
+        self._decisions = Decisions(worker)
         inventory.copies.synchronized = worker.synchronized()
         inventory.joined()
         self._settings = settings = Settings(plan, worker)
@@ -170,7 +176,8 @@ class LaunchedLoop(Loop):
             self._abandon(RuntimeError("an exception has ended the training loop"))
 
     def _own_epochs(self, first: int) -> Iterator[int]:
-        plan, selector = self._plan, self._selector
+        plan = self._plan
+        selector = self._selector
         if self._data.is_stream:
             raise UsageError("a job cannot tell the epochs of a stream in advance: iterate over job.steps()")
         self._schedules.take_calls_of_epoch()  # Every worker has made the calls before the loop.
@@ -237,10 +244,13 @@ class LaunchedLoop(Loop):
             self._held.resume()
 
     def _epoch_batches(self, epoch: range) -> Iterator[tuple[int, Any]]:
-        worker, accumulation, needed = self._worker, self._plan.accumulation, True
+        worker = self._worker
+        accumulation = self._plan.accumulation
+        needed = True
         self._begin_epoch()
         while (chosen := self._next_step(epoch.stop, needed=needed)) is not None:
-            place, needed = worker.place(chosen.number), False
+            place = worker.place(chosen.number)
+            needed = False
             if chosen.micro_batches > place.size:  # They do not fit into the epoch's last step, which is short.
                 chosen.advances, place = False, worker.place(chosen.number - 1)
             for step in self._with_probes(chosen, place.size):
@@ -395,7 +405,8 @@ class LaunchedLoop(Loop):
         self._end()
 
     def _stop_the_job(self) -> None:
-        worker, model = self._worker, self._plan.model
+        worker = self._worker
+        model = self._plan.model
         # Early stopping often loads the best weights before it breaks.
         has_loaded = worker.on_rank_0(self._monitor.weights.differ)
         restore = preserved([*model.parameters(), *model.buffers()]) if has_loaded else None

@@ -14,9 +14,11 @@ from anabranch.workers.common.patching import replace
 class Losses:
     def __init__(self, stack: ExitStack) -> None:
         self._losses: list[torch.Tensor] = []
-        self._expected, self._factor = 0, 1.0
+        self._expected = 0
+        self._factor = 1.0
         self._is_scaled = False  # The next backward pass is that of a loss that was noted before its scaling.
-        backward, scale = torch.autograd.backward, torch.amp.GradScaler.scale
+        backward = torch.autograd.backward
+        scale = torch.amp.GradScaler.scale
 
         @wraps(backward)
         def noting_backward(tensors: Any, *args: Any, **named: Any) -> None:
@@ -42,7 +44,9 @@ class Losses:
 
     def begin(self, micro_batches: int, factor: float) -> None:
         """Further backward passes, such as the second one of SAM, are ignored."""
-        self._losses, self._expected, self._factor = [], micro_batches, factor
+        self._losses = []
+        self._expected = micro_batches
+        self._factor = factor
 
     def total(self) -> torch.Tensor | None:
         """Return the step's loss, without waiting for its device."""

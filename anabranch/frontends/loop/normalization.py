@@ -27,7 +27,8 @@ PATIENCE = 20  # filled steps before the user is told
 TINY = 2.0**-18
 LARGER = 4  # the second rehearsal's factor over the first's. A gradient that ignores it proves nothing.
 # The ratio of the norms is 1 or 2. Dropout that differs between the two copies lowers it by up to √2.
-CONSTANT, DOUBLED = (0.65, 1.2), (1.3, 2.3)
+CONSTANT = (0.65, 1.2)
+DOUBLED = (1.3, 2.3)
 
 
 class Normalization:
@@ -85,7 +86,8 @@ class Normalization:
     def _conclude(self) -> str | None:
         if len(self._seen) < 2:
             return None
-        (single, was_cleared, _), (double, is_cleared, has_set_rates) = self._seen[1], self._seen[2]
+        (single, was_cleared, _) = self._seen[1]
+        (double, is_cleared, has_set_rates) = self._seen[2]
         if has_set_rates or is_cleared != was_cleared:
             return "fill"
         ratio = double / LARGER / (single or float("nan"))

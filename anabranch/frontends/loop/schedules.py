@@ -73,7 +73,10 @@ class Schedules:
     ) -> None:
         self._given = [_Scheduler.of(one, plan.start) for one in plan.schedulers]
         self._schedulers = list(self._given)  # followed by those that were found
-        self._worker, self._decisions, self._settings, self._stack = worker, decisions, settings, stack
+        self._worker = worker
+        self._decisions = decisions
+        self._settings = settings
+        self._stack = stack
         self._patched: set[type] = set()
         self._in_step: list[Any] = []  # the calls to replay
         self._in_epoch: list[Any] = []
@@ -83,7 +86,8 @@ class Schedules:
 
     def find(self, found: Found, start: int) -> None:
         """Follow the script's other schedulers from this step on, until `end_epoch`."""
-        ours, others = self._worker.optimizer_step.optimizers, dict[int, Any]()
+        ours = self._worker.optimizer_step.optimizers
+        others = dict[int, Any]()
         given = {id(one) for path, one in found.items() if path[0] == "scheduler"}
         for path, one in found.items():
             if issubclass(type(one), LRScheduler) and id(one) not in given:
@@ -119,7 +123,8 @@ class Schedules:
         return step
 
     def _called(self, number: int, args: Sequence[Any], named: dict[str, Any]) -> Any:
-        scheduler, step = self._schedulers[number], self.step
+        scheduler = self._schedulers[number]
+        step = self.step
         if step is not None and not scheduler.is_plateau:
             if args or named:
                 return self._call(scheduler, args, named)
@@ -201,12 +206,14 @@ class Schedules:
     # --- calls that are replayed --------------------------------------------------------------------------
 
     def take_calls_of_step(self) -> list[Any]:
-        calls, self._in_step = self._in_step, []
+        calls = self._in_step
+        self._in_step = []
         return calls
 
     def take_calls_of_epoch(self) -> list[Any]:
         """Return the calls outside steps. A worker that joins within the epoch makes these itself."""
-        calls, self._in_epoch = self._in_epoch, []
+        calls = self._in_epoch
+        self._in_epoch = []
         return calls
 
     def replay(self, recorded: list[Any]) -> None:

@@ -104,7 +104,8 @@ def share(
 
 
 def _first_step(start: int, start_epoch: int, epoch_steps: int) -> int:
-    step, epoch = whole("start", start, 0), whole("start_epoch", start_epoch, 0)
+    step = whole("start", start, 0)
+    epoch = whole("start_epoch", start_epoch, 0)
     if epoch and step:
         raise UsageError(f"start = {step}, start_epoch = {epoch}: give only one of them")
     if epoch and not epoch_steps:

@@ -81,7 +81,8 @@ class StandaloneLoop(Loop):
                 return  # Accelerate has ended the step with the epoch.
 
     def _epoch(self) -> Iterator[tuple[int, Any]]:
-        plan, length = self._plan, length_of(self._plan.data)
+        plan = self._plan
+        length = length_of(self._plan.data)
         self._has_other_lengths |= length != plan.epoch_batches
         for index, batch in self._pass():
             if index % plan.accumulation == 0:
@@ -95,7 +96,9 @@ class StandaloneLoop(Loop):
         self._count()
 
     def _pass(self) -> Iterator[tuple[int, Any]]:
-        skipped, self._resumed, index = self._resumed, 0, -1
+        skipped = self._resumed
+        self._resumed = 0
+        index = -1
         for index, batch in enumerate(self._plan.data):
             if index >= skipped:
                 yield index, batch

@@ -48,11 +48,17 @@ class StepMonitor:
         stack: ExitStack,
     ) -> None:
         """`stepped` is called within the script's last `optimizer.step()` of a step."""
-        self._plan, self._session, self._worker = plan, session, worker
-        self._schedules, self._settings, self._inventory, self._stepped = schedules, settings, inventory, stepped
+        self._plan = plan
+        self._session = session
+        self._worker = worker
+        self._schedules = schedules
+        self._settings = settings
+        self._inventory = inventory
+        self._stepped = stepped
         self._watch = worker.optimizer_step
         self._watch.watch(stack, self._after_optimizers, self._before_optimizer, self._after_optimizer)
-        self.weights, self._losses = Weights(self._watch, stack), Losses(stack)
+        self.weights = Weights(self._watch, stack)
+        self._losses = Losses(stack)
         self.optimizers = Optimizers(plan.model, worker, lambda: schedules.step, stack)
         self._normalization = Normalization(worker)
         self._during = stack.enter_context(ExitStack())
@@ -73,7 +79,9 @@ class StepMonitor:
 
     def begin(self, step: Step, batches: list[Any], indices: range, *, ends_epoch: bool) -> None:
         """Give these batches some of the `indices` that the step has alone: the last, and if possible the first."""
-        watch, stack, treatment = self._watch, self._during, self._normalization.treatment
+        watch = self._watch
+        stack = self._during
+        treatment = self._normalization.treatment
         if treatment == "fill" and not step.is_rehearsal:
             batches = batches + [copy.deepcopy(batches[n % len(batches)]) for n in range(len(indices) - len(batches))]
         numbers = list(indices[-len(batches) :])
@@ -82,10 +90,12 @@ class StepMonitor:
         self._step, self._batches = step, list(zip(numbers, batches, strict=True))
         self._is_short = len(indices) < self._plan.accumulation
         self._ends_loader = ends_epoch or len(batches) < self._plan.accumulation
-        self._is_running, self._is_uncounted = True, not step.is_rehearsal
+        self._is_running = True
+        self._is_uncounted = not step.is_rehearsal
         self.weights.note(thoroughly=step.is_marked)
         self._settings.begin(step)
-        self._rates, self._has_set_rates = watch.rates(), False
+        self._rates = watch.rates()
+        self._has_set_rates = False
         self._gradients = Gradients(watch.parameters())
         self._accelerate = AccelerateLoader(self._plan.optimizers, stack)
         self._schedules.begin(step, stack)
@@ -145,7 +155,8 @@ class StepMonitor:
 
     def end(self) -> None:
         self.close()
-        watch, step = self._watch, self._step
+        watch = self._watch
+        step = self._step
         self._idle_steps = 0 if watch.tried else self._idle_steps + 1
         if not watch.tried:
             self._check_idle_step()
@@ -171,7 +182,8 @@ class StepMonitor:
         """Report the step to the run, once. Global updates may change the weights here."""
         if not self._is_uncounted:
             return
-        self._is_uncounted, step = False, self._step
+        self._is_uncounted = False
+        step = self._step
         if not self._watch.made:
             self._session.skip()
             return

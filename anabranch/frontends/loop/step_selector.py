@@ -31,8 +31,11 @@ class StepSelector:
     def __init__(
         self, plan: Plan, worker: JobWorker, schedules: Schedules, settings: Settings, records: Records
     ) -> None:
-        self._plan, self._worker, self._schedules = plan, worker, schedules
-        self._settings, self._records = settings, records
+        self._plan = plan
+        self._worker = worker
+        self._schedules = schedules
+        self._settings = settings
+        self._records = records
         self.passed = plan.start
         self._made = plan.start  # the number after that of the last pass
         self._held: int | None = None  # the step that this worker repeats until the job ends
@@ -64,7 +67,8 @@ class StepSelector:
 
     def next_step(self, micro_batches: int, stop: int, *, needed: bool) -> Step | None:
         """Choose a step before `stop`, given the `micro_batches` that are reserved. One may be `needed`."""
-        worker, last = self._worker, self._plan.steps - 1
+        worker = self._worker
+        last = self._plan.steps - 1
         # A loop by steps may save before it trains. Its last step then needs the final model from the beginning.
         if (
             self._by_steps
@@ -77,7 +81,9 @@ class StepSelector:
         if (number := self.passed) >= min(stop, self.end) and not needed:
             return None
         self._schedules.catch_up(number)
-        late, is_marked, follows = worker.step - number, self._is_marked(number), number == self._made
+        late = worker.step - number
+        is_marked = self._is_marked(number)
+        follows = number == self._made
         if worker.complete or late > SLACK or self._records.files.is_late:
             return Step(number, True, True, is_marked, follows, 1)
         if number == last:
@@ -98,7 +104,8 @@ class StepSelector:
                     self._settings.apply(*arguments)
 
     def _skips_step(self) -> bool:
-        number, worker = self.passed, self._worker
+        number = self.passed
+        worker = self._worker
         if not self._is_marked(number) or number == self._held:
             return True
         if worker.has_trained and worker.step < number + (self._plan.every or 0):
@@ -130,7 +137,8 @@ class StepSelector:
         worker = self._worker
         if worker.step < stop or stop >= self.end or not self._may_skip():
             return False
-        records, point = self._records, f"epoch {epoch}"
+        records = self._records
+        point = f"epoch {epoch}"
         if (can_skip := records.can_skip(point)) is None and not self._only_watches:
             return False
         marked = list(filter(self._is_marked, range(self.passed, stop)))

@@ -204,7 +204,8 @@ def _speeds(task: SharedTask, model: torch.nn.Module) -> Iterator[tuple[int, flo
             batch = shards.batch(np.arange(items), 0).to(device)
             largest = shards.batch(shards.longest(items), 0).to(device) if hasattr(shards, "longest") else batch
             _step(task, model, optimizer, largest)  # also the warm-up
-            began, steps = time.monotonic(), 0
+            began = time.monotonic()
+            steps = 0
             while steps == 0 or time.monotonic() - began < PROBE_S:
                 _step(task, model, optimizer, batch)
                 steps += 1

@@ -54,7 +54,8 @@ class SplitDataset:
     """A `Shards` dataset that divides each step's items among the devices."""
 
     def __init__(self, whole: Shards[Any], devices: int) -> None:
-        self._whole, self._devices = whole, devices
+        self._whole = whole
+        self._devices = devices
         self.fingerprint = whole.fingerprint
 
     def __len__(self) -> int:
@@ -69,7 +70,8 @@ class ReplicatedTask:
     """Wraps a task whose model is on the first of `devices`."""
 
     def __init__(self, task: Task, devices: Sequence[torch.device], seed: int) -> None:
-        self._task, self._devices = task, devices
+        self._task = task
+        self._devices = devices
         # From Python 3.12 on, a check against a protocol does not call `__getattr__`.
         for name in ("build_model", "build_optimizer", "loss", "heldout_batches", "learning_rate"):
             setattr(self, name, getattr(task, name, None))
@@ -120,5 +122,6 @@ def _changing(model: torch.nn.Module) -> list[torch.Tensor]:
 def _move_gradients(replica: torch.nn.Module, model: torch.nn.Module) -> None:
     for source, target in zip(replica.parameters(), model.parameters(), strict=True):
         if source.grad is not None:
-            moved, source.grad = source.grad.to(target.device), None
+            moved = source.grad.to(target.device)
+            source.grad = None
             target.grad = moved if target.grad is None else target.grad.add_(moved)

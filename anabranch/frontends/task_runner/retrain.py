@@ -105,7 +105,8 @@ class _Replay:
                     batch = shared.batch(np.asarray(indices, np.int64), epoch)
                 case "step":
                     train_step(self.task, self.model, self.optimizer, next(own) if batch is None else batch, *details)
-                    batch, self.total.steps = None, self.total.steps + 1
+                    batch = None
+                    self.total.steps = self.total.steps + 1
                 case "adopted":
                     self._adopt(*details)
                 case "recovered":
@@ -128,7 +129,8 @@ class _Replay:
         adopter = adopter_for(dict(trainable(self.model)), self.optimizer, None)
         self.copies = adopter.copies.keys
         self.store = TorchStore(self.model, self.layout, buffers, adopter=adopter)
-        self.adoption, self.codec = adoption_of(spec.workers), spec.workers.codec
+        self.adoption = adoption_of(spec.workers)
+        self.codec = spec.workers.codec
         self.model.train()
 
     def _adopt(self, index: int, digest: bytes, kept: bool, tokens: int) -> None:
@@ -155,7 +157,8 @@ class _Replay:
     def _push(self, index: int, number: int, tokens: int, whole: int = 0) -> None:
         if whole:
             self.store.pushing(index)
-        delta, sent = self.store.delta(index), self.pushes.setdefault(index, [])
+        delta = self.store.delta(index)
+        sent = self.pushes.setdefault(index, [])
         if (earlier := work_of(sent)) is not None:
             delta[: delta.size - whole] -= earlier[: delta.size - whole]
         sent.append(EncodedDelta(self.codec, delta, self.layout.fragments[index].exact))

@@ -45,7 +45,8 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
         raise UsageError(f"--duty {options.duty}: expected a fraction above 0 and at most 1")
     record = read_run_record(url)
     options = pin_revision(record, options)
-    spec, other = record.spec, another_task(record.spec, options)
+    spec = record.spec
+    other = another_task(record.spec, options)
     if other is not None and record.layout is None:
         raise MemberRefused(
             f"run {url.run!r} has no model yet, and {other}: this worker's initial model would lock out the others. "
@@ -68,7 +69,8 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     size = _dataset_size(task) if options.own_data else None
     task, batch = replicate(task, batch, options, spec.seed)
     optimizer = task.build_optimizer(model)
-    diary, schedule = _diary(spec, options, device), Schedule(task, spec, options)
+    diary = _diary(spec, options, device)
+    schedule = Schedule(task, spec, options)
     session = Session(
         url,
         model,
@@ -86,7 +88,8 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
         measures=measures_of(task, model),
     )
     with session as s, exposed(s.figures, options.metrics_host, options.metrics_port):
-        ending.session, ending.joined = s, True
+        ending.session = s
+        ending.joined = True
         log.info(
             "%s", memory_needed(model, spec.workers, optimizer, offload_base=options.offload_base, packed=s.packed)
         )
@@ -226,7 +229,8 @@ def run_evaluator(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     name = name_for(url, options.name, "evaluator")
     Identity(name, options.label)
     record = read_run_record(url)
-    spec, options = record.spec, pin_revision(record, options)
+    spec = record.spec
+    options = pin_revision(record, options)
     options = prepare(url, spec, options, evaluates=True)
     from anabranch.workers.evaluator import evaluate, measures_of
     from anabranch.workers.session import Session
@@ -237,7 +241,8 @@ def run_evaluator(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     measures = measures_of(task, model)
     session = Session(url, model, name=name, label=options.label, role="evaluator", device=device, measures=measures)
     with session:
-        ending.session, ending.joined = session, True
+        ending.session = session
+        ending.joined = True
         show = None if options.prompt is None else partial(_show_sample, task, model, options)
         evaluate(session, task, model, every_s=options.every_s, ending=ending, on_measured=show)
         session.close(ending.reason or session.stopped or "done", drain_s=ending.left_s)

@@ -26,7 +26,8 @@ _SAMPLED = 2048  # items from which the tokens per epoch are estimated
 class Schedule:
     def __init__(self, task: Task, spec: RunSpec, options: MemberOptions) -> None:
         """`task` was built from `spec` and `options`."""
-        self._task, self._options = task, options
+        self._task = task
+        self._options = options
         self._spec = self._initial = spec
         self._rate = self._build(spec)
         if options.own_data and spec.data.epochs:
@@ -55,7 +56,8 @@ class Schedule:
         recipe: Recipe = task.config
         if recipe.total_tokens:
             return rate
-        total, warmup = spec.data.epochs * self._epoch_tokens, recipe.warmup_tokens
+        total = spec.data.epochs * self._epoch_tokens
+        warmup = recipe.warmup_tokens
         if "warmup_tokens" not in spec.task.options:
             warmup = min(warmup, round(WARMUP_SHARE * total))
         log.info("the learning-rate schedule spans %s tokens (data.epochs = %d)", f"{total:,}", spec.data.epochs)

@@ -25,9 +25,11 @@ def warn_of_unused_gpu() -> None:
         driver = f"check CUDA_VISIBLE_DEVICES, update the driver for CUDA {torch.version.cuda}, or "
         remedy = driver + _INSTALL if torch.version.cuda else _INSTALL
     elif _AMD_DRIVER.exists():
-        gpu, remedy = "AMD", f"check the permissions of {_AMD_DRIVER}, and {_INSTALL}"
+        gpu = "AMD"
+        remedy = f"check the permissions of {_AMD_DRIVER}, and {_INSTALL}"
     elif (platform.system(), platform.machine()) == ("Darwin", "arm64"):
-        gpu, remedy = "Apple silicon", f"update macOS, or {_INSTALL}"
+        gpu = "Apple silicon"
+        remedy = f"update macOS, or {_INSTALL}"
     else:
         return
     log.warning(

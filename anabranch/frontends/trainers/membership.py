@@ -166,7 +166,8 @@ class Membership:
     def _let_go(self) -> Participation | None:
         """Detach and return the session, for the caller to close."""
         self._heeding.close()
-        session, self.session = self.session, None
+        session = self.session
+        self.session = None
         return session
 
 

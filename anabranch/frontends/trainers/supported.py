@@ -128,10 +128,8 @@ def _has(owner: Any, name: str) -> bool:
 def refuse_deepspeed(args: Any) -> None:
     """`accelerate launch` configures it through the environment, which sets only the Trainer's plugin."""
     if args.deepspeed:
-        setting, remedy = (
-            f"deepspeed = {args.deepspeed!r}: it must be empty",
-            "set fsdp = True (FSDP2), or leave both out",
-        )
+        setting = f"deepspeed = {args.deepspeed!r}: it must be empty"
+        remedy = "set fsdp = True (FSDP2), or leave both out"
     elif getattr(args, "deepspeed_plugin", None) is not None:
         setting = "Accelerate's configuration has distributed_type: DEEPSPEED, which is not possible"
         remedy = "choose FSDP with fsdp_version: 2, or MULTI_GPU"

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("anabranch.run")
 
-MOST, MOST_OF_A_NAME = 64, 16  # announcements at a time
+MOST = 64
+MOST_OF_A_NAME = 16  # announcements at a time
 _RETRY_S = 0.2
 
 

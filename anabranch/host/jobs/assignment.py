@@ -89,18 +89,21 @@ def decide(
     request: Request, jobs: Sequence[JobRecord], now: Situation, comparisons: Comparisons | None = None
 ) -> Decision:
     """`jobs` ends with the current one."""
-    current, comparisons = jobs[-1], comparisons or Comparisons(request)
+    current = jobs[-1]
+    comparisons = comparisons or Comparisons(request)
     if (name := request.member) in now.dropped:
         return Decision("refuse", says=f"an operator dropped {name}; `anabranch admit {name}` readmits it")
     if request.job:
         return _chosen(request, jobs, now, comparisons)
     matches = [_Match(job, comparisons.with_job(job)) for job in jobs if job.outlines]
-    alike, related = [match for match in matches if not decisive(match.found)], _related(request, jobs, now)
+    alike = [match for match in matches if not decisive(match.found)]
+    related = _related(request, jobs, now)
     obstacles = {match.job.number: _obstacle(request, match, jobs, now, related) for match in alike}
 
     def rank(match: _Match) -> tuple[int, ...]:
         """A launch that repeats one training takes the fleet's jobs in order. Any other gets the newest."""
-        number, doubts = match.job.number, sum(one.kind == "doubt" for one in match.found)
+        number = match.job.number
+        doubts = sum(one.kind == "doubt" for one in match.found)
         return (doubts, 0, number) if number in related else (doubts, 1, -number)
 
     if usable := [match for match in alike if not obstacles[match.job.number]]:
@@ -174,8 +177,10 @@ def _chosen(request: Request, jobs: Sequence[JobRecord], now: Situation, compari
 
 
 def _give(match: _Match, current: JobRecord, now: Situation) -> Decision:
-    job, seen = match.job, [one for one in match.found if one.kind != "unchecked"]
-    number, forced = job.number, bool(decisive(seen))
+    job = match.job
+    seen = [one for one in match.found if one.kind != "unchecked"]
+    number = job.number
+    forced = bool(decisive(seen))
     although = f", although {named(seen)}" if seen else ""
     why = although or ", which has the same code, data and settings"
     anew = "`anabranch launch --again` trains it anew"
@@ -256,7 +261,9 @@ def _beside_a_running_job(
 
 def _draws_its_own_trials(request: Request, job: JobRecord, found: list[Difference]) -> bool:
     """Whether nothing that the two programs were given explains their different settings."""
-    ours, theirs, aspects = request.outline, sealed(job.outlines[0]), {one.aspect for one in decisive(found)}
+    ours = request.outline
+    theirs = sealed(job.outlines[0])
+    aspects = {one.aspect for one in decisive(found)}
     if not ours.code or ours.code != theirs.code or {job.number, job.continues} & {*request.joined} - {0}:
         return False
     roles = {one.role for pair in other_inputs(ours, theirs).values() for one in pair if one is not None}
@@ -267,7 +274,9 @@ def _draws_its_own_trials(request: Request, job: JobRecord, found: list[Differen
 
 def _has_other_data_or_weights(request: Request, job: JobRecord, found: list[Difference]) -> bool:
     """Whether the user has evidently meant the script to be a worker of this job, which it cannot be."""
-    ours, theirs, aspects = request.outline, sealed(job.outlines[0]), {one.aspect for one in decisive(found)}
+    ours = request.outline
+    theirs = sealed(job.outlines[0])
+    aspects = {one.aspect for one in decisive(found)}
     if request.again or not aspects & {"data", "model"} or aspects & {"code", "stage"} or ours.key != theirs.key:
         return False
     if {job.number, job.continues} & {*request.joined} - {0}:

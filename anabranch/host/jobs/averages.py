@@ -41,7 +41,8 @@ async def save(blobs: RedisBlobs, state: State, folder: Path) -> None:
     for listing in list(_references(state))[:MOST]:
         if not (folder / FOLDER / (listing.id + _LISTING)).exists():
             with suppress(BlobMissing, PayloadError, MalformedMessage):  # A script that needs it is told.
-                claims, files = await _parts(blobs, listing), RunDirectory(folder / FOLDER)
+                claims = await _parts(blobs, listing)
+                files = RunDirectory(folder / FOLDER)
                 is_too_large = sum(one.bytes for one in claims) > MOST_BYTES * sum(state.sizes) + STATE_LIMIT
                 if is_too_large or any(one.owner == SYNCHRONIZER for one in claims):
                     continue  # `restore` must never give a TTL to the run's own model.

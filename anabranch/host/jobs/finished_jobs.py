@@ -45,7 +45,8 @@ class _Kept(Checkpoints):
 
     def __init__(self, folder: Path, run: str, served_as: str) -> None:
         super().__init__(location_of(folder), 1, folder, run)
-        self._folder, self._served_as = folder, served_as
+        self._folder = folder
+        self._served_as = served_as
 
     async def newest(self) -> Restored:
         if (copy := await super().newest()) is None:
@@ -65,7 +66,8 @@ class _Kept(Checkpoints):
 class EarlierJob:
     def __init__(self, redis: Redis, url: RunUrl, folder: Path, number: int) -> None:
         self.run = run_name(url.run, number)
-        self._redis, self._folder = redis, folder
+        self._redis = redis
+        self._folder = folder
         self.synchronizer = Synchronizer(replace(url, run=self.run), options=LeadOptions(page=None, stay=True))
         self.synchronizer.checkpoints = _Kept(folder, url.run, self.run)
         self.failure = ""

@@ -48,7 +48,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("anabranch.run")
 
 LOOK_S = 0.1
-SUMMARY_S, WRITE_S = 1.0, 15.0  # between updates of the current job's summary, and between its writes
+SUMMARY_S = 1.0
+WRITE_S = 15.0  # between updates of the current job's summary, and between its writes
 LEAVE_S = 15.0  # for the workers of a stopped job
 NEXT_LAUNCH_S = 15.0  # for the next command of a shell loop to reach the host
 KEEP_SERVED_S = 5.0  # for which an earlier job without workers stays on the server
@@ -80,7 +81,9 @@ class Host:
     _on_job_end: Callable[[], None]
 
     def __init__(self, directory: Path, *, stays: bool, linger_s: float) -> None:
-        self._directory, self._stays, self._linger_s = directory, stays, linger_s
+        self._directory = directory
+        self._stays = stays
+        self._linger_s = linger_s
         self.done = asyncio.Event()  # A plain `up` has nothing left to wait for.
         self._jobs: list[JobRecord] = []
         self._tickets: list[_Ticket] = []
@@ -91,7 +94,8 @@ class Host:
         self._kept_at = -math.inf
         self._notice: Notice | None = None
         self._draws = Draws()
-        self._revision, self._said = 0, ""
+        self._revision = 0
+        self._said = ""
         self._posted_jobs: tuple[int, float] | None = None  # the current job, and when its summary was written
 
     @property
@@ -121,7 +125,8 @@ class Host:
         self, synchronizer: Synchronizer, on_job_end: Callable[[], None]
     ) -> AsyncIterator[asyncio.Task[None]]:
         """Serve during the block. The task ends only for an error that it raises."""
-        self._synchronizer, self._on_job_end = synchronizer, on_job_end
+        self._synchronizer = synchronizer
+        self._on_job_end = on_job_end
         async with aclosing(connect(self._url, name="anabranch-host")) as self._redis:
             self._visitors = Visitors(self._redis, self._keys)
             self._announcements = Announcements(self._redis, self._keys)
@@ -200,7 +205,9 @@ class Host:
         """Return None while the synchronizer does not lead, or is just closing a job."""
         if (term := self._synchronizer.term) is None or not term.has_stored:
             return None
-        state, job, now = term.core.state, term.core.state.job, time.monotonic()
+        state = term.core.state
+        job = term.core.state.job
+        now = time.monotonic()
         is_scripts = job is not None and bool(job.recipe.steps)
         phase: Phase = "running" if state.tokens or is_scripts else "unused"
         if job is not None and job.stage == "trained":
@@ -225,10 +232,13 @@ class Host:
         return is_default and Remembered(self._directory).awaits_script() is not False
 
     def _follow(self, *, write: bool = False) -> None:
-        job, term, now = self._jobs[-1], self._synchronizer.term, time.monotonic()
+        job = self._jobs[-1]
+        term = self._synchronizer.term
+        now = time.monotonic()
         if term is None or job.closed:
             return
-        state, before = term.core.state, (job.state, job.exported, job.metric)
+        state = term.core.state
+        before = (job.state, job.exported, job.metric)
         has_ended = job.state == "training" and (state.stopped or bool(state.job and state.job.stage == "trained"))
         has_ended = has_ended or (state.job_end.best_claim is not None and job.exported != "best")
         if write or has_ended or now - self._followed_at >= SUMMARY_S or not job.workers:
@@ -249,7 +259,8 @@ class Host:
                 self._say(f"the summary of job {job.number} is not stored: {error}", logging.WARNING)
 
     def _follow_tickets(self) -> None:
-        now, launchers = time.monotonic(), self._visitors.launchers
+        now = time.monotonic()
+        launchers = self._visitors.launchers
         for ticket in list(self._tickets):
             earlier = self._earlier.get(ticket.job)
             core = (self._synchronizer if earlier is None else earlier.synchronizer).core
@@ -270,7 +281,8 @@ class Host:
 
     def _follow_launchers(self) -> None:
         """A member's name begins with its launcher's, which also holds for loops that never ask the host."""
-        core, expected = self._synchronizer.core, {ticket.launch for ticket in self._tickets}
+        core = self._synchronizer.core
+        expected = {ticket.launch for ticket in self._tickets}
         live = sorted(member.name for member in core.state.members.values() if member.live) if core else []
         asking = {one.visit.launch for one in self._visitors.all.values() if one.is_asking}
         for launch, launcher in self._visitors.launchers.items():
@@ -296,7 +308,8 @@ class Host:
             self._posted_jobs = written
 
     async def _keep_weights(self) -> None:
-        core, now = self._synchronizer.core, time.monotonic()
+        core = self._synchronizer.core
+        now = time.monotonic()
         if core is None or core.state.job is None or not core.state.job.closed:
             self._kept_at = -math.inf
         elif now - self._kept_at > KEEP_WEIGHTS_S:
@@ -339,7 +352,8 @@ class Host:
     # --- answers ------------------------------------------------------------------------------------------
 
     async def _carry_out(self, visitor: Visitor, decision: Decision) -> None:
-        request, launcher = visitor.visit.request, self._visitors.launchers.get(visitor.visit.launch)
+        request = visitor.visit.request
+        launcher = self._visitors.launchers.get(visitor.visit.launch)
         assert request is not None
         self._tickets = [ticket for ticket in self._tickets if ticket.member != request.member]
         answer = Answer(verdict="refuse" if decision.action == "refuse" else "wait", says=decision.says)
@@ -357,9 +371,11 @@ class Host:
         await self._visitors.answer(visitor, answer)
 
     async def _admit(self, visitor: Visitor, decision: Decision) -> Answer:
-        job, request = next(job for job in self._jobs if job.number == decision.job), visitor.visit.request
+        job = next(job for job in self._jobs if job.number == decision.job)
+        request = visitor.visit.request
         assert request is not None
-        run, folder = self._keys.run, records.folder_of(self._directory, job.number)
+        run = self._keys.run
+        folder = records.folder_of(self._directory, job.number)
         if not job.closed:
             with suppress(OSError, MalformedMessage):  # A script that needs them is told.
                 await averages.restore(RedisBlobs(self._redis, self._keys), folder)
@@ -367,7 +383,8 @@ class Host:
             if (earlier := self._earlier.get(job.number)) is None:
                 log.info("serving job %d to %s", job.number, request.member)
                 earlier = self._earlier[job.number] = EarlierJob(self._redis, self._url, folder, job.number)
-            self._used_at[job.number], run = time.monotonic(), earlier.run
+            self._used_at[job.number] = time.monotonic()
+            run = earlier.run
             if earlier.failure:  # The reason names the host's folders.
                 log.error("job %d cannot be served: %s", job.number, earlier.failure)
                 says = f"job {job.number} has trained this, but the host cannot load it (see its log)"
@@ -405,7 +422,8 @@ class Host:
             says = f"the host cannot read the checkpoints of job {continues}, which this script would continue"
             return Answer(verdict="refuse", says=f"{says}. `anabranch launch --again` trains it anew")
         self._follow(write=True)
-        job, synchronizer = self._jobs[-1], self._synchronizer
+        job = self._jobs[-1]
+        synchronizer = self._synchronizer
         try:
             closed = await next_job.close(self._redis, self._directory, job, synchronizer)
         except (CheckpointError, UsageError) as error:
@@ -416,7 +434,8 @@ class Host:
         following = JobRecord(number=job.number + 1, change=change, outlines=[visitor.visit.request.outline])
         if continues:
             following.outlines = next(one.outlines for one in self._jobs if one.number == continues)
-            following.continues, following.awaits_checkpoints = continues, True
+            following.continues = continues
+            following.awaits_checkpoints = True
         self._jobs[-1] = closed
         advance = partial(next_job.advance, self._redis, self._keys, self._directory, closed, following)
         if self._has_trained or continues:
@@ -426,7 +445,8 @@ class Host:
         folder = records.folder_of(self._directory, job.number)
         log.info("job %d begins: %s. Job %d is now in %s", following.number, change, job.number, folder)
         release_freed_memory()
-        self._revision, self._said = self._revision + 1, ""
+        self._revision = self._revision + 1
+        self._said = ""
         self._tickets = [ticket for ticket in self._tickets if ticket.job != job.number]
         says = f"starting job {following.number}: {why}"
         if closed.interrupted:

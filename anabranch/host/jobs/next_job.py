@@ -28,11 +28,13 @@ if TYPE_CHECKING:
 async def close(redis: Redis, directory: Path, job: JobRecord, synchronizer: Synchronizer) -> JobRecord:
     """Store everything that the job needs without the server, and return its closed record. A failure changes
     nothing."""
-    term, checkpoints = synchronizer.term, synchronizer.checkpoints
+    term = synchronizer.term
+    checkpoints = synchronizer.checkpoints
     assert checkpoints is not None
     if term is None:
         raise CheckpointError("the synchronizer does not lead the run")
-    state, stored = term.core.state, b""
+    state = term.core.state
+    stored = b""
     if state.initialized:
         await term.checkpoint()
         if checkpoints.failure is not None or (snapshot := term.snapshot()) is None:
@@ -59,7 +61,8 @@ def _inherited(last: RunSpec, first: RunSpec) -> RunSpec:
 async def advance(redis: Redis, keys: Keys, directory: Path, closed: JobRecord, following: JobRecord) -> None:
     """Make room for the `following` job while no synchronizer runs. This can be repeated after an interruption."""
     await asyncio.to_thread(records.move_files, directory, closed.number)
-    following.spec, following.dropped = closed.spec, closed.dropped
+    following.spec = closed.spec
+    following.dropped = closed.dropped
     await _begin_run(redis, keys, following)
     await asyncio.to_thread(records.write, directory, following)
     await asyncio.to_thread(_bring_checkpoints, directory, following)
@@ -69,7 +72,8 @@ def _bring_checkpoints(directory: Path, job: JobRecord) -> None:
     """Copy the best and the last checkpoint of the interrupted job. The synchronizer restores the last."""
     if not job.awaits_checkpoints:
         return
-    folder, target = records.folder_of(directory, job.continues), open_place(location_of(directory))
+    folder = records.folder_of(directory, job.continues)
+    target = open_place(location_of(directory))
     try:
         kept = listing.listed(source := open_place(location_of(folder)))
         for one in (one for one in kept if one.best or one is kept[-1]):

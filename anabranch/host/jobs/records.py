@@ -26,7 +26,8 @@ from anabranch.orchestrator.replay import archive, journal
 from anabranch.orchestrator.reporting import tape
 from anabranch.queue.protocol.host import Outline
 
-JOBS, SUMMARY = "jobs", "summary.json"
+JOBS = "jobs"
+SUMMARY = "summary.json"
 STATE = "state.msgpack"  # The last checkpoint may be older than the job's last evaluation and its end.
 MOST_OUTLINES = 32
 
@@ -117,8 +118,10 @@ def close(directory: Path, job: JobRecord, state: bytes) -> None:
 
 def move_files(directory: Path, number: int) -> None:
     """Move a closed job's files to its folder. This can be repeated after an interruption."""
-    folder, remembered = folder_of(directory, number), Remembered(directory)
-    own, location = Remembered(folder), remembered.text("checkpoints")
+    folder = folder_of(directory, number)
+    remembered = Remembered(directory)
+    own = Remembered(folder)
+    location = remembered.text("checkpoints")
     try:
         if location and (place := open_place(location)).identity != open_place(directory / FOLDER).identity:
             own.store("checkpoints", below(location, f"{JOBS}/{number}"))

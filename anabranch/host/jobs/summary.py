@@ -17,7 +17,8 @@ MOST_WORKERS = 64
 
 def follow(job: JobRecord, synchronizer: Synchronizer, term: Term, passed_s: float) -> None:
     """`passed_s` is the time since the last call."""
-    state, checkpoints = term.core.state, synchronizer.checkpoints
+    state = term.core.state
+    checkpoints = synchronizer.checkpoints
     finished = state.job is not None and state.job.stage == "trained"
     if job.state == "training":
         names = [member.name for member in state.members.values() if member.is_worker]

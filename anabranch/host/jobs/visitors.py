@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("anabranch.run")
 
-MOST, MOST_OF_A_NAME = 4096, 32  # visits at a time
+MOST = 4096
+MOST_OF_A_NAME = 32  # visits at a time
 JOIN_S = 60.0  # for which a job is kept for a script that was told to join it
 _RETRY_S = 0.2
 VISIT_ID = re.compile(r"[\w.-]{1,64}:[0-9a-f]{16}", re.ASCII)
@@ -54,13 +55,15 @@ class Visitor:
 
     def enter(self, state: str, detail: str = "") -> None:
         if state != self.state:
-            self.state, self.since = state, time.monotonic()
+            self.state = state
+            self.since = time.monotonic()
         self.detail = without_aliases(detail)
 
 
 class Visitors:
     def __init__(self, redis: Redis, keys: Keys) -> None:
-        self._redis, self._keys = redis, keys
+        self._redis = redis
+        self._keys = keys
         self.all: dict[str, Visitor] = {}  # in the order of their arrival
         self.changed = asyncio.Event()
         self.launch_ended_at = -math.inf  # when a launcher has last said that its program is over
@@ -91,9 +94,11 @@ class Visitors:
                     await pubsub.aclose()  # type: ignore[no-untyped-call]
 
     async def _read(self, id_: str, *, idle: bool) -> None:
-        key, known = self._keys.visit(id_), self.all.get(id_)
+        key = self._keys.visit(id_)
+        known = self.all.get(id_)
         if known is not None and await self._redis.exists(key):
-            known.heard_at, known.idle = time.monotonic(), idle
+            known.heard_at = time.monotonic()
+            known.idle = idle
             if known.answer is not None:  # The server may have lost it.
                 await self._store(known)
         elif known is not None:

@@ -28,7 +28,8 @@ N = TypeVar("N", int, float)
 _JOB = "job.json"  # the `JOB` settings that `up` was last given
 _AT_THE_TOP = frozenset({"host", "tls", "write-budget-gb", "pinned", _JOB})
 _FOLDER = "options"  # for all others: `checkpoints` and `payloads` are taken in the run directory itself
-_TRAINS, _RESULT = "trains", "result"  # no options, but records for commands that run without the server
+_TRAINS = "trains"
+_RESULT = "result"  # no options, but records for commands that run without the server
 _NONE = "none"  # resets an option
 
 
@@ -159,7 +160,8 @@ class Remembered:
     def store_checkpoints(self, location: str) -> None:
         """Store the checkpoint location ("": the default), and the checkpoints that stay in the previous one. This
         works on a full disk, which is the usual reason for a new location."""
-        location, before = absolute(location), self.text("checkpoints")
+        location = absolute(location)
+        before = self.text("checkpoints")
         earlier = self.several(Path(lookup.EARLIER).name, None)
         if before and before != location:
             try:

@@ -19,13 +19,16 @@ from anabranch.queue.server.tls_front import certificate
 log = logging.getLogger("anabranch.server")
 
 START_S = 20.0  # on a busy machine
-FIRST_WAIT_S, LONGEST_WAIT_S = 0.1, 10.0
+FIRST_WAIT_S = 0.1
+LONGEST_WAIT_S = 10.0
 
 
 class Front:
     """The TLS proxy process. `ports` lists its listening ports in the order of `places`."""
 
-    title, module, log_name = "the TLS proxy", "anabranch.queue.server.tls_front", "encryption.log"
+    title = "the TLS proxy"
+    module = "anabranch.queue.server.tls_front"
+    log_name = "encryption.log"
     arguments: Sequence[str] = ()  # follow the ports on the command line
 
     def __init__(self, folder: Path, host: str, places: Sequence[tuple[int | None, int]]) -> None:
@@ -35,7 +38,8 @@ class Front:
         self.pid = 0
         self.on_error: Callable[[str | None], None] = lambda trouble: None  # receives an error, or None on recovery
         self._servers = [server for _, server in places]
-        self._folder, self._host = folder, host
+        self._folder = folder
+        self._host = host
         self._process: Process | None = None
 
     @asynccontextmanager

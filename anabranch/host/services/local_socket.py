@@ -27,7 +27,8 @@ Answer = Callable[[str], Awaitable[str]]
 @asynccontextmanager
 async def answering(directory: Path, answer: Answer) -> AsyncIterator[None]:
     """Answer requests during the block. The directory must be locked."""
-    serving, secret = set[asyncio.Task[None]](), secrets.token_hex(16)
+    serving = set[asyncio.Task[None]]()
+    secret = secrets.token_hex(16)
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         serving.add(

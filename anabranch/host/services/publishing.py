@@ -26,7 +26,9 @@ log = logging.getLogger("anabranch.run")
 class Gateway(Front):
     """The gateway process."""
 
-    title, module, log_name = "the HTTP gateway", "anabranch.queue.tunnel.gateway", "gateway.log"
+    title = "the HTTP gateway"
+    module = "anabranch.queue.tunnel.gateway"
+    log_name = "gateway.log"
 
     def __init__(self, folder: Path, address: Address, page_port: int, servers: Sequence[Address]) -> None:
         super().__init__(folder, address[0], [(address[1], page_port)])

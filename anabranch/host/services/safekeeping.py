@@ -40,13 +40,16 @@ def check_final_checkpoint(synchronizer: Synchronizer) -> None:
 class Safekeeping:
     def __init__(self, directory: Path, running: Up) -> None:
         assert running.synchronizer.checkpoints is not None
-        self._directory, self._running, self._checkpoints = directory, running, running.synchronizer.checkpoints
+        self._directory = directory
+        self._running = running
+        self._checkpoints = running.synchronizer.checkpoints
         self._writing = asyncio.Lock()  # `up` must not exit between a move and its record
 
     async def finish(self, drain_s: float, ending: asyncio.Event) -> None:
         """End the synchronizer, and return once the model is on disk. `ending` is set by the first signal, which
         ends the wait only if the append-only file has the model."""
-        running, synchronizer = self._running, self._running.synchronizer
+        running = self._running
+        synchronizer = self._running.synchronizer
         running.supervisor.cancel()  # A server that exits now is not restarted.
         synchronizer.end(drain_s)
         while not (await asyncio.wait([running.task], timeout=_LOOK_S))[0]:
@@ -61,7 +64,8 @@ class Safekeeping:
 
     async def move(self, location: str) -> str:
         """Write a checkpoint to `location`, keep later ones there too, and return it. A failure changes nothing."""
-        place, before = open_place(location), self._checkpoints.place
+        place = open_place(location)
+        before = self._checkpoints.place
         names = await asyncio.to_thread(place.names)
         if names and place.identity != before.identity:
             raise UsageError(f"--to {place.where}: it has checkpoints, which would be deleted; choose a new folder")
@@ -108,7 +112,8 @@ class Safekeeping:
 
     async def _write(self) -> str:
         """Write a checkpoint of the current model, and return its location or ""."""
-        synchronizer, checkpoints = self._running.synchronizer, self._checkpoints
+        synchronizer = self._running.synchronizer
+        checkpoints = self._checkpoints
         if (copy := synchronizer.last_copy()) is not None:
             return await checkpoints.attempt(checkpoints.write(copy))
         if synchronizer.term is None or self._running.task.done():

@@ -54,14 +54,21 @@ def _needs_appending(synchronizer: Synchronizer) -> bool:
 
 async def _exceeds(server: EmbeddedServer, synchronizer: Synchronizer, term: Term, budget: float) -> bool:
     """Wait until the appended bytes overflow a leaky bucket. Returns False if the term or the server ends first."""
-    spec, size, every_s = term.core.state.spec, term.parameters(), term.checkpoint_every_s()
+    spec = term.core.state.spec
+    size = term.parameters()
+    every_s = term.checkpoint_every_s()
     burst = max(budget * BURST_S / DAY_S, version_bytes(spec, size))
-    level, before, since = 0.0, None, time.monotonic()
+    level = 0.0
+    before = None
+    since = time.monotonic()
     while synchronizer.term is term and server.running and server.appending:
         if budget and every_s is not None:  # Without checkpoints, a power failure would cost the whole run.
-            received, now = await asyncio.to_thread(server.received_bytes), time.monotonic()
+            received = await asyncio.to_thread(server.received_bytes)
+            now = time.monotonic()
             allowed = appending_allowed(spec, size, every_s, budget) * (now - since) / DAY_S
-            level, before, since = max(0.0, level + received - (before or received) - allowed), received, now
+            level = max(0.0, level + received - (before or received) - allowed)
+            before = received
+            since = now
             if level > burst and not _needs_appending(synchronizer):
                 return True
         await asyncio.sleep(LOOK_S)

@@ -44,8 +44,10 @@ class Key:
 
     def turned(self, name: str, sketch: Sequence[float]) -> list[float]:
         """Rotate and scale a sketch (`experiment/data.py`). Relative distances between sketches stay as they are."""
-        draws, (norm, *projections) = self._draws(name), sketch or [0.0]
-        scale, (rotation, _) = 10 ** draws.uniform(-6, 6), np.linalg.qr(draws.normal(size=(len(projections),) * 2))
+        draws = self._draws(name)
+        (norm, *projections) = sketch or [0.0]
+        scale = 10 ** draws.uniform(-6, 6)
+        (rotation, _) = np.linalg.qr(draws.normal(size=(len(projections),) * 2))
         return [float(f"{scale * one:.10g}") for one in (norm, *rotation @ projections)]
 
     def blurred(self, means: Sequence[Sequence[float]]) -> list[tuple[float, float]]:

@@ -32,7 +32,8 @@ class Sealer:
     """
 
     def __init__(self, outline: Outline, users_key: str = "", *, machine: Key | None = None) -> None:
-        self._plain, self.glossary = outline, dict[str, str]()
+        self._plain = outline
+        self.glossary = dict[str, str]()
         self._key = key = key_of(outline.code.get(SCRIPT, ""), users_key)
         self._machine = machine or machine_key()
         self._ignored = {one for name in outline.ignored for one in (name, plain_name(name))}
@@ -133,7 +134,8 @@ class Sealer:
         """A value that repeats an excused input is hidden as that is, unless another input has it too."""
         digests: dict[str, str] = {}
         for given in self._plain.inputs.values():
-            usual, digest = self._key.digest(given.digest), self._digest(given)
+            usual = self._key.digest(given.digest)
+            digest = self._digest(given)
             if digests.get(given.digest) != usual and not self._is_of_the_site(given):
                 digests[given.digest] = digest
         sealed = {}
@@ -148,7 +150,8 @@ class Sealer:
     # --- data ---------------------------------------------------------------------------------------------
 
     def _data(self, older: Key) -> dict[str, Any]:
-        outline, key = self._plain, self._key
+        outline = self._plain
+        key = self._key
         if outline.own_data:
             parts = {name: one for name, one in (outline.data | outline.sketches).items() if name != "content"}
             return {"data": {_part(key, name): self._machine.digest(one) for name, one in parts.items()}}

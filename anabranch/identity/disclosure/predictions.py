@@ -26,7 +26,8 @@ class Cipher:
 
     def __init__(self, secret: object) -> None:
         key = script_key()
-        self.name, self._cipher = key.digest(("name", secret)), AESGCM(bytes.fromhex(key.digest(("key", secret), 64)))
+        self.name = key.digest(("name", secret))
+        self._cipher = AESGCM(bytes.fromhex(key.digest(("key", secret), 64)))
 
     def encrypt(self, label: str, value: Any) -> bytes:
         nonce = secrets.token_bytes(_NONCE)

@@ -23,7 +23,9 @@ class DictKey(str):
 class References:
     def __init__(self, key: Key, literals: Callable[[], Set[str]], own_keys: Callable[[], Iterable[str]]) -> None:
         """Both functions are slow, and most records need neither."""
-        self._key, self._literals, self._own_keys = key, literals, own_keys
+        self._key = key
+        self._literals = literals
+        self._own_keys = own_keys
         self._texts: dict[str, str] = {}  # by reference
 
     def of(self, text: str) -> str:

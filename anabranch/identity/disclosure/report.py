@@ -17,7 +17,8 @@ WIDTH = 110
 
 def report(outline: Outline, sealer: Sealer, description: Mapping[str, Any], *, is_loop: bool) -> str:
     """`description` is the model's (`model/description.py`)."""
-    sent, words = sealer.outline, {alias: text.partition(", which")[0] for alias, text in sealer.glossary.items()}
+    sent = sealer.outline
+    words = {alias: text.partition(", which")[0] for alias, text in sealer.glossary.items()}
     known = {name: one for name, one in (sent.configuration | sent.settings).items() if name not in words}
     sizes = {"steps": sent.steps, "batch": sent.batch, "examples": sent.examples, "parameters": sent.parameters}
     names = {"machine": socket.gethostname()} | {name: one for name, one in sent.details.items() if name != "source"}

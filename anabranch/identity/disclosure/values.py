@@ -152,7 +152,8 @@ def _unpacked(value: Any, own: Any, device: torch.device) -> Any:
         case ["array", numbers, dtype]:
             return np.array(numbers, dtype)
         case ["dict", keys, parts]:
-            names, owns = [_unpacked(key, None, device) for key in keys], own if isinstance(own, Mapping) else {}
+            names = [_unpacked(key, None, device) for key in keys]
+            owns = own if isinstance(own, Mapping) else {}
             return {name: _unpacked(one, owns.get(name), device) for name, one in zip(names, parts, strict=True)}
         case ["deque", parts, most]:
             return deque((_unpacked(one, None, device) for one in parts), most)

@@ -29,7 +29,8 @@ from anabranch.identity.trials.snapshot import Snapshot
 from anabranch.identity.trials.state_restore import has_other_threads
 from anabranch.workers.sampling.generators import seeded
 
-TOLERANCE, ROUGH_TOLERANCE = 1e-4, 1e-2  # relative: for float32 on a CPU, and for 16 bits or a GPU's TF32
+TOLERANCE = 1e-4
+ROUGH_TOLERANCE = 1e-2  # relative: for float32 on a CPU, and for 16 bits or a GPU's TF32
 ROUNDING = 0.1  # the share of that tolerance which rounding alone may take
 SPREAD_TOLERANCE = 0.1  # as a share of the difference between the parts' losses
 LEAST_SPREAD = 1e-4  # relative; any way of combining equal losses looks like their mean

@@ -92,7 +92,8 @@ def probed_loss(
 
     try:
         with torch.compiler.set_stance("force_eager"):
-            first, second = measure(), measure()
+            first = measure()
+            second = measure()
     except (Exception, HasOutput) as error:  # The loss may also need gradients, a full batch or a later hook.
         log.debug("the training loss cannot be probed: %r", error)
         return None

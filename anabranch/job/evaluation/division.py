@@ -35,11 +35,13 @@ from anabranch.workers.session.controls import Controls
 
 SCHEMA = 9  # the first message schema with transient facts
 LEAST_S = 2.0  # A shorter evaluation is not worth a meeting.
-FIRST_PATIENCE_S, LONGEST_STEP_S = 2.0, 10.0  # Until its length is known, workers wait this long, and for a step.
+FIRST_PATIENCE_S = 2.0
+LONGEST_STEP_S = 10.0  # Until its length is known, workers wait this long, and for a step.
 PARTS_PER_WORKER = 8
 SLOWEST = 5.0  # times this worker's own evaluation, for which it waits for another's at the end of the job
 MOST_BYTES = 2**26  # of all results, which is a member's least quota
-TELLING_BYTES, USUAL_BYTES_PER_S = 2**18, 1.25e6  # A smaller fragment's time shows the latency, not the bandwidth.
+TELLING_BYTES = 2**18
+USUAL_BYTES_PER_S = 1.25e6  # A smaller fragment's time shows the latency, not the bandwidth.
 MOST_NEIGHBORS = 8  # workers that may share a machine, and copy their weights at the same moment
 
 _RULES = 2  # is part of the key, because workers of earlier releases publish parts without checking them
@@ -81,7 +83,10 @@ class Division:
     def __init__(
         self, controls: Controls, facts: JobFacts, model: torch.nn.Module, precision: str, *, can_divide: bool
     ) -> None:
-        self._controls, self._facts, self._model, self._can_divide = controls, facts, model, can_divide
+        self._controls = controls
+        self._facts = facts
+        self._model = model
+        self._can_divide = can_divide
         self._precision = precision
         self._costs: list[_Cost] | None = None  # for each dataset; None before the first evaluation with company
         self._whole_s = 0.0  # that the last evaluation took, if it was not divided
@@ -110,7 +115,8 @@ class Division:
         return ""
 
     def _transfer_s(self, size: int) -> float:
-        incarnation, layout = self._controls.client.current, self._controls.layout
+        incarnation = self._controls.client.current
+        layout = self._controls.layout
         assert incarnation is not None
         assert layout is not None
         update = sum(encoded_bytes(incarnation.record.spec.workers.codec, one.size) for one in layout.fragments)
@@ -131,15 +137,19 @@ class Division:
 
     def may_deliver(self, evaluator: int, *, waits: bool) -> bool:
         """Whether a delegated result may still come. Nobody `waits` for long, since the evaluator may hang."""
-        job, is_overdue = self._controls.client.job, waits and time.monotonic() > self._overdue_at
+        job = self._controls.client.job
+        is_overdue = waits and time.monotonic() > self._overdue_at
         return job is not None and evaluator in job.incarnations and not (is_overdue or self._controls.stopped())
 
     def prepare(self, key: str, *, is_merged: bool, is_final: bool) -> None:
         """Meet the others, if this worker's work `is_merged`. A model that `is_final` is the same everywhere."""
-        self._key, self._is_final = "", is_final
+        self._key = ""
+        self._is_final = is_final
         if not self._is_enabled or not (is_merged or is_final):
             return
-        controls, facts, saved_s = self._controls, self._facts, self._saved_s
+        controls = self._controls
+        facts = self._facts
+        saved_s = self._saved_s
         if not is_final:
             meeting.arrive(controls, facts, key)
         if not self._can_divide or (self._costs is not None and not saved_s):
@@ -157,14 +167,18 @@ class Division:
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        began, self._datasets, self._was_divided, self._is_evaluating = time.monotonic(), 0, False, True
+        began = time.monotonic()
+        self._datasets = 0
+        self._was_divided = False
+        self._is_evaluating = True
         try:
             yield
             if self._key and self._costs is None:  # The script's evaluation has its own loop.
                 self._costs = []
             self._whole_s = 0.0 if self._was_divided else time.monotonic() - began
         finally:
-            self._key, self._is_evaluating = "", False
+            self._key = ""
+            self._is_evaluating = False
 
     # --- one dataset --------------------------------------------------------------------------------------
 
@@ -176,7 +190,8 @@ class Division:
         """
         if not self.is_prepared:
             return None
-        self._costs, self._datasets = self._costs or [], self._datasets + 1
+        self._costs = self._costs or []
+        self._datasets = self._datasets + 1
         if is_new := len(self._costs) < self._datasets:
             self._costs.append(
                 _Cost(obstacle="" if has_numbered_batches(loader) else "its loader has no sampler of batches")
@@ -231,8 +246,11 @@ class Division:
 
     def _divided(self, data: HeldOut, step: Step, cost: _Cost, secret: str) -> Iterator[Any] | None:
         """Return None, with the script's state as it was, if the evaluation must be repeated whole."""
-        controls, facts, key = self._controls, self._facts, self._key
-        workers, own = meeting.training(controls), controls.client.incarnation
+        controls = self._controls
+        facts = self._facts
+        key = self._key
+        workers = meeting.training(controls)
+        own = controls.client.incarnation
         assert controls.store is not None
         with nullcontext() if self._is_final else controls.store.global_weights():
             snapshot = Snapshot(step.holds, step.without)

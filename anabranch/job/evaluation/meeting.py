@@ -46,7 +46,8 @@ def meet(controls: Controls, facts: JobFacts, key: str, patience_s: float) -> bo
 
 
 def _adopt_until(controls: Controls, is_done: Callable[[], bool], within_s: float) -> None:
-    deadline, vitals = time.monotonic() + within_s, controls.client.vitals
+    deadline = time.monotonic() + within_s
+    vitals = controls.client.vitals
     while not is_done() and time.monotonic() < deadline and not controls.stopped() and controls.await_data(True):
         controls.background.check()
         time.sleep(POLL_S)

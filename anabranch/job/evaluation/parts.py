@@ -37,7 +37,9 @@ class Parts:
     """
 
     def __init__(self, facts: JobFacts, key: str, cipher: Cipher, batches: int, count: int) -> None:
-        self._facts, self._key, self._cipher = facts, key, cipher
+        self._facts = facts
+        self._key = key
+        self._cipher = cipher
         count = min(batches, count)
         self._parts = [range(*ends) for ends in pairwise(batches * part // count for part in range(count + 1))]
         self._received: dict[int, Future[list[Any] | None]] = {}  # by part
@@ -46,9 +48,11 @@ class Parts:
 
     def gather(self, evaluate: Evaluate, worker: int, begin_at: float, whole_s: float) -> list[Any]:
         """Each worker begins at another share of the parts, so that claims rarely collide."""
-        count, first = len(self._parts), int(begin_at * len(self._parts))
+        count = len(self._parts)
+        first = int(begin_at * len(self._parts))
         order = [*range(first, count), *range(first)]
-        longest_s, pool = whole_s / count, ThreadPoolExecutor(TRANSFERS, "anabranch evaluation")
+        longest_s = whole_s / count
+        pool = ThreadPoolExecutor(TRANSFERS, "anabranch evaluation")
         try:
             for part in order:
                 if self._claim(part, worker):
@@ -76,7 +80,8 @@ class Parts:
 
     def _compute(self, part: int, evaluate: Evaluate, pool: ThreadPoolExecutor, whole_s: float) -> float:
         """Compute and publish a part, unless another worker's result comes first. Returns the time."""
-        began, numbers = time.monotonic(), list(self._parts[part])
+        began = time.monotonic()
+        numbers = list(self._parts[part])
         for number, result in zip(numbers, evaluate(numbers), strict=False):
             self.own[number] = result
             if self._facts.known(self._name("part", part)) is not None:

@@ -23,7 +23,8 @@ class Limit:
 
     def __init__(self, optimizer: Any, stack: ExitStack) -> None:
         _wrap_torch()
-        self.optimizer, self.factor = optimizer, 1.0
+        self.optimizer = optimizer
+        self.factor = 1.0
         self.parameters: set[int] = set()
         device = next((one.device for group in optimizer.param_groups for one in group["params"]), "cpu")
         # Compiled code reads the factor as an input. Each new number would compile it again.

@@ -15,7 +15,8 @@ import torch
 
 from anabranch.workers.model.devices import deferred_download, upload
 
-TENSORS, ELEMENTS = 24, 256  # the size of the sample
+TENSORS = 24
+ELEMENTS = 256  # the size of the sample
 LAGS = 3
 WINDOW = 16  # steps whose samples are evaluated together. The first windows are shorter.
 DECAY = 0.95  # of old measurements, per step
@@ -37,13 +38,16 @@ class GradientNoise:
         self._samples: list[torch.Tensor] = []
         self._items: list[int] = []
         self._coming: tuple[Callable[[], object], list[torch.Tensor], float] | None = None
-        self._cosines, self._counts, self._sizes = np.zeros(LAGS), np.zeros(LAGS), 0.0
+        self._cosines = np.zeros(LAGS)
+        self._counts = np.zeros(LAGS)
+        self._sizes = 0.0
 
     @torch.no_grad()
     def observe(self, parameters: Iterable[torch.Tensor], items: int) -> None:
         """Sample the gradients of a step with so many items."""
         if self._coming is not None:
-            (await_copies, samples, size), self._coming = self._coming, None
+            (await_copies, samples, size) = self._coming
+            self._coming = None
             await_copies()
             self._uploading.clear()
             self._measure(torch.stack(samples), size)
@@ -62,7 +66,8 @@ class GradientNoise:
     def _choose(self, parameters: Iterable[torch.Tensor]) -> None:
         found = [(one, gradient) for one in parameters if (gradient := _gradient(one)) is not None]
         found = [pair for pair in found if pair[1].device == found[0][1].device]
-        random, self._sampled = np.random.default_rng(0), []
+        random = np.random.default_rng(0)
+        self._sampled = []
         for at in random.permutation(len(found))[:TENSORS]:
             parameter, gradient = found[at]
             positions = torch.from_numpy(random.integers(gradient.numel(), size=ELEMENTS))
@@ -74,7 +79,8 @@ class GradientNoise:
         with np.errstate(all="ignore"):  # Gradients that are zero or have overflowed become NaN.
             directions = values / np.linalg.norm(values, axis=2, keepdims=True)
             cosines = [np.einsum("ste,ste->st", directions[lag:], directions[:-lag]) for lag in range(1, LAGS + 1)]
-        kept, counts = DECAY ** len(values), np.array([np.isfinite(one).sum() for one in cosines])
+        kept = DECAY ** len(values)
+        counts = np.array([np.isfinite(one).sum() for one in cosines])
         if not counts[0]:
             return
         self._cosines = kept * self._cosines + [np.nansum(one) for one in cosines]

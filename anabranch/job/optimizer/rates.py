@@ -80,7 +80,10 @@ class RateComparison:
     """
 
     def __init__(self, facts: JobFacts, steps: int, joined_at: int, *, strict: bool) -> None:
-        self._facts, self._every, self._joined_at, self._strict = facts, -(-steps // SAMPLES), joined_at, strict
+        self._facts = facts
+        self._every = -(-steps // SAMPLES)
+        self._joined_at = joined_at
+        self._strict = strict
         self._open: dict[int, list[float]] = {}
         self._warned = False
 

@@ -19,7 +19,8 @@ from anabranch.workers.model.optimizer_copies import has_hooks
 log = logging.getLogger("anabranch.worker")
 
 STEPS = 8  # RAdam adapts only from its sixth step.
-RATE, GRADIENT = 1e-2, 1e-3
+RATE = 1e-2
+GRADIENT = 1e-3
 
 
 @dataclass(frozen=True)
@@ -59,9 +60,12 @@ def _try(optimizer: Any, group: dict[str, Any]) -> Response | None:
 def _last_step(optimizer: Any, group: dict[str, Any], gradient: float) -> float:
     # A script's subclass of one of torch's optimizers may count or log its steps.
     kind = next(one for one in type(optimizer).__mro__ if one.__module__.startswith("torch.optim."))
-    device, plain = torch.device("cpu"), {"fused": None, "foreach": None, "capturable": False}
+    device = torch.device("cpu")
+    plain = {"fused": None, "foreach": None, "capturable": False}
     if kind is torch.optim.Optimizer:
-        kind, device, plain = type(optimizer), group["params"][0].device, {}
+        kind = type(optimizer)
+        device = group["params"][0].device
+        plain = {}
     random = torch.Generator().manual_seed(0)
     values = torch.randn(STEPS + 1, 16, 16, generator=random, dtype=torch.float32, device="cpu").to(device)
     weight = torch.nn.Parameter(0.05 * values[0])
@@ -71,7 +75,8 @@ def _last_step(optimizer: Any, group: dict[str, Any], gradient: float) -> float:
     # The script's global hooks must not see these steps.
     step = inspect.unwrap(type(trial).step, stop=lambda one: not hasattr(one, "hooked"))
     for noise in values[1:]:
-        before, weight.grad = weight.detach().clone(), gradient * noise
+        before = weight.detach().clone()
+        weight.grad = gradient * noise
         step(trial)
     return float((weight.detach() - before).norm())
 

@@ -34,14 +34,16 @@ class Scaling:
     def __init__(self, response: Response, batch: int, earlier_steps: int = 0) -> None:
         """The optimizer's state may come from `earlier_steps` with the whole batch."""
         self.noise = GradientNoise()
-        self._response, self._batch = response, batch
+        self._response = response
+        self._batch = batch
         self._remembered = min(float(earlier_steps), 1 / max(1e-9, 1 - response.memory))  # steps
         self._division = 1.0  # batch ÷ part, averaged as the optimizer averages squared gradients
         self._normalizer = self._stride = 1.0
 
     def next(self, items: int, stride: float, fleet_items: float) -> Factors:
         """A step trains `items`, while all workers train `fleet_items` and the job advances by `stride` steps."""
-        response, division = self._response, self._batch / items
+        response = self._response
+        division = self._batch / items
         self._remembered = response.memory * self._remembered + 1
         self._division += (division - self._division) / self._remembered
         ratio = self._norm_ratio(division)

@@ -48,7 +48,8 @@ class OptimizerStep:
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self.optimizers = [inner(optimizer) for optimizer in optimizers]
-        self._rates, self._decays = ScaledRates(), ScaledRates("weight_decay")
+        self._rates = ScaledRates()
+        self._decays = ScaledRates("weight_decay")
         self._momentum = ShortenedMomentum()
         self._noises: dict[int, GradientNoise] = {}
         self._limits: list[Limit] = []
@@ -79,7 +80,9 @@ class OptimizerStep:
         after_each: Callable[[], None] = lambda: None,
     ) -> None:
         """Call `after_all` once per step, when every optimizer has made or skipped it."""
-        self._after_all, self._before_each, self._after_each = after_all, before_each, after_each
+        self._after_all = after_all
+        self._before_each = before_each
+        self._after_each = after_each
         # Scripts and libraries hide their scalers, and a skipped step reaches no hook of the optimizer.
         scaled_step = torch.amp.GradScaler.step
 
@@ -104,7 +107,8 @@ class OptimizerStep:
         self.set_part(part)
 
     def set_part(self, part: Part) -> None:
-        self._part, self._unobserved = part, dict(self._noises) if part.factors else {}
+        self._part = part
+        self._unobserved = dict(self._noises) if part.factors else {}
         factors = part.factors or [fixed_factors(one, part.items, part.batch) for one in self.optimizers]
         self._factors = dict(zip(map(id, self.optimizers), factors, strict=True))
         for limit in self._limits:

@@ -37,7 +37,8 @@ class Activity:
     """Tells a hung program from one that loads or evaluates, by its processor time."""
 
     def __init__(self, cpu_s: Callable[[], float | None], now: float) -> None:
-        self._cpu_s, self._last = cpu_s, 0.0
+        self._cpu_s = cpu_s
+        self._last = 0.0
         self._busy_at = self._sampled_at = now
 
     def is_idle(self, now: float) -> bool:
@@ -45,7 +46,8 @@ class Activity:
             used = self._cpu_s()
             if used is None or abs(used - self._last) > BUSY_SHARE * passed_s:  # It falls when an orphan ends.
                 self._busy_at = now
-            self._last, self._sampled_at = used or 0.0, now
+            self._last = used or 0.0
+            self._sampled_at = now
         return now - self._busy_at >= IDLE_S
 
 
@@ -59,7 +61,8 @@ def program_cpu_s(launcher: int) -> float | None:
 @contextmanager
 def present(url: RunUrl, name: str, label: str, launch: str) -> Iterator[None]:
     """Visit the host during the block, from a thread. An outage never affects the program."""
-    ending, visit = threading.Event(), Visit(launch=launch, machine=socket.gethostname(), label=label)
+    ending = threading.Event()
+    visit = Visit(launch=launch, machine=socket.gethostname(), label=label)
     thread = threading.Thread(target=lambda: run_async(_visit(url, name, visit, ending)), name="visit", daemon=True)
     thread.start()
     try:

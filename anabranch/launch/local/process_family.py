@@ -51,7 +51,8 @@ class Family(dict[int, Process]):
 def find(mark: str, parent: int | None = None) -> Family:
     """Return the processes with `mark` in their environment, the children of `parent`, and all their descendants."""
     everyone = list(_from_proc(mark) if (PROC / "self/stat").exists() else _from_ps(mark))
-    family, new = Family(), [one for one in everyone if one.marked or one.parent == parent]
+    family = Family()
+    new = [one for one in everyone if one.marked or one.parent == parent]
     while new:
         family.update((one.pid, one) for one in new)
         new = [one for one in everyone if one.parent in family and one.pid not in family]
@@ -73,7 +74,8 @@ def _from_proc(mark: str) -> Iterator[Process]:
             continue
         if not (fields := tail.split()) or fields[0] in "ZX":
             continue
-        name, marked = head.partition("(")[2], False
+        name = head.partition("(")[2]
+        marked = False
         with suppress(OSError):  # Other users' processes are private.
             name = (folder / "exe").readlink().name  # `stat` has the script's name instead of the shell's.
             marked = os.fsencode(mark) in (folder / "environ").read_bytes()
@@ -97,7 +99,8 @@ def _guard() -> None:
         signal.signal(number, signal.SIG_IGN)
     if not (name := os.fsdecode(sys.stdin.buffer.read())):
         return
-    folder, killed = Path(name), set[int]()
+    folder = Path(name)
+    killed = set[int]()
     while new := find(folder.name).keys() - killed:
         send(new, signal.SIGSTOP)  # Otherwise a shell may start its next command when the current one dies.
         send(new, signal.SIGKILL)

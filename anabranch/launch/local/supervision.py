@@ -37,7 +37,8 @@ _MENTION_S = 2.0
 _STORE_S = 10.0  # Ranks that all still run after this time may be waiting for torchrun's store.
 _TERMINATING = ("SIGTERM", "SIGHUP", "SIGINT", "SIGQUIT")
 _OTHERS = ("SIGUSR1", "SIGUSR2")
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
 
 
 def supervise(
@@ -116,12 +117,16 @@ class _Witness:
 
 class _Supervisor:
     def __init__(self, program: int, started: Path, guard: int, in_group: _Witness, outside: _Witness) -> None:
-        self._program, self._started, self._guard, self._witnesses = program, started, guard, (in_group, outside)
+        self._program = program
+        self._started = started
+        self._guard = guard
+        self._witnesses = (in_group, outside)
         self._statuses: dict[int, int] = {}  # of the program, and of the orphans that this process has adopted
         self._ending = 0  # the latest terminating signal
         self._direct: set[int] = set()  # processes to which its sender has sent it too
         self._told: set[int] = set()  # processes to which it was passed
-        self._all_told, self._ending_at = False, 0.0
+        self._all_told = False
+        self._ending_at = 0.0
         self._ranks: set[Process] = set()  # trainers with a common parent that were told
         self._paused: set[int] = set()
         self._left_at: float | None = None  # since when only leftovers run
@@ -168,7 +173,10 @@ class _Supervisor:
         family = self._family()
         direct = {pid for pid, one in family.items() if outside or (in_group and one.group == os.getpgrp())}
         if _terminates(number):
-            self._ending, self._direct, self._told, self._all_told = number, direct, set(), False
+            self._ending = number
+            self._direct = direct
+            self._told = set()
+            self._all_told = False
             self._ending_at = time.monotonic()
             return
         # A wrapper with a handler, such as one that requeues the job, decides what its trainer gets.
@@ -191,7 +199,9 @@ class _Supervisor:
         send(due, self._ending)
         self._ranks.clear()
         send(self._paused, signal.SIGCONT)
-        self._told, self._all_told, self._paused = self._told | due, True, set()
+        self._told = self._told | due
+        self._all_told = True
+        self._paused = set()
 
     def _tell(self, trainer: Process, family: Family, *, is_rank: bool) -> None:
         # A shell starts its background commands with the keyboard's signals ignored.
@@ -211,7 +221,8 @@ class _Supervisor:
         now = time.monotonic()
         if self._left_at is None or self._trainers(family):
             self._left_at = now
-        waited_s, names = now - self._left_at, ", ".join(f"{one.name} ({pid})" for pid, one in family.items())
+        waited_s = now - self._left_at
+        names = ", ".join(f"{one.name} ({pid})" for pid, one in family.items())
         if not family or waited_s < _MENTION_S:
             return
         if self._warnings == 0:

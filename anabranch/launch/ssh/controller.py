@@ -33,10 +33,13 @@ from anabranch.launch.ssh.workers import layout
 from anabranch.launch.ssh.workers.worker import LEAVE_S, Seat, Worker
 from anabranch.queue.protocol.host import MachineState
 
-STOP, ADD = "stop", "add"  # the requests of `anabranch attach`
-INTERRUPTED, ERROR = 130, 2
+STOP = "stop"
+ADD = "add"  # the requests of `anabranch attach`
+INTERRUPTED = 130
+ERROR = 2
 OTHERS_S = 60.0  # for the other workers that have trained, once one has finished; also for their GPUs' checks
-STATUS_S, LOOK_S = 1.0, 0.05
+STATUS_S = 1.0
+LOOK_S = 0.05
 
 
 async def run(record: Record, screen: Screen, *, attaches: bool = False, request: str = "") -> int:
@@ -58,7 +61,10 @@ async def run(record: Record, screen: Screen, *, attaches: bool = False, request
 
 class _Launcher:
     def __init__(self, launch: Launch, attaches: bool) -> None:
-        self._launch, self._plan, self._say, self._attaches = launch, launch.plan, launch.screen.say, attaches
+        self._launch = launch
+        self._plan = launch.plan
+        self._say = launch.screen.say
+        self._attaches = attaches
         self.interrupted = asyncio.Event()
         self._sites = {name: Site(launch, name, address) for name, address in self._plan.machines.items()}
         self._hosting = Hosting(launch)

@@ -69,8 +69,10 @@ class Plan(BaseModel):
 
 class Record:
     def __init__(self, path: Path) -> None:
-        self.path, self.root = path, path.parents[1]
-        self.snapshot, self.archive = path / "snapshot" / "project", path / "snapshot" / "anabranch.tar"
+        self.path = path
+        self.root = path.parents[1]
+        self.snapshot = path / "snapshot" / "project"
+        self.archive = path / "snapshot" / "anabranch.tar"
         self._lock: int | None = None
 
     def __str__(self) -> str:
@@ -140,7 +142,8 @@ class Record:
 
     def ask(self, request: str) -> Path:
         """Leave a request for the launcher, which deletes the returned file once it has acted."""
-        requests, name = RunDirectory(self.path / "requests"), f"{secrets.token_hex(8)}.txt"
+        requests = RunDirectory(self.path / "requests")
+        name = f"{secrets.token_hex(8)}.txt"
         requests.write(name, request)
         return requests.path / name
 

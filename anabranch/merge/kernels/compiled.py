@@ -85,7 +85,8 @@ def _encode(values: Array, scales: Array, codes: Array, levels: Array) -> None:
         inverse = float32(1) / _widen(scales[group])
         for i in range(values.shape[1]):
             levels[group, i] = np.rint(values[group, i] * inverse)
-    packed, flat = codes.reshape(-1), levels.reshape(-1)
+    packed = codes.reshape(-1)
+    flat = levels.reshape(-1)
     for i in range(len(packed)):
         # Adding 2²³ moves an integer to the lowest bits. Unlike a cast, that is defined for NaN.
         pair = flat[2 * i] + float32(16) * flat[2 * i + 1] + float32(2**23 + 0x88)
@@ -101,7 +102,8 @@ def _is_not_finite(value: Array) -> Array:
 def decode(scales: Array, codes: Array, out: Array) -> None:
     pairs = np.empty(_TILE * GROUP // 2, uint16)
     for first in range(0, len(scales), _TILE):
-        tile, rows = _unpack(codes[first : first + _TILE], pairs), out[first : first + _TILE]
+        tile = _unpack(codes[first : first + _TILE], pairs)
+        rows = out[first : first + _TILE]
         for group in range(len(rows)):
             step = _widen(scales[first + group])
             for i in range(rows.shape[1]):
@@ -112,7 +114,8 @@ def decode(scales: Array, codes: Array, out: Array) -> None:
 def accumulate(scales: Array, codes: Array, coefficient: Array, total: Array) -> None:
     pairs = np.empty(_TILE * GROUP // 2, uint16)
     for first in range(0, len(scales), _TILE):
-        tile, rows = _unpack(codes[first : first + _TILE], pairs), total[first : first + _TILE]
+        tile = _unpack(codes[first : first + _TILE], pairs)
+        rows = total[first : first + _TILE]
         for group in range(len(rows)):
             step = _widen(scales[first + group])
             for i in range(rows.shape[1]):
@@ -126,10 +129,17 @@ def encode(values: Array, scales: Array, codes: Array, levels: Array) -> None:
 
 @_compiled("u2:1", "f4:1 u2:1 u1:2 u2:1")
 def quantize_step(old: Array, theta: Array, scales: Array, codes: Array, new: Array) -> bool:
-    gaps, levels, overflowed = np.empty((_TILE, GROUP), float32), np.empty((_TILE, GROUP), float32), False
+    gaps = np.empty((_TILE, GROUP), float32)
+    levels = np.empty((_TILE, GROUP), float32)
+    overflowed = False
     for first in range(0, len(scales), _TILE):
-        groups, part = slice(first, first + _TILE), slice(first * GROUP, (first + _TILE) * GROUP)
-        before, after, weights, steps, gap = old[part], new[part], theta[part], scales[groups], gaps.reshape(-1)
+        groups = slice(first, first + _TILE)
+        part = slice(first * GROUP, (first + _TILE) * GROUP)
+        before = old[part]
+        after = new[part]
+        weights = theta[part]
+        steps = scales[groups]
+        gap = gaps.reshape(-1)
         for i in range(len(weights)):
             gap[i] = weights[i] - _widen(before[i])
         gap[len(weights) :] = 0

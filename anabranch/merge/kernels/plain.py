@@ -47,7 +47,8 @@ def decode(scales: Halves, codes: Codes, out: Float32) -> None:
 @np.errstate(all="ignore")
 def encode(values: Float32, scales: Halves, codes: Codes, levels: Float32) -> None:
     """Encode int4, or int8 if there is one byte per value. `levels` receives the codes as floats."""
-    wide, starts = codes.shape == values.shape, np.arange(0, values.size, values.shape[1])
+    wide = codes.shape == values.shape
+    starts = np.arange(0, values.size, values.shape[1])
     largest = np.maximum.reduceat(np.abs(values, out=levels).ravel(), starts)  # twice as fast as max(axis=1)
     scale = np.maximum(largest / np.float32(127 if wide else 7), _SMALLEST)
     bits = np.minimum(scale.view(np.uint32), np.uint32(0x7FC00000))  # Other NaNs could round up to zero.

@@ -24,14 +24,17 @@ def review(state: State) -> Iterator[Instruction]:
 
 
 def _stop_if_done(state: State) -> Iterator[Instruction]:
-    data, epochs, state.finishing = state.data, state.spec.data.epochs, False
+    data = state.data
+    epochs = state.spec.data.epochs
+    state.finishing = False
     if data is not None and epochs is not None and data.epoch >= epochs and not data.left and not state.stopped:
         yield from stop(state, f"stopped: {epochs} of {epochs} epochs are done")
 
 
 def stop(state: State, reason: str, command: str = "") -> Iterator[Instruction]:
     """The run is over once a last checkpoint is written."""
-    state.stopped, state.finishing = True, False
+    state.stopped = True
+    state.finishing = False
     yield Send(reason, Stop(reason=reason), "announced", {"what": "stop", "command": command})
     yield Checkpoint(reason, command, last=True)
 

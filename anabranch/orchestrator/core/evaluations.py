@@ -56,7 +56,8 @@ def request(state: State, tokens: int, now: float) -> Iterator[Instruction]:
     if state.stopped or state.draining or tokens == state.scores.tokens or (member := choose(state)) is None:
         return
     state.evaluating = EvaluationRequest(now, member.incarnation, tokens)
-    versions, prompt = [fragment.version for fragment in state.fragments], state.spec.evaluation.prompt
+    versions = [fragment.version for fragment in state.fragments]
+    prompt = state.spec.evaluation.prompt
     message = Evaluate(incarnation=member.incarnation, tokens=tokens, versions=versions, prompt=prompt or "")
     yield Send(f"{member.name} is asked to evaluate the checkpoint at {tokens:,} tokens", message)
 
@@ -70,7 +71,8 @@ def answered(state: State, event: Received, result: Evaluated) -> Iterator[Instr
     if result.loss is None:
         yield _give_up(state, member, result.reason)
         return
-    state.evaluating, scores = None, state.scores
+    state.evaluating = None
+    scores = state.scores
     if result.prompt:
         scores.samples.append(Sample(result.tokens, result.prompt, result.sample))
         del scores.samples[1 : 1 - SAMPLES_KEPT]
@@ -84,7 +86,9 @@ def record(state: State, by: Register, tokens: int, loss: float | None, score: f
     scores = state.scores
     improved = scores.best is None or score < scores.best
     scores.best, scores.since_best = (score, 0) if improved else (scores.best, scores.since_best + 1)
-    scores.tokens, scores.by, scores.quantization = tokens, by.name, by.quantization
+    scores.tokens = tokens
+    scores.by = by.name
+    scores.quantization = by.quantization
     if by.role == "worker" and loss is not None:  # An evaluator's heartbeats already draw the curve.
         add_to_curve(state, loss, tokens)
     details = {"name": by.name, "tokens": tokens, "loss": loss} | ({} if score == loss else {"score": score})
@@ -102,7 +106,8 @@ def out_of_patience(state: State) -> str:
 
 
 def _give_up(state: State, member: Member, reason: str) -> Note:
-    state.evaluating, member.evaluation_failed = None, True
+    state.evaluating = None
+    member.evaluation_failed = True
     state.count("troubles")
     return Note(f"{member.name} no longer evaluates checkpoints: {reason}", "trouble", {"name": member.name})
 
@@ -112,7 +117,8 @@ def review(state: State, now: float) -> Iterator[Instruction]:
     if (asked := state.evaluating) is not None and asked.incarnation:
         member = state.members.get(asked.incarnation)
         if member is None or not member.live:
-            state.evaluating, state.scores.ranges = None, None  # Another member takes over.
+            state.evaluating = None
+            state.scores.ranges = None  # Another member takes over.
         elif now - asked.since > LIMIT_S:
             yield _give_up(state, member, f"it gave no result within {LIMIT_S:.0f} s")
     if state.evaluating is not None or state.stopped or state.draining or state.data is None:
@@ -123,7 +129,9 @@ def review(state: State, now: float) -> Iterator[Instruction]:
 
 
 def _is_milestone(state: State) -> bool:
-    data, epochs, before = state.data, state.spec.data.epochs, state.scores.ranges
+    data = state.data
+    epochs = state.spec.data.epochs
+    before = state.scores.ranges
     if data is None or data.in_order or epochs is None or state.spec.checkpoint.every_s is None:
         return False
     planned = data.ranges * epochs

@@ -55,7 +55,8 @@ def _set(state: State, message: Command, by: str, now: float) -> Iterator[Instru
         yield Note(f"setting refused{by}: {error}", "refused", {"key": message.key, "command": message.id})
         return
     reason = f"{message.key} = {message.value}{by}"
-    quorum, live = state.spec.rounds.quorum, sum(m.live and m.is_worker for m in state.members.values())
+    quorum = state.spec.rounds.quorum
+    live = sum(m.live and m.is_worker for m in state.members.values())
     if message.key == "rounds.quorum" and quorum != "all" and quorum > live:
         reason += f"; only {live} live worker{'s' * (live != 1)}: no round opens until there are {quorum}"
     if message.key in SCHEDULE and (deaf := _own_schedule(state)):

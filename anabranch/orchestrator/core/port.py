@@ -93,7 +93,8 @@ class Core:
     def take(self, *, everything: bool = False) -> Decisions | None:
         """Return the decisions since the last call. `everything` forces a batch that also stores heartbeat data."""
         assert self._out is None, f"batch {self._taken} is not stored yet"
-        state, decided = self.state, tuple(self._decided)
+        state = self.state
+        decided = tuple(self._decided)
         if not decided and not everything:
             return None
         self._decided = []
@@ -111,7 +112,8 @@ class Core:
     def stored(self, batch: Decisions, number: int, now: float) -> None:
         """Outcomes of the batch are on the broadcast stream, at or before this number."""
         assert batch is self._out, "another batch is out"
-        state, self._out = self.state, None
+        state = self.state
+        self._out = None
         for incarnation, fragment in batch.outcomes:
             if (member := state.members.get(incarnation)) is not None:
                 member.outcome_read[fragment] = number
@@ -167,7 +169,8 @@ class Core:
                 yield from self._start(event, now)
 
     def _received(self, event: Received, now: float) -> Iterator[Instruction]:
-        state, message = self.state, event.message
+        state = self.state
+        message = event.message
         match message:
             case messages.Progress():
                 yield from heartbeats.progressed(state, event.sender, message, now)

@@ -26,7 +26,8 @@ from anabranch.orchestrator.core.state import DataQueue, LeasedRange, Member, St
 from anabranch.queue.protocol.messages import Farewell, Held, Lease, Leases, RangeRequest
 
 RANGES_WANTED = 512  # per epoch, unless `data.range_items` is set
-LEAST_ITEMS, MOST_ITEMS = 16, 65_536  # bounds of the automatic range size
+LEAST_ITEMS = 16
+MOST_ITEMS = 65_536  # bounds of the automatic range size
 MOST_WANTED = 64  # ranges per message (`messages.Leased`)
 FEWEST = 16  # minimum number of ranges, so that every worker gets part of a small dataset
 
@@ -117,8 +118,10 @@ def _switch_dataset(state: State, before: DataQueue, message: RangeRequest) -> I
     data = state.data = _cut(state, message)
     data.epoch, data.next = divmod(settled * data.ranges // before.ranges, data.ranges)
     data.left = {data.epoch: data.ranges - data.next} if data.next else {}
-    data.reading, data.next_lease = before.reading, before.next_lease
-    data.done, data.redone = before.done, before.redone
+    data.reading = before.reading
+    data.next_lease = before.next_lease
+    data.done = before.done
+    data.redone = before.redone
     yield Note(
         f"data: {message.items:,} items from now on, {before.items:,} before: an earlier release started this run "
         "and may have read the same files differently",
@@ -166,10 +169,12 @@ def _next(state: State, data: DataQueue) -> LeasedRange | None:
         if data.next == 0 and not data.in_order:
             data.left[data.epoch] = data.ranges
         range_ = data.next if data.in_order else int(_order(data.ranges, state.spec.seed, data.epoch)[data.next])
-        epoch, start = data.epoch, 0
+        epoch = data.epoch
+        start = 0
         data.next += 1
         if data.next == data.ranges:
-            data.epoch, data.next = data.epoch + 1, 0
+            data.epoch = data.epoch + 1
+            data.next = 0
     data.next_lease += 1
     return LeasedRange(data.next_lease - 1, epoch, range_, start, data.length(range_), start, start)
 

@@ -314,7 +314,9 @@ class Member:
         """Reset the per-fragment state for this number of fragments."""
         self.account = Account.empty(fragments)
         self.report, self.lately, self.serving = None, Lately(), None
-        self.adopted, self.held, self.known = [-1] * fragments, [0] * fragments, [(0, 0)] * fragments
+        self.adopted = [-1] * fragments
+        self.held = [0] * fragments
+        self.known = [(0, 0)] * fragments
 
     def remember(self, verdict: Verdict) -> None:
         known = self.parcels if verdict.parcel else self.outcomes
@@ -555,7 +557,8 @@ class State:
     @property
     def pacing(self) -> RoundsSpec:
         """`spec.rounds` with the actual P, which is lower for a model with few tensors."""
-        rounds, count = self.spec.rounds, len(self.fragments)
+        rounds = self.spec.rounds
+        count = len(self.fragments)
         return rounds if not 0 < count < rounds.fragments else _lowered(rounds, count)
 
     @property

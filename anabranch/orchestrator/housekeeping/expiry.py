@@ -20,7 +20,8 @@ LOOK_EVERY_S = 2.0
 
 async def end_expired_invitations(context: Context) -> None:
     """Run until cancelled, or until the server refuses the commands."""
-    run, second = context.keys.run, context.open_second("expiry")
+    run = context.keys.run
+    second = context.open_second("expiry")
     others = [at_slot(context.redis, slot) for slot in extra_slots_of(context.redis)]  # Users are per node.
     others += [second] if second is not None else []
     while True:

@@ -29,7 +29,8 @@ LOOK_EVERY_S = 1.0
 CROWDED = 0.5  # share of server memory above which quotas are enforced
 #: The quota. Per parameter, optimizer state for a peer takes 8 bytes, the initial model and a contribution take 4
 #: each, and several contributions may be pending.
-LEAST_BYTES, BYTES_PER_PARAMETER = 64 * 2**20, 32
+LEAST_BYTES = 64 * 2**20
+BYTES_PER_PARAMETER = 32
 PATIENCE = 3  # violations within `FORGIVEN_S`
 FORGIVEN_S = 60.0
 

@@ -34,8 +34,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("anabranch.synchronizer")
 
-LOOK_EVERY_S, QUIET_S = 0.5, 1.5  # With the status snapshot's age, an outage is reported within 3 s.
-KEEP_EVERY_S, SWEEP_EVERY_S = 60.0, 600.0
+LOOK_EVERY_S = 0.5
+QUIET_S = 1.5  # With the status snapshot's age, an outage is reported within 3 s.
+KEEP_EVERY_S = 60.0
+SWEEP_EVERY_S = 600.0
 ORPHAN_S = 600.0  # TTL of unreferenced payloads
 LAG_S = 10  # A replica that lags more is not awaited, because memory would fill up.
 DISK_S = 2.0  # a server without a replica may lose that much when it is started again (`appendfsync everysec`)
@@ -91,7 +93,8 @@ class PayloadSlots:
 
     async def _watch_run(self) -> None:
         """Track the time up to which writes to the run's own node are durable."""
-        offset, since = math.inf, time.monotonic()
+        offset = math.inf
+        since = time.monotonic()
         while True:
             began = time.monotonic()
             with suppress(AnabranchError, *STALL):  # Other tasks report server errors.
@@ -102,13 +105,17 @@ class PayloadSlots:
                     self._certain = since if replicas else since - DISK_S
                     offset = math.inf
                 if offset == math.inf:
-                    offset, since = int(info.get("master_repl_offset", 0)), began
+                    offset = int(info.get("master_repl_offset", 0))
+                    since = began
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _watch(self, slot: int) -> None:
         """Report when this slot's node is unreachable or full."""
-        redis, outages, node = at_slot(self._context.redis, slot), self._context.outages, ""
-        silent, full = f"payloads in {{{self._context.keys.run}/{slot:04x}}}", f"memory for {slot:04x}"
+        redis = at_slot(self._context.redis, slot)
+        outages = self._context.outages
+        node = ""
+        silent = f"payloads in {{{self._context.keys.run}/{slot:04x}}}"
+        full = f"memory for {slot:04x}"
         try:
             while True:
                 try:
@@ -121,7 +128,8 @@ class PayloadSlots:
                 else:
                     outages.note(silent, None)
                     node, self._run_ids[slot] = node_of(redis), str(info.get("run_id", ""))
-                    has_replica, alone = int(info.get("connected_slaves", 1)) > 0, self._context.writer.alone
+                    has_replica = int(info.get("connected_slaves", 1)) > 0
+                    alone = self._context.writer.alone
                     (alone.discard if has_replica else alone.add)(slot)
                     share = self._full[slot] = _share(info)
                     if share >= FULL:
@@ -136,9 +144,12 @@ class PayloadSlots:
     # --- maintenance ----------------------------------------------------------------------------------------
 
     async def _look_after(self, slot: int) -> None:
-        last_id, keep_at, sweep_at = "", 0.0, 0.0
+        last_id = ""
+        keep_at = 0.0
+        sweep_at = 0.0
         while True:
-            now, run_id = time.monotonic(), self._run_ids.get(slot)
+            now = time.monotonic()
+            run_id = self._run_ids.get(slot)
             with suppress(AnabranchError, *STALL):  # `_watch` reports errors.
                 if run_id is not None and (run_id != last_id or now >= keep_at):
                     await self._keep(slot)
@@ -154,7 +165,8 @@ class PayloadSlots:
         """Expire released payloads. They stay listed until that succeeds."""
         if not released:
             return
-        keys, redis = self._context.keys, at_slot(self._context.redis, slot)
+        keys = self._context.keys
+        redis = at_slot(self._context.redis, slot)
         ends = [(name, int(one.ttl_s * 1000)) for one in released for name in chunk_keys(keys, one.claim)]
         async with asyncio.timeout(REPLY_S):
             await at_once(redis, [("PEXPIRE", name, ms) if ms else ("UNLINK", name) for name, ms in ends])
@@ -193,7 +205,8 @@ class PayloadSlots:
     async def _sweep(self, slot: int) -> None:
         """Give unreferenced payloads a TTL. Leadership is checked after each scan, because a frozen leader could
         otherwise expire its successor's payloads."""
-        context, redis = self._context, at_slot(self._context.redis, slot)
+        context = self._context
+        redis = at_slot(self._context.redis, slot)
         async for names in lasting(redis, context.keys.at(slot)):
             if await context.redis.get(context.keys.epoch) != context.writer.token.encode():
                 return

@@ -78,7 +78,8 @@ class Verified(NamedTuple):
 
 class LocalBackend(MergeBackend):
     def __init__(self, spec: RunSpec, blobs: RedisBlobs, archive: Archive | None = None) -> None:
-        self.spec, self.archive = spec, archive
+        self.spec = spec
+        self.archive = archive
         self.payloads: Payloads | None = None  # set if contributions use a separate server
         self.buffered: dict[tuple[str, bytes], Verified] = {}  # by sender and entry
         self._courses: dict[int, RecentDirection] = {}
@@ -96,7 +97,9 @@ class LocalBackend(MergeBackend):
         self.buffered.clear()
 
     async def fetch(self, fragment: Fragment, offer: Offer) -> Fetched:
-        claim, codec, exact = offer.message.claim, self.spec.workers.codec, fragment.exact
+        claim = offer.message.claim
+        codec = self.spec.workers.codec
+        exact = fragment.exact
         if claim.codec != codec:
             raise UnusablePayload(f"codec {claim.codec!r}, the run uses {codec!r} (workers.codec)")
         expected = encoded_bytes(codec, fragment.size, exact)
@@ -136,7 +139,8 @@ class LocalBackend(MergeBackend):
         self.buffered = {key: held for key, held in self.buffered.items() if not unwanted(held.offer)}
 
     async def merge(self, model: ModelVersions, order: Merge) -> Version | str:
-        fragment, before = model.layout.fragments[order.fragment], list(model.versions)
+        fragment = model.layout.fragments[order.fragment]
+        before = list(model.versions)
         old = before[order.fragment] = await self.store.with_tensors(fragment, before[order.fragment])
         parts = await self._gather(fragment, [offer for offer, _ in order.parts])
         if fragment.exact:
@@ -179,16 +183,20 @@ class LocalBackend(MergeBackend):
     def _restate(self, fragment: Fragment, theta: Float32, order: Merge, parts: list[Verified]) -> None:
         """Replace the buffers of the pushed `parts`, also for the archive, whose replay then needs no history."""
         bases = [offer.message.base if offer.message.parcel else None for offer, _ in order.parts]
-        deltas, weights = [part.delta for part in parts], [weight for _, weight in order.parts]
+        deltas = [part.delta for part in parts]
+        weights = [weight for _, weight in order.parts]
         restated = self._histories[fragment.index].restate(fragment, order.base, theta, deltas, weights, bases)
         for at, delta in restated.items():
-            part, tail = parts[at], delta[fragment.weights :].astype("<f4").tobytes()
+            part = parts[at]
+            tail = delta[fragment.weights :].astype("<f4").tobytes()
             norms = tuple(norm(delta, start, stop) for _, start, stop in fragment.buffers)
             data = part.data and bytes(part.data[: -len(tail)]) + tail
             parts[at] = part._replace(delta=delta, norms=part.norms[: -len(norms)] + norms, data=data)
 
     async def _gather(self, fragment: Fragment, offers: Iterable[Offer]) -> list[Verified]:
-        parts, unread, reason = list[Verified](), list[Unread](), ""
+        parts = list[Verified]()
+        unread = list[Unread]()
+        reason = ""
         for offer in offers:
             try:
                 if (offer.sender, offer.entry) not in self.buffered:  # Another process verified it.

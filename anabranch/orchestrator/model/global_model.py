@@ -58,7 +58,8 @@ class GlobalModel:
     def close(self) -> None:
         """Free the tensors now. A term's objects form reference cycles, which Python may collect much later."""
         self.local.close()
-        self.versions, self.uncommitted = [], None
+        self.versions = []
+        self.uncommitted = None
         self.prepared.clear()
 
     def _layout(self) -> Layout:
@@ -126,7 +127,8 @@ class GlobalModel:
     async def upload_all(self, versions: Iterable[Version], upload: Upload | None = None) -> list[Version]:
         """Upload a whole model. A slow link may outlast the TTL, so finished blobs are refreshed meanwhile.
         `upload` can wrap `self.upload` in the caller's retry policy."""
-        uploaded, stored = list[Version](), list[Claim]()
+        uploaded = list[Version]()
+        stored = list[Claim]()
         async with self.blobs.keeping(stored, self.spec.limits.blob_ttl_s):
             for version in versions:
                 uploaded.append(await (upload or self.upload)(version))

@@ -32,7 +32,8 @@ class VersionStore:
 
     async def upload(self, version: Version, difference: memoryview | None = None) -> Version:
         """Upload a version and record its blob references. The blobs expire unless a commit persists them."""
-        ttl_s, stored = self.spec.limits.blob_ttl_s, list[Claim]()
+        ttl_s = self.spec.limits.blob_ttl_s
+        stored = list[Claim]()
         parts = await self._payloads(version)
         if difference is not None:
             parts["difference"] = "int4", difference
@@ -80,7 +81,8 @@ class VersionStore:
         worker_weights = None
         if "rest" in claims:
             limit = encoded_bytes("fp32", fragment.size)
-            members, rest = await self.blobs.get(claims["theta"], limit), await self.blobs.get(claims["rest"], limit)
+            members = await self.blobs.get(claims["theta"], limit)
+            rest = await self.blobs.get(claims["rest"], limit)
             worker_weights = members if claims["rest"].codec == LACK else None
             put_together = join if worker_weights is None else complete
             theta = await asyncio.to_thread(put_together, members, rest, fragment.size, fragment.exact)

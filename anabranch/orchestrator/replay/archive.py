@@ -179,8 +179,10 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
     if first[0] != RUN:
         total.difference = "it does not begin with the run's definition"
         return
-    spec, layout = parse_spec(first[1]), Layout.from_wire(first[2])
-    merger, broadcast = _merger(spec, first[3:]), spec.workers.broadcast
+    spec = parse_spec(first[1])
+    layout = Layout.from_wire(first[2])
+    merger = _merger(spec, first[3:])
+    broadcast = spec.workers.broadcast
     reached: dict[int, VersionData] = {}  # by fragment
     for frame in frames:
         fragment = layout.fragments[frame[1]]
@@ -193,8 +195,11 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
         else:
             _, _, round_, base, codec, parts, claims, *flags = frame
             deltas = [decode(cast("Codec", codec), part[5], fragment.size, fragment.exact) for part in parts]
-            weights, bounded = [part[4] for part in parts], [_push_number(part) > 0 for part in parts]
-            old, last, averaged = reached[fragment.index], any(flags[:1]), any(flags[1:])
+            weights = [part[4] for part in parts]
+            bounded = [_push_number(part) > 0 for part in parts]
+            old = reached[fragment.index]
+            last = any(flags[:1])
+            averaged = any(flags[1:])
             made = next_version(
                 merger,
                 fragment,
@@ -224,7 +229,8 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
             index.thetas[fragment.index] = new.theta
             index.worker_weights[next(digest for part, digest, _ in claims if part == "theta")] = there["theta"]
         if frame[0] == MERGED:
-            total.merges, total.contributions = total.merges + 1, total.contributions + len(parts)
+            total.merges = total.merges + 1
+            total.contributions = total.contributions + len(parts)
             if index is not None:
                 index.note(fragment.index, parts)
 

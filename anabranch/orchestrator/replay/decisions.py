@@ -52,7 +52,8 @@ def replay_decisions(
     """Replay segments in order up to the first difference. `watch` receives every event and batch."""
     if not paths:
         raise UsageError("no journal found: `anabranch orchestrator` and `up` with --dir RUN write RUN/journal")
-    total, core = Replayed(), None
+    total = Replayed()
+    core = None
     for path in paths:
         core = _replay_segment(path, core, total, watch)
         on_segment(path, total)

@@ -84,7 +84,8 @@ def decision_record(instruction: Instruction, reword: Callable[[str], str] = lam
     kind = type(instruction).__name__
     match instruction:
         case Send(message=message):
-            kind, fields = f"{_RELEASED[Send]} {message.type}", message.model_dump()
+            kind = f"{_RELEASED[Send]} {message.type}"
+            fields = message.model_dump()
             for part in (fields, *fields.get("verdicts", ())):
                 if "reason" in part:
                     part["reason"] = reword(part["reason"])

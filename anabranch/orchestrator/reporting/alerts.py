@@ -53,7 +53,8 @@ class Alerts:
         for finding in findings:
             if finding["tone"] != "quiet":
                 seen = self._seen.setdefault(finding["kind"], _Seen(finding, now, now))
-                seen.finding, seen.last = finding, now
+                seen.finding = finding
+                seen.last = now
         due = []
         for kind, seen in list(self._seen.items()):
             if now - seen.last >= (OVER_S if seen.notified else LOOK_S * 2):
@@ -88,7 +89,8 @@ class _Leader:
     async def still(self, notified: list[Finding], now: float) -> list[Finding]:
         """Return those of our firing findings that the leader still reports."""
         if now - self.looked_at >= OVER_S / 3:
-            self.looked_at, self.findings = now, None
+            self.looked_at = now
+            self.findings = None
             with suppress(AnabranchError, *STALL):
                 async with asyncio.timeout(POST_S):
                     self.findings = (await self.snapshot())["findings"]
@@ -103,10 +105,14 @@ async def send_alerts(
 ) -> None:
     """Post alerts as JSON until cancelled. A standby only resolves its own earlier alerts, using the leader's
     `stored` snapshot. Error texts are not logged, because they quote the URL, which is often secret."""
-    alerts, waiting, failed_at, leader = None, list[dict[str, Any]](), -AGAIN_S, _Leader(stored)
+    alerts = None
+    waiting = list[dict[str, Any]]()
+    failed_at = -AGAIN_S
+    leader = _Leader(stored)
     async with ClientSession(timeout=ClientTimeout(total=POST_S), trust_env=True) as http:  # its proxies
         while True:
-            shown, now = snapshot(), time.monotonic()
+            shown = snapshot()
+            now = time.monotonic()
             if shown["leader"] and alerts is None:
                 alerts = Alerts(shown["run"])
             if alerts is not None:

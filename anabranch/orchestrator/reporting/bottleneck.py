@@ -23,7 +23,8 @@ class Bottleneck:
         self._samples[fragment].append((merging_s, storing_s))
 
     def finding(self, state: State) -> Finding | None:
-        rounds, step_s = state.pacing, state.averages.step_s
+        rounds = state.pacing
+        step_s = state.averages.step_s
         best = [min(samples, key=sum) for samples in self._samples.values() if len(samples) == KEPT]
         training = not (state.paused or state.stopped) and any(m.live and m.is_worker for m in state.members.values())
         if not step_s or not training or len(best) < rounds.fragments:

@@ -39,7 +39,8 @@ def log_event(event: Event, epoch: int) -> None:
 
 def _plain(event: Event) -> str:
     """Say what the event means for the user's job, or nothing. If rounds keep failing, a finding says so."""
-    kind, reason = event["kind"], str(event["reason"])
+    kind = event["kind"]
+    reason = str(event["reason"])
     if kind in _INTERNAL or reason.startswith(_TOLD_ELSEWHERE):
         return ""
     if kind == "gone" and ": no heartbeat" in reason:

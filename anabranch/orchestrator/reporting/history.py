@@ -26,15 +26,21 @@ RUN = (
 #: Columns of one member's, over all its incarnations.
 MEMBER = ("time", "steps", "trained", "merged", "loss", "step_s", "pressure", "logged")
 
-RUN_ROWS, RUN_EVERY_S = 360, 1.0
-MEMBER_ROWS, MEMBER_EVERY_S = 120, 2.0
+RUN_ROWS = 360
+RUN_EVERY_S = 1.0
+MEMBER_ROWS = 120
+MEMBER_EVERY_S = 2.0
 MEMBERS_A_SECOND = 50  # Larger runs sample each member less often.
 NAMES_KEPT = 1024  # the most recently seen
 WRITE_EVERY_S = 10.0  # history that a crash can lose
-LATELY_S, LATELY_STEPS = 30.0, 6  # The window for rates is the longer of the two.
+LATELY_S = 30.0
+LATELY_STEPS = 6  # The window for rates is the longer of the two.
 ADVANCES = 300  # changes of the progress from which the time remaining is estimated
 COUNTED = ("trained", "bytes", "worker_s")  # counted here; the other values come from the core
-_RUN_FIELD, _MEMBER_PREFIX, _NEW_PREFIX, _NEWEST_FIELD = "run", "member:", "new:", "newest"
+_RUN_FIELD = "run"
+_MEMBER_PREFIX = "member:"
+_NEW_PREFIX = "new:"
+_NEWEST_FIELD = "newest"
 _NEW_SHARE = 4  # The series is rewritten once more than 1/4 of its capacity is new.
 _DAMAGE = (ValueError, TypeError, KeyError, IndexError, UnicodeDecodeError, msgpack.UnpackException)
 
@@ -86,7 +92,8 @@ class Series:
         self._written = len(self.rows)
         if self._whole and (self._written - self._whole) * _NEW_SHARE <= self._most:
             return None, msgpack.packb([self._whole, self._whole_every_s, self.rows[self._whole :]])
-        self._whole, self._whole_every_s = self._written, self.every_s
+        self._whole = self._written
+        self._whole_every_s = self.every_s
         return self.pack(), None
 
     def columns(self, names: Sequence[str]) -> dict[str, list[Any]]:
@@ -179,12 +186,14 @@ class History:
     def _left_s(self, now: float) -> float | None:
         if len(self._advances) < 2:
             return None
-        (since, before), (_, done) = self._advances[0], self._advances[-1]
+        (since, before) = self._advances[0]
+        (_, done) = self._advances[-1]
         return max(0.0, 1 - done) * (now - since) / (done - before)
 
     def _passed_s(self, time: float, now: float | None) -> float:
         """Return the time since the last snapshot, or 0 for the first."""
-        before, self._now = self._now, now
+        before = self._now
+        self._now = now
         if not self._lately:
             return 0.0
         return max(0.0, time - self._lately[-1][1][0] if now is None or before is None else now - before)
@@ -202,7 +211,8 @@ class History:
         self.counted["worker_s"] += shown["live"] * min(LATELY_S, passed_s)
 
     def _figures(self, shown: Mapping[str, Any]) -> Row:
-        rounds, data = shown["rounds"], shown["data"]
+        rounds = shown["rounds"]
+        data = shown["data"]
         losses = [m["loss"] for m in shown["members"] if m["condition"] == "live" and m["loss"] is not None]
         planned = data["ranges"] * data["epochs"] if data is not None and data["epochs"] else 0
         return [
@@ -223,7 +233,8 @@ class History:
         """Return the recent throughput. Unknown values are None."""
         if not self._lately:
             return {}
-        (since, oldest), (until, newest) = self._lately[0], self._lately[-1]
+        (since, oldest) = self._lately[0]
+        (until, newest) = self._lately[-1]
         first, last = (dict(zip(RUN, row, strict=True)) for row in (oldest, newest))
         seconds = until - since
 
@@ -261,7 +272,9 @@ class History:
         never shows lower values. `last` marks this leader's final write."""
         if not self._lately:
             return {}, []
-        now, found, gone = self._lately[-1][0], dict[str, bytes](), list[str]()
+        now = self._lately[-1][0]
+        found = dict[str, bytes]()
+        gone = list[str]()
         if self.counted != self._counted_written:
             found |= self._pack_newest()
             self._counted_written = dict(self.counted)

@@ -185,7 +185,8 @@ class Metrics(Collector):
 
     def _last_checkpoint(self) -> GaugeMetricFamily:
         """Without a value until there is one: 0 would be a checkpoint of 1970."""
-        name, help_ = PREFIX + "checkpoint_timestamp_seconds", "Unix time of the last checkpoint"
+        name = PREFIX + "checkpoint_timestamp_seconds"
+        help_ = "Unix time of the last checkpoint"
         return GaugeMetricFamily(name, help_, value=self._saved)
 
     def _risen(self, name: tuple[str, ...], value: float) -> float:

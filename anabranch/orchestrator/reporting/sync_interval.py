@@ -6,7 +6,8 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-CYCLES, SAMPLES = 2, 5  # The window has at least this many of each, because a sample is not taken right at a merge.
+CYCLES = 2
+SAMPLES = 5  # The window has at least this many of each, because a sample is not taken right at a merge.
 
 _AWAY = ("gone", "left", "stuck", "set aside", "deferred")
 
@@ -25,7 +26,8 @@ class SyncInterval:
 
     def take(self, shown: Mapping[str, Any]) -> None:
         """Update the measurement from a status snapshot."""
-        samples, merges = self._samples, shown["rounds"]["all arrived"] + shown["rounds"]["grace expired"]
+        samples = self._samples
+        merges = shown["rounds"]["all arrived"] + shown["rounds"]["grace expired"]
         job = shown.get("job") or {}
         if job.get("stage") in ("closing", "trained"):
             return  # The last value describes the finished job.
@@ -39,7 +41,8 @@ class SyncInterval:
         if samples and merges == samples[-1].merges:
             return
         samples.append(_Sample(merges, steps))
-        fragments, quorum = shown["settings"]["fragments"], shown["settings"]["quorum"]
+        fragments = shown["settings"]["fragments"]
+        quorum = shown["settings"]["quorum"]
         while len(samples) > SAMPLES and merges - samples[1].merges >= CYCLES * fragments:
             samples.popleft()
         first = samples[0]

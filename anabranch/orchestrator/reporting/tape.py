@@ -132,7 +132,8 @@ class Tape:
         for newer, older in reversed(moves):
             with suppress(FileNotFoundError):
                 (self._directory / newer).replace(self._directory / older)
-        full, self._file = self._file, self._open(self._directory / FILE_NAME)
+        full = self._file
+        self._file = self._open(self._directory / FILE_NAME)
         full.close()
 
     def _remember(self, event: dict[str, Any]) -> None:

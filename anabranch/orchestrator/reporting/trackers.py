@@ -124,7 +124,8 @@ def parse_sink(text: str) -> tuple[str, str]:
 
 async def fill(kind: str, where: str, snapshot: Callable[[], dict[str, Any]]) -> None:
     """Export metrics periodically while this process leads. Tracker errors are logged and never stop training."""
-    filling, failing = _Filling(kind, where), False
+    filling = _Filling(kind, where)
+    failing = False
     try:
         while True:
             await asyncio.sleep(EVERY_S)
@@ -151,12 +152,16 @@ class _Filling:
     def __init__(self, kind: str, where: str) -> None:
         self.sink: Sink | None = None
         self._make = partial(SINKS[kind], where)
-        self._tokens, self._measured = 0, -1  # token counts of the last export and the last held-out loss
+        self._tokens = 0
+        self._measured = -1  # token counts of the last export and the last held-out loss
         self._job = 1
 
     def write(self, shown: dict[str, Any]) -> None:
         if self.sink is not None and self._job != _job_of(shown):  # Each job is a run of the tracker.
-            sink, self.sink, self._tokens, self._measured = self.sink, None, 0, -1
+            sink = self.sink
+            self.sink = None
+            self._tokens = 0
+            self._measured = -1
             sink.close()
         if self.sink is None:
             self._job = _job_of(shown)

@@ -131,7 +131,8 @@ class BatchWriter:
         return transaction, tape_events
 
     def _drop_unneeded(self, retention: Retention, batch: Decisions, now: float, transaction: Transaction) -> None:
-        model, commits = self.global_model, [i for i in batch.instructions if isinstance(i, do.Commit)]
+        model = self.global_model
+        commits = [i for i in batch.instructions if isinstance(i, do.Commit)]
         for commit in commits:
             retention.add(model.versions[commit.fragment].theta_claim, commit.fragment, commit.version - 1, now)
             if (difference := model.prepared[commit.round].claims.get("difference")) is not None:
@@ -177,7 +178,8 @@ class BatchWriter:
 
     def _commit(self, commit: do.Commit, transaction: Transaction, state: State) -> None:
         """Keep the new version's blobs, and let those of the superseded one expire."""
-        new, old = self.global_model.prepared[commit.round], self.global_model.versions[commit.fragment]
+        new = self.global_model.prepared[commit.round]
+        old = self.global_model.versions[commit.fragment]
         self._keep(transaction, commit.fragment, commit.version, new)
         for part, claim in old.claims.items():
             if part in MEMBERS or self.global_model.store.being_read[claim.id]:  # It may be being fetched.
@@ -215,7 +217,8 @@ class BatchWriter:
 
     def _close_ledger(self, closing: do.CloseBooks, transaction: Transaction) -> None:
         """Add an incarnation's ledger to the run's and delete its streams, so that both stay bounded."""
-        keys, fields = self.keys, []
+        keys = self.keys
+        fields = []
         for fragment, booked in enumerate(closing.books):
             for column, tokens in zip(COLUMNS, booked, strict=True):
                 if tokens:

@@ -74,7 +74,8 @@ class CheckpointSchedule:
         if (checkpoints := self.context.checkpoints) is None or not (evaluations := state.job_end.evaluations):
             return
         await checkpoints.refresh()
-        written, newest = [one.tokens for one in checkpoints.listed], evaluations[-1].tokens
+        written = [one.tokens for one in checkpoints.listed]
+        newest = evaluations[-1].tokens
         moved = not written and len(evaluations) > 1  # The checkpoints are in a former location.
         if newest is not None and newest > max(written, default=-1) and not moved:
             self._stand_ins[newest] = state.tokens
@@ -126,7 +127,8 @@ class CheckpointSchedule:
     async def _save(
         self, snapshot: Snapshot | None, needed: AbstractAsyncContextManager[None], command: str, last: bool
     ) -> None:
-        checkpoints, where = self.context.checkpoints, ""
+        checkpoints = self.context.checkpoints
+        where = ""
         reason = NO_MODEL if snapshot is None else NO_PLACE
         if checkpoints is None or snapshot is None:
             if not command and not last:

@@ -114,7 +114,8 @@ class Checkpoints:
         """UsageError if `where` is no folder or URL we can write to. With the `directory` and name of the `run`, its
         former locations are read too."""
         self._place = open_place(where)
-        self._directory, self._run = directory, run
+        self._directory = directory
+        self._run = run
         self._idle = threading.Event()  # The latest write's thread has ended, even if nobody waits for it any more.
         self._idle.set()
         self.failure: str | None = None  # why the latest attempt wrote nothing
@@ -170,12 +171,14 @@ class Checkpoints:
     async def move(self, place: Place) -> None:
         """Write later checkpoints to another place."""
         async with self._lock:
-            self._place, self._known = place, None
+            self._place = place
+            self._known = None
 
     def forget(self) -> None:
         """Begin anew, because the checkpoints have been moved away."""
         self._known = self.latest = self.failure = None
-        self.awaited, self.listed = frozenset(), []
+        self.awaited = frozenset()
+        self.listed = []
 
     def everywhere(self) -> list[listing.Listed]:
         """List the checkpoints, including those in former locations. Blocks, and raises OSError."""
@@ -202,7 +205,8 @@ class Checkpoints:
         try:
             if not (found := [one for one in listing.listed(self._place) if one.tokens == tokens]):
                 return
-            before, rank = found[-1].rank, loss if score is None else score
+            before = found[-1].rank
+            rank = loss if score is None else score
             if before is None or (rank is not None and rank < before):
                 listing.write_loss(self._place, found[-1].name, loss, score)
                 self._prune()
@@ -262,7 +266,8 @@ class Checkpoints:
             complete = [name for name in names if reading.is_complete(place, name)]
             if not complete:  # another process removed even ours
                 return
-            listed, newest = listing.listed(place), complete[-1]
+            listed = listing.listed(place)
+            newest = complete[-1]
             needed = [one for one in listed if one.best or (one.rank is None and one.tokens in self.awaited)]
             kept = {*self._latest(complete), *(one.name for one in needed)}
             self.listed = [one for one in listed if one.name in kept]

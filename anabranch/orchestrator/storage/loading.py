@@ -75,7 +75,9 @@ async def load_run(context: Context, memory: Restored | None) -> Loaded:
 
 
 async def _load(context: Context, memory: Restored | None) -> Loaded:
-    run, now, nonce = context.keys.run, context.clock.tick(), secrets.token_hex(4)
+    run = context.keys.run
+    now = context.clock.tick()
+    nonce = secrets.token_hex(4)
     stored: Stored = await context.persist(
         lambda: read_stored(context.redis, context.keys, context.spec, nonce, now, may_change=context.fresh),
         "read the stored run",
@@ -86,9 +88,11 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
             "ignored because the run already exists: %s; use `anabranch set` to change it", ", ".join(overruled)
         )
     await _make_room(context, damaged=False)
-    state, place = stored.state, _stored_place(stored)
+    state = stored.state
+    place = _stored_place(stored)
     description = stored.record.description
-    blobs, roster = RedisBlobs(context.redis, context.keys), Roster(context)
+    blobs = RedisBlobs(context.redis, context.keys)
+    roster = Roster(context)
     await roster.begin()
     empty_model = partial(GlobalModel, state.spec, blobs, archive=context.archive, description=description)
     global_model = empty_model(roster=roster, suspect=context.lost)
@@ -270,7 +274,9 @@ async def put_back(
 def state_of(copy: Restored, spec: RunSpec, nonce: str = "", now: float | None = None) -> tuple[State, History]:
     """Return a checkpoint's state, with its timestamps rebased to `now` if that is given."""
     held = unpack(copy.state)
-    core, members, broadcast = held["core"], held["members"], held["broadcast"]
+    core = held["core"]
+    members = held["members"]
+    broadcast = held["broadcast"]
     accounts = {int(i): Account(*columns) for i, columns in held["accounts"].items()}
     at = saved_at(core) if now is None else now
     state = restore(core, members, accounts, spec=spec, nonce=nonce, broadcast=broadcast, now=at)

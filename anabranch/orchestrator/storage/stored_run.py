@@ -59,7 +59,8 @@ async def read_stored(
     """Read or create a run. Raise `SpecError` if `spec` differs in an immutable setting, unless `may_change` is set
     and there is no model yet. Mutable settings keep their stored values. Unreadable data is reported as `damage`."""
     found = await _read_stored(redis, keys, spec, nonce, now)
-    stored, state = found.record.spec, found.state
+    stored = found.record.spec
+    state = found.state
     if spec is None or (meant := spec.as_before(stored)).hash == stored.hash:
         return found
     has_begun = found.record.layout is not None or state.initialized or state.orphaned
@@ -74,7 +75,8 @@ async def read_stored(
 async def _read_stored(redis: Redis, keys: Keys, spec: RunSpec | None, nonce: str, now: float) -> Stored:
     found: list[str] = []
     record = await _read(read_run(redis, keys), found)
-    fields, booked = await _read_hash(redis, keys.state, found), await _read_hash(redis, keys.ledger, found)
+    fields = await _read_hash(redis, keys.state, found)
+    booked = await _read_hash(redis, keys.ledger, found)
     had_model = any(name.startswith(b"fragment:") for name in fields) or (
         record is not None and record.layout is not None
     )
@@ -153,7 +155,8 @@ def _restore(stored: Stored, fields: dict[bytes, bytes], booked: dict[bytes, byt
         raise MalformedMessage("the core's fragments do not match the layout")
     state.departed_books = _departed(booked, len(state.fragments)) or state.departed_books
     server = fields.get(SERVER_FIELD.encode())
-    stored.state, stored.members = state, tuple(members)
+    stored.state = state
+    stored.members = tuple(members)
     stored.run_id = server.decode(errors="replace") if server is not None else None
 
 
@@ -233,7 +236,8 @@ def _departed(fields: dict[bytes, bytes], fragments: int) -> list[list[int]]:
 
 def _first_difference(requested: RunSpec, stored: RunSpec, here: str = "here", there: str = "in the run") -> str:
     """Name an immutable setting that differs, preferring one that was given to one that was left out."""
-    ours, theirs = requested.as_before(stored).flat(), stored.flat()
+    ours = requested.as_before(stored).flat()
+    theirs = stored.flat()
     for key in [*requested.explicit(), *ours, *theirs]:
         if ours.get(key) != theirs.get(key) and key not in MUTABLE | SCHEDULE:
             return f"{key} = {ours.get(key)!r} {here}, {theirs.get(key)!r} {there}"

@@ -45,11 +45,14 @@ def current_status(synchronizer: Synchronizer) -> dict[str, Any]:
         "time": time.time(),  # as events have it
         "host": synchronizer.host.status() if synchronizer.host is not None else None,
     }
-    term, trouble = synchronizer.term, synchronizer.trouble
+    term = synchronizer.term
+    trouble = synchronizer.trouble
     if term is None:
         findings.first(shared, trouble or findings.standby(synchronizer.standby_for))
         return findings.addressed(shared, address(synchronizer))
-    now, tape, replicas = synchronizer.clock.now, synchronizer.tape, synchronizer.replicas
+    now = synchronizer.clock.now
+    tape = synchronizer.tape
+    replicas = synchronizer.replicas
     shown = overview.status_snapshot(term.core.state, now, tape, term.history, replicas, term.global_model.trouble)
     if trouble is not None:
         findings.first(shown, trouble)
@@ -80,7 +83,8 @@ def export_command(synchronizer: Synchronizer) -> str | None:
     """Return the command that exports a script's result, or else the best checkpoint, or else the newest."""
     if synchronizer.checkpoints is None or not (listed := synchronizer.checkpoints.listed):
         return None
-    place, directory = listed[-1].location.rpartition("/")[0], synchronizer.directory
+    place = listed[-1].location.rpartition("/")[0]
+    directory = synchronizer.directory
     inside = directory is not None and Path(place) == directory.absolute() / FOLDER
     where = address(synchronizer) if inside else shlex.quote(place)
     best = any(one.best for one in listed) and not (synchronizer.host and synchronizer.host.ends_on_newest)
@@ -89,7 +93,9 @@ def export_command(synchronizer: Synchronizer) -> str | None:
 
 def health(synchronizer: Synchronizer) -> dict[str, Any]:
     """Report whether this process can lead or stand by, and the run's findings."""
-    why, core, where = synchronizer.trouble, synchronizer.core, address(synchronizer)
+    why = synchronizer.trouble
+    core = synchronizer.core
+    where = address(synchronizer)
     found = diagnosis.findings(core.state, synchronizer.clock.now) if core is not None else []
     if (model := synchronizer.global_model) is not None:
         found += overview.beside(synchronizer.tape, synchronizer.replicas, model.trouble)
@@ -121,8 +127,10 @@ def for_page(shown: dict[str, Any], price_per_hour: float | None = None) -> dict
     """Reduce a status snapshot for streaming: one page of members, plus aggregates over all of them."""
     if "members" not in shown:
         return shown
-    members, here = select(shown)["members"], {member["name"] for member in shown["members"]}
-    names, ledger = {member["name"] for member in members}, shown["ledger"]
+    members = select(shown)["members"]
+    here = {member["name"] for member in shown["members"]}
+    names = {member["name"] for member in members}
+    ledger = shown["ledger"]
     losses = [m["loss"] for m in shown["members"] if m["condition"] == "live" and m["loss"] is not None]
     total = {key: sum(row[key] for row in ledger) for key in ledger[0] if key != "name"} if len(ledger) > 1 else None
     hours = shown["pace"].get("worker_hours")

@@ -75,7 +75,9 @@ FRAMES: web.AppKey[_Frames] = web.AppKey("frames")
 
 def make_app(synchronizer: Synchronizer, options: PageOptions) -> web.Application:
     app = web.Application(middlewares=[_guard], client_max_size=16 * 1024)
-    app[SYNCHRONIZER], app[OPTIONS], app[STREAMS] = synchronizer, options, {}
+    app[SYNCHRONIZER] = synchronizer
+    app[OPTIONS] = options
+    app[STREAMS] = {}
     app[FRAMES] = _Frames(synchronizer, options.price_per_hour)
     app.router.add_get("/", partial(_page, "index.html"))
     app.router.add_get("/member/{name}", partial(_page, "member.html"))
@@ -178,7 +180,8 @@ async def _static(request: web.Request) -> web.Response:
 
 
 def _file(name: str) -> web.Response:
-    files, kind = {file.name: file for file in _STATIC.iterdir()}, _TYPES.get(PurePath(name).suffix)
+    files = {file.name: file for file in _STATIC.iterdir()}
+    kind = _TYPES.get(PurePath(name).suffix)
     if name not in files or kind is None:
         raise web.HTTPNotFound
     return web.Response(body=files[name].read_bytes(), content_type=kind, charset="utf-8")
@@ -189,7 +192,8 @@ async def _status(request: web.Request) -> web.Response:
 
 
 async def _members(request: web.Request) -> web.Response:
-    query, shown = request.query, answers.current_status(request.app[SYNCHRONIZER])
+    query = request.query
+    shown = answers.current_status(request.app[SYNCHRONIZER])
     offset = answers.number(query.get("offset"), "offset", 0)
     limit = answers.number(query.get("limit"), "limit", answers.MEMBERS_SHOWN)
     return _json(answers.select(shown, query.get("q", ""), offset, limit))
@@ -285,15 +289,19 @@ async def _stream(request: web.Request) -> web.StreamResponse:
     the page polls. So do those beyond `MOST_STREAMS`, because detecting a dead reader takes minutes. A page
     asks for this with `poll=1` if a proxy holds streams back.
     """
-    synchronizer, streams, frames = request.app[SYNCHRONIZER], request.app[STREAMS], request.app[FRAMES]
+    synchronizer = request.app[SYNCHRONIZER]
+    streams = request.app[STREAMS]
+    frames = request.app[FRAMES]
     if len(streams) >= MOST_ANSWERED:
         raise web.HTTPServiceUnavailable(text=f"too many open status pages (limit {MOST_ANSWERED})\n")
-    task, loop = asyncio.current_task(), asyncio.get_running_loop()
+    task = asyncio.current_task()
+    loop = asyncio.get_running_loop()
     assert task is not None
     held = len(streams) < MOST_STREAMS and list(streams.values()).count(request.remote) < MOST_HERE
     held = held and request.query.get("poll") != "1"
     streams[task] = request.remote
-    owner, sent = synchronizer.owner, _resume(synchronizer, request.headers.get("Last-Event-ID", ""))
+    owner = synchronizer.owner
+    sent = _resume(synchronizer, request.headers.get("Last-Event-ID", ""))
     names: dict[int, str] = {}
     response = web.StreamResponse(headers={**_HEADERS, **_STREAM_HEADERS})
     try:
@@ -301,7 +309,8 @@ async def _stream(request: web.Request) -> web.StreamResponse:
         await response.write(f"retry: {RETRY_MS}\n".encode())
         while True:
             if owner != synchronizer.owner:  # The next job has begun.
-                owner, sent = synchronizer.owner, 0
+                owner = synchronizer.owner
+                sent = 0
             events = answers.latest_events(synchronizer, sent)
             sent = events[-1]["number"] if events else sent
             identity, parts, known = f"{synchronizer.owner}-{sent}", [], _names(synchronizer)
@@ -378,7 +387,8 @@ async def _install(request: web.Request) -> web.Response:
 
 
 async def _control(request: web.Request) -> web.Response:
-    options, synchronizer = request.app[OPTIONS], request.app[SYNCHRONIZER]
+    options = request.app[OPTIONS]
+    synchronizer = request.app[SYNCHRONIZER]
     presented = request.headers.get("Authorization", "").removeprefix("Bearer ").encode(errors="surrogateescape")
     token = (options.token or "").encode()  # The page URL-encodes it, because headers allow few characters.
     if not token or not any(hmac.compare_digest(text, token) for text in (presented, unquote_to_bytes(presented))):

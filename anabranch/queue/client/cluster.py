@@ -39,7 +39,8 @@ from anabranch.queue.protocol.keys import Keys
 ASK_S = 1.0  # delay before the next node is queried in parallel
 SILENT_S = 2.0  # longer than any blocking read; after this, other nodes are asked for the owner
 _MOST_NODES = 100
-_SLOTS, _MOST_PAYLOAD_SLOTS = 16384, 1 << 16
+_SLOTS = 16384
+_MOST_PAYLOAD_SLOTS = 1 << 16
 
 T = TypeVar("T")
 
@@ -143,7 +144,9 @@ class Slot:
 
     def _learn(self, reply: str, asked: Address) -> Address | None:
         """Parse CLUSTER NODES. Nodes may briefly disagree about the owner; the later epoch wins."""
-        nodes, primaries, found = [], [], None
+        nodes = []
+        primaries = []
+        found = None
         for line in reply.splitlines():
             _, place, flags, _, _, _, epoch, _, *slots = line.split()
             if {"handshake", "noaddr"} & set(flags.split(",")):
@@ -158,9 +161,12 @@ class Slot:
             if "fail" in flags.split(",") or not any(self._is_in(part) for part in slots):
                 continue  # one that has failed keeps its slots until a replica takes them
             if int(epoch) >= self._epoch:
-                self.node, self._epoch, found = node, int(epoch), node
+                self.node = node
+                self._epoch = int(epoch)
+                found = node
         if primaries or not self.nodes:  # a node that restarted without its data lists only itself
-            self.nodes, self.primaries = tuple(nodes[:_MOST_NODES]), tuple(primaries)
+            self.nodes = tuple(nodes[:_MOST_NODES])
+            self.primaries = tuple(primaries)
         return found
 
     def _is_in(self, part: str) -> bool:
@@ -257,7 +263,8 @@ class Following(AbstractConnection):
 
     async def _unless_moved(self, doing: Coroutine[Any, Any, T]) -> T:
         """Wait for this node as long as the run is there."""
-        loop, looking = asyncio.get_running_loop(), list[asyncio.Task[None]]()
+        loop = asyncio.get_running_loop()
+        looking = list[asyncio.Task[None]]()
 
         async def look(patience: asyncio.Timeout) -> None:
             while self.slot.node in (None, self._node):

@@ -321,7 +321,8 @@ def connect(
     """
     if node is not None:
         url = url.at(node)
-    greet, guard = _greet if instance is None else instance.greet, _Guard(url)
+    greet = _greet if instance is None else instance.greet
+    guard = _Guard(url)
     pool = _Pool.from_url(
         url.server,
         client_name=name,

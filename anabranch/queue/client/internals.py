@@ -43,7 +43,8 @@ def with_checked_writes(kind: type[Any]) -> type[Any]:
 
 def _for_a_pinned_certificate() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return context
 
 

@@ -16,7 +16,8 @@ from anabranch.queue.client.url import RunUrl
 
 log = logging.getLogger("anabranch.server")
 
-REPORT_AFTER_S, REPORT_AGAIN_S = 2.5, 10.0  # when a wait is first logged, and then repeated
+REPORT_AFTER_S = 2.5
+REPORT_AGAIN_S = 10.0  # when a wait is first logged, and then repeated
 
 _LOADS = "accepts connections but does not answer; it may be loading its data"
 
@@ -48,11 +49,13 @@ async def check_server(redis: Redis, url: RunUrl, *, patient: bool = False) -> d
 async def answer(redis: Redis, url: RunUrl, *, patient: bool = False) -> dict[str, Any]:
     """Read INFO. A loading server accepts connections immediately, but may reply much later."""
     loop = asyncio.get_running_loop()
-    began, wait_s = loop.time(), REPORT_AFTER_S
+    began = loop.time()
+    wait_s = REPORT_AFTER_S
     asking = asyncio.ensure_future(redis.info())
     try:
         while not (await asyncio.wait({asking}, timeout=wait_s))[0]:
-            waited_s, reached = loop.time() - began, isinstance(redis, RunClient) and redis.was_reached
+            waited_s = loop.time() - began
+            reached = isinstance(redis, RunClient) and redis.was_reached
             silent = f"{url.redacted} " + (_LOADS if reached else "does not answer")
             limited = not patient or not reached
             if limited and waited_s >= CONNECT_S:
@@ -67,7 +70,8 @@ async def answer(redis: Redis, url: RunUrl, *, patient: bool = False) -> dict[st
 
 def loading(info: dict[str, Any]) -> str:
     """Describe a server's loading progress."""
-    done, left_s = float(info.get("loading_loaded_perc", 0)), float(info.get("loading_eta_seconds", 0))
+    done = float(info.get("loading_loaded_perc", 0))
+    left_s = float(info.get("loading_eta_seconds", 0))
     return f"it is still loading its data, {done:.0f} % so far, about {left_s:.0f} s left"
 
 
@@ -106,5 +110,6 @@ def unfit(info: dict[str, Any]) -> str | None:
 
 def crowded(info: dict[str, Any]) -> str | None:
     """Return a message if the server has reached `maxclients`."""
-    connected, most = int(info.get("connected_clients", 0)), int(info.get("maxclients", 0))
+    connected = int(info.get("connected_clients", 0))
+    most = int(info.get("maxclients", 0))
     return f"the server accepts no more clients (maxclients {most})" if 0 < most <= connected else None

@@ -15,7 +15,8 @@ from redis.exceptions import ResponseError
 from anabranch.queue.client.connection import OUTAGE
 from anabranch.queue.client.server_errors import is_passing, words
 
-FIRST_S, LONGEST_S = 0.05, 2.0
+FIRST_S = 0.05
+LONGEST_S = 2.0
 REPLY_S = 15.0  # a server that has not answered by then is out; blocking reads ask for far less
 SILENT_S = 2.3  # silence is logged after this, but not treated as an outage
 #: Retryable errors. A `ResponseError` is retried only if it `is_passing`.
@@ -114,7 +115,8 @@ async def persist(
     arrives in the same turn of the loop as its result, and then a loop of commands never ends.
     """
     known = outages if outages is not None else Outages(log)
-    who, delay = object(), FIRST_S
+    who = object()
+    delay = FIRST_S
     try:
         while True:
             try:

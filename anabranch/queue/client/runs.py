@@ -35,7 +35,8 @@ async def holdings(redis: Redis, run: str | None = None) -> dict[str, Holding]:
     found: dict[str, Holding] = {}
     async for names in _names(redis, Keys(run).everywhere if run is not None else RUNS):
         for name, size in zip(names, await _sizes(redis, names), strict=True):
-            run_, one = run_of(name.decode(errors="replace")), Holding(1, size)
+            run_ = run_of(name.decode(errors="replace"))
+            one = Holding(1, size)
             found[run_] = found[run_].with_(one) if run_ in found else one
     return found
 
@@ -43,7 +44,8 @@ async def holdings(redis: Redis, run: str | None = None) -> dict[str, Holding]:
 async def recently_active(redis: Redis, keys: Keys, within_s: float) -> list[str]:
     """List workers with a heartbeat in the last `within_s`, by the server's clock."""
     seconds, microseconds = await redis.time()
-    oldest_ms, found = 1000 * (seconds + microseconds / 1e6 - within_s), []
+    oldest_ms = 1000 * (seconds + microseconds / 1e6 - within_s)
+    found = []
     async for names in _names(redis, keys.progress("")):
         for name in names:
             with suppress(CommandRefused):  # the key is not a stream
@@ -128,10 +130,12 @@ async def lasting(redis: Redis, prefix: str) -> AsyncIterator[list[bytes]]:
 
 async def _names(redis: Redis, prefix: str) -> AsyncIterator[list[bytes]]:
     """Yield batches of keys with this prefix, without the duplicates that SCAN may return."""
-    cursor, seen = 0, set[bytes]()
+    cursor = 0
+    seen = set[bytes]()
     while True:
         reply: Any = await redis.scan(cursor, match=f"{prefix}*", count=STEP)
-        cursor, new = int(reply[0]), [name for name in dict.fromkeys(reply[1]) if name not in seen]
+        cursor = int(reply[0])
+        new = [name for name in dict.fromkeys(reply[1]) if name not in seen]
         seen.update(new)
         if new:
             yield new

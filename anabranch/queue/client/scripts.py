@@ -197,7 +197,9 @@ class FencedWriter:
         )
         if answer[0] != b"leader":
             return Holder(answer[1].decode(), max(0, int(answer[2])) / 1000)
-        self.epoch, self._number, self._unanswered = int(answer[1]), 0, None
+        self.epoch = int(answer[1])
+        self._number = 0
+        self._unanswered = None
         return None
 
     async def renew(self, lease_s: float) -> None:
@@ -229,7 +231,8 @@ class FencedWriter:
     async def keep(self, claim: Claim) -> None:
         """Remove the TTL of a payload in another slot and replicate that, so that it survives a failover. Raises
         `PayloadMissing` if a chunk is missing."""
-        names, slot = chunk_keys(self._keys, claim), blob_slot(claim.id)
+        names = chunk_keys(self._keys, claim)
+        slot = blob_slot(claim.id)
         commands: list[tuple[Value, ...]] = [(word, name) for name in names for word in ("EXISTS", "PERSIST")]
         if slot not in self.alone:
             commands.append(("WAIT", 1, WAIT_MS))

@@ -130,7 +130,8 @@ def out_of_reach(error: BaseException, silent: str = "no answer") -> str:
 
 def refused(error: RedisError, command: Sequence[Any]) -> CommandRefused:
     """Format an error reply with its command and a remedy."""
-    message, code = " ".join(str(error).split()), code_of(error)
+    message = " ".join(str(error).split())
+    code = code_of(error)
     if code in _CLUSTERS:
         message = f"{code} {message}"  # these replies are meaningless without their code
     return CommandRefused(f"the server refuses {named(command)}: {message}; {_advice(code, message)}", code)
@@ -151,9 +152,11 @@ def perhaps_too_large(command: Sequence[Any]) -> str:
 def named(command: Sequence[Any]) -> str:
     """A command and the key it is about, without its values."""
     words = [_text(word) for word in command]
-    name, keys = words[0], words[1:2]
+    name = words[0]
+    keys = words[1:2]
     if name in ("EVAL", "EVALSHA"):
-        name, keys = f"{name} (a script)", words[3:4]
+        name = f"{name} (a script)"
+        keys = words[3:4]
     elif "STREAMS" in words:
         keys = words[words.index("STREAMS") + 1 :][:1]
     return " ".join([name, *(key for key in keys if key)])

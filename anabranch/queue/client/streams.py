@@ -45,7 +45,9 @@ class _Allowance:
     SAVED_S = 10.0
 
     def __init__(self, per_s: float) -> None:
-        self._per_s, self._left, self._at = per_s, self.SAVED_S * per_s, time.monotonic()
+        self._per_s = per_s
+        self._left = self.SAVED_S * per_s
+        self._at = time.monotonic()
 
     def any_left(self) -> bool:
         now = time.monotonic()

@@ -126,7 +126,8 @@ class RunUrl:
 
     def at(self, node: Address) -> RunUrl:
         """Return the URL of one cluster node."""
-        parts, host = urlsplit(self.server), f"[{node[0]}]" if ":" in node[0] else node[0]
+        parts = urlsplit(self.server)
+        host = f"[{node[0]}]" if ":" in node[0] else node[0]
         user, at, _ = parts.netloc.rpartition("@")
         return replace(self, server=urlunsplit(parts._replace(netloc=f"{user}{at}{host}:{node[1]}")), others="")
 

@@ -34,12 +34,15 @@ async def read_notice(redis: Redis, keys: Keys) -> Notice | None:
 
 class Visitor:
     def __init__(self, redis: Redis, keys: Keys, name: str, visit: Visit) -> None:
-        self._redis, self._keys, self._data = redis, keys, visit.model_dump_json()
+        self._redis = redis
+        self._keys = keys
+        self._data = visit.model_dump_json()
         self._id = f"{name}:{secrets.token_hex(8)}"
 
     async def repeat(self, *, idle: bool = False) -> None:
         """Say that the visit lasts. It is stored again if the server has lost it."""
-        key, ttl_ms = self._keys.visit(self._id), int(1000 * SILENT_S)
+        key = self._keys.visit(self._id)
+        ttl_ms = int(1000 * SILENT_S)
         if not await self._redis.pexpire(key, ttl_ms):
             await self._redis.set(key, self._data, px=ttl_ms)
         await self._redis.publish(self._keys.visits, self._id + IDLE * idle)

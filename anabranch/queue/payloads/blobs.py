@@ -211,7 +211,8 @@ class RedisBlobs:
             return lambda line: load(line) and _hash(parts[number]) == hashes[number]
 
         async def plainly(number: int) -> None:
-            key, part = keys[number], parts[number]
+            key = keys[number]
+            part = parts[number]
             part[:] = await self._read_chunk(key, part.nbytes)
             if await off_loop(part.nbytes, _hash, part) != hashes[number]:
                 raise BlobCorrupt(f"{key}: BLAKE3 differs from the blob reference")

@@ -35,7 +35,8 @@ Job = Callable[["Wire"], bool]
 
 def store(key: str, part: memoryview, ttl_ms: int) -> Job:
     """Build a job that SETs `key` to `part` with a TTL."""
-    name, ttl = key.encode(), b"%d" % ttl_ms
+    name = key.encode()
+    ttl = b"%d" % ttl_ms
     head = b"*5\r\n$3\r\nSET\r\n$%d\r\n%s\r\n$%d\r\n" % (len(name), name, part.nbytes)
     tail = b"\r\n$2\r\nPX\r\n$%d\r\n%s\r\n" % (len(ttl), ttl)
 
@@ -48,7 +49,8 @@ def store(key: str, part: memoryview, ttl_ms: int) -> Job:
 
 def load(key: str, into: memoryview) -> Job:
     """Fill `into` with the value of `key`; nothing more is read if that is of another length."""
-    name, wanted = key.encode(), b"$%d\r\n" % into.nbytes
+    name = key.encode()
+    wanted = b"$%d\r\n" % into.nbytes
 
     def job(wire: Wire) -> bool:
         wire.send(memoryview(b"*2\r\n$3\r\nGET\r\n$%d\r\n%s\r\n" % (len(name), name)))
@@ -118,7 +120,8 @@ class Wires:
 
     async def carry(self, jobs: Sequence[Job], job_s: float) -> list[int]:
         """Do all jobs. Returns those that did not work or were not tried. TimeoutError if none ends for `job_s`."""
-        left, failed = deque(enumerate(jobs)), list[int]()
+        left = deque(enumerate(jobs))
+        failed = list[int]()
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(None) as patience, asyncio.TaskGroup() as group:
@@ -170,8 +173,10 @@ class Wire:
 
     def __init__(self, connection: Any, up: Throttle | None = None, down: Throttle | None = None) -> None:
         self._connection = connection
-        self._greet, connection.redis_connect_func = connection.redis_connect_func, self._connected
-        self._up, self._down = up, down
+        self._greet = connection.redis_connect_func
+        connection.redis_connect_func = self._connected
+        self._up = up
+        self._down = down
         self._lock = Lock()
         self._busy = self._over = False
 

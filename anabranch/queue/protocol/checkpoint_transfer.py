@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from pydantic import BaseModel, Field
 
-DATA, END, ERROR = b"+", b".", b"-"
+DATA = b"+"
+END = b"."
+ERROR = b"-"
 MESSAGE_BYTES = 512 * 1024  # Every server accepts values of this size.
 REPLY_BYTES = 4 * 1024 * 1024  # By default, a server disconnects a subscriber that stays 8 MiB behind.
 

@@ -671,7 +671,9 @@ def decode(data: bytes, run: str, limit: int = ENVELOPE_LIMIT) -> Message:
     envelope = _unpack(data, "envelope", limit)
     if set(envelope) != {"s", "t", "r", "b", "g"}:
         raise MalformedMessage(f"envelope has keys {_names(envelope)}, expected b, g, r, s, t")
-    schema, kind, body = envelope["s"], envelope["t"], envelope["b"]
+    schema = envelope["s"]
+    kind = envelope["t"]
+    body = envelope["b"]
     if type(schema) is not int or not OLDEST_SCHEMA <= schema <= SCHEMA:
         raise SchemaMismatch(
             f"schema {_short(schema)}; this release ({VERSION}) reads {OLDEST_SCHEMA} to {SCHEMA}: install the same "

@@ -52,7 +52,8 @@ class Records:
 
 def latest(fields: Mapping[bytes, bytes | None], name: str) -> bytes | None:
     """Return a record with its diff applied, or None if it is missing from the hash `fields`."""
-    data, new = fields.get(name.encode()), fields.get((NEW_PREFIX + name).encode())
+    data = fields.get(name.encode())
+    new = fields.get((NEW_PREFIX + name).encode())
     if data is None or new is None:
         return data
     try:

@@ -93,7 +93,8 @@ class RunRecord:
         """Raises `SchemaMismatch` for an unsupported schema, and `MalformedMessage` for a damaged record."""
         try:
             value = unpack(data)
-            schema, release = value["schema"], value["release"]
+            schema = value["schema"]
+            release = value["release"]
             if not OLDEST_SCHEMA <= schema <= SCHEMA:
                 raise SchemaMismatch(
                     f"the run uses schema {schema} (anabranch {release}), but this is anabranch {VERSION}, which "
@@ -108,9 +109,11 @@ class RunRecord:
                 elif key == AUTO_WEIGHTING:
                     spec = spec.changed("merge.weighting", AUTO)
             layout = Layout.from_wire(layout) if layout is not None else None
-            payloads, description = str(value.get("payloads", "")), dict(value.get("description", {}))
+            payloads = str(value.get("payloads", ""))
+            description = dict(value.get("description", {}))
             extra_slots = tuple(int(slot) for slot in value.get("homes", ()))
-            job, dropped = int(value.get("job", 1)), tuple(map(str, value.get("dropped", ())))
+            job = int(value.get("job", 1))
+            dropped = tuple(map(str, value.get("dropped", ())))
             return cls(spec, layout, schema, release, payloads, description, extra_slots, job, dropped)
         except (*DAMAGE, SpecError) as error:
             raise MalformedMessage(f"the stored definition is damaged: {error_summary(error)}") from None

@@ -72,7 +72,8 @@ def _watch(child: int, wakeup: int, marker: str) -> int:
     gone_at = asked_at = float("inf")
     while (status := _child_ended(child)) is None:
         ready, _, _ = select.select(sources, [], [], PARENT_CHECK_S)
-        now, saves = time.monotonic(), bool(marker) and os.path.exists(marker)
+        now = time.monotonic()
+        saves = bool(marker) and os.path.exists(marker)
         if wakeup in ready:
             for number in os.read(wakeup, 512):
                 if number != signal.SIGCHLD:

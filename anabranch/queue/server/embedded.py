@@ -239,7 +239,8 @@ class EmbeddedServer:
             return
         if not self._dead.done():
             process.send_signal(signal.SIGTERM)  # the watchdog passes it on
-            began, directory = time.monotonic(), self.options.directory
+            began = time.monotonic()
+            directory = self.options.directory
             while not wait([self._dead], timeout_s).done:
                 if not (directory / snapshot.MARKER).exists() or time.monotonic() - began >= SAVE_S:
                     self.kill()
@@ -364,7 +365,8 @@ class EmbeddedServer:
                 return
             now = time.monotonic()
             if state == "loading" and ((so_far := _bytes_read(self.pid)) is None or so_far != read):
-                read, deadline = so_far, now + STALLED_S
+                read = so_far
+                deadline = now + STALLED_S
             if now >= deadline:
                 raise ServerError(
                     f"the embedded server did not answer within {now - began:.0f} s; the end of its log "
@@ -472,7 +474,8 @@ def _reap(process: subprocess.Popen[bytes], reported: Future[int], dead: Future[
         status = process.wait()
         # A killed watchdog takes the server along a moment later; the pipe closes when both are gone. Bounded
         # because a server's own child (rewriting the append-only file) may hold it for a while.
-        deadline, poll = time.monotonic() + 2.0, select.poll()  # select() takes no descriptor above 1,023
+        deadline = time.monotonic() + 2.0
+        poll = select.poll()  # select() takes no descriptor above 1,023
         poll.register(output, select.POLLIN)
         while time.monotonic() < deadline:
             if poll.poll(100) and not os.read(output.fileno(), 65536):
@@ -527,7 +530,8 @@ def _lock(directory: Path, timeout_s: float) -> int:
 
 async def wait_until_saved(directory: Path) -> None:
     """Wait for the server of a killed owner, which holds its port and folder until it has saved its snapshot."""
-    deadline, log_at = time.monotonic() + SAVE_S, 0.0
+    deadline = time.monotonic() + SAVE_S
+    log_at = 0.0
     while (directory / snapshot.MARKER).exists() and (now := time.monotonic()) < deadline:
         with contextlib.suppress(ServerError):
             os.close(_lock(directory, 0.0))

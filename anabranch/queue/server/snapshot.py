@@ -25,7 +25,8 @@ _POLL_S = 0.05
 
 def suspend_appending(client: redis.Redis, data: Path) -> None:
     """Replace the append-only file with a snapshot. Blocks. After an error, call `resume_appending`."""
-    folder, name = data / FOLDER, f"snapshot-{secrets.token_hex(4)}"
+    folder = data / FOLDER
+    name = f"snapshot-{secrets.token_hex(4)}"
     (data / MARKER).touch()
     save_on_exit(client, required=True)
     client.config_set("auto-aof-rewrite-percentage", 0)  # A rewrite would replace the manifest.

@@ -76,7 +76,8 @@ class _Outer(_End):
         if self.gone:
             inner.transport.abort()
             return
-        self.other, inner.other = inner, self
+        self.other = inner
+        inner.other = self
         self.transport.resume_reading()
 
 
@@ -101,7 +102,8 @@ def _made() -> bytes:
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    key, since = ec.generate_private_key(ec.SECP256R1()), datetime.datetime(2020, 1, 1)
+    key = ec.generate_private_key(ec.SECP256R1())
+    since = datetime.datetime(2020, 1, 1)
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "anabranch")])
     builder = x509.CertificateBuilder(
         name, name, key.public_key(), x509.random_serial_number(), since, since + datetime.timedelta(days=36500)
@@ -138,7 +140,8 @@ def listen(host: str, port: int) -> socket.socket:
 
 async def _serve(folder: Path, host: str, places: list[tuple[int, int]]) -> None:
     context = server_context(folder)
-    loop, ports = asyncio.get_running_loop(), []
+    loop = asyncio.get_running_loop()
+    ports = []
     loop.set_exception_handler(lambda *_: None)  # ignore clients that do not speak TLS
     async with AsyncExitStack() as stack:
         for port, server in places:

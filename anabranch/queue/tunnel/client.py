@@ -27,7 +27,8 @@ OPEN_S = 8.0  # shorter than the callers' timeouts, so that they can report the 
 
 def open_tunnel(endpoint: str) -> Future[Address]:
     """Connect to a WebSocket URL. The result is a local address that accepts one connection."""
-    proxy, opened = proxy_for(endpoint), Future[Address]()
+    proxy = proxy_for(endpoint)
+    opened = Future[Address]()
     opened.set_running_or_notify_cancel()  # A cancelled waiter must not cancel the future.
 
     def work() -> None:

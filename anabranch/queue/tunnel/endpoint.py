@@ -33,7 +33,8 @@ async def serve_tunnel(
         raise web.HTTPServiceUnavailable(text="the run's server is down\n") from None
     try:
         await socket.prepare(request)
-        tunnel, authenticated = _Tunnel(socket, context), partial(pending.release, request.protocol)
+        tunnel = _Tunnel(socket, context)
+        authenticated = partial(pending.release, request.protocol)
         await carry(socket, tunnel.requests(writer), tunnel.replies(reader, authenticated), tunnel.keep_alive())
     finally:
         writer.close()
@@ -45,13 +46,15 @@ class _Tunnel:
 
     def __init__(self, socket: web.WebSocketResponse, context: ssl.SSLContext) -> None:
         self._socket = socket
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
 
     async def requests(self, writer: asyncio.StreamWriter) -> None:
         async for data in received(self._socket):
             self._incoming.write(data)
-            records, ended = [], False
+            records = []
+            ended = False
             with suppress(ssl.SSLWantReadError):  # Reading also advances the handshake.
                 while record := self._tls.read(_RECORD_BYTES):
                     records.append(record)

@@ -34,7 +34,8 @@ async def serve_gateway(
     folder: Path, address: Address, page_port: int, servers: Sequence[Address]
 ) -> AsyncIterator[int]:
     """Serve during the block, with the run directory's certificate and token. Yields the port."""
-    pending, context = Pending(), server_context(folder)
+    pending = Pending()
+    context = server_context(folder)
     app = web.Application(client_max_size=_REQUEST_BYTES)
     for path, server in zip(TUNNEL_PATHS, servers, strict=False):
         app.router.add_get(path, partial(serve_tunnel, server, context, pending))
@@ -46,7 +47,8 @@ async def serve_gateway(
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0, max_field_size=_REQUEST_BYTES)
         await runner.setup()
         stack.push_async_callback(runner.cleanup)
-        handler, sock = runner.server, listen(*address)
+        handler = runner.server
+        sock = listen(*address)
         assert handler is not None
         port = sock.getsockname()[1]
         listener = await asyncio.get_running_loop().create_server(lambda: pending.add(handler()), sock=sock)

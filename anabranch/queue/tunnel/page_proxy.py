@@ -26,8 +26,11 @@ def page_key(token: str) -> str:
 
 class PageProxy:
     def __init__(self, session: aiohttp.ClientSession, port: int, token: str, pending: Pending) -> None:
-        self._session, self._port, self._pending = session, port, pending
-        self._token, self._key = token, page_key(token)
+        self._session = session
+        self._port = port
+        self._pending = pending
+        self._token = token
+        self._key = page_key(token)
         self._cookie = f"anabranch-{page_key(self._key)[:8]}"  # Runs on one host share their cookies.
 
     async def forward(self, request: web.Request) -> web.StreamResponse:

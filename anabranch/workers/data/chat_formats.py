@@ -91,12 +91,15 @@ def example_of(record: Mapping[str, Any], mapping: Mapping[str, str]) -> Example
 
 def _conversation(row: dict[str, Any], layout: tuple[str, ...]) -> Example:
     """Build an example, removing the fields that it uses from `row`."""
-    first, last = layout[0], layout[-1]
+    first = layout[0]
+    last = layout[-1]
     explicit = first != last and isinstance(row[first], list)  # the prompt is given as messages
     if first == last:
-        prompt, rest = [], _messages(row.pop(first), first)
+        prompt = []
+        rest = _messages(row.pop(first), first)
     else:
-        question, answer = row.pop(first), row.pop(last)
+        question = row.pop(first)
+        answer = row.pop(last)
         if not isinstance(question, list):
             about = [_text(row.pop(name), name) for name in ("input", "context") if _is_text(row.get(name))]
             question = [{"role": "user", "content": "\n".join([_text(question, first), *filter(None, about)])}]
@@ -104,7 +107,8 @@ def _conversation(row: dict[str, Any], layout: tuple[str, ...]) -> Example:
                 raise BadRow(f"{first} is empty")
         if not isinstance(answer, list):
             answer = [{"role": "assistant", "content": _text(answer, last)}]
-        prompt, rest = _messages(question, first), _messages(answer, last)
+        prompt = _messages(question, first)
+        rest = _messages(answer, last)
         if rest[: len(prompt)] == prompt:  # preference data often repeats the prompt
             rest = rest[len(prompt) :]
     before = _history(row.pop("history", None))

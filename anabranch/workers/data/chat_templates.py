@@ -48,7 +48,8 @@ class Renderer:
 
     def render(self, example: Example) -> list[Rendered]:
         """Return the example's sequences and add to its notes what they omit. Raises `BadRow`."""
-        attempts, errors = [], []
+        attempts = []
+        errors = []
         for messages in _spellings(example.messages):
             try:
                 found = self._sequences(example, messages)
@@ -111,9 +112,12 @@ class Renderer:
         return Rendered(texts[0], spans[0] if spans else [])
 
     def _concatenated(self, messages: list[Message], trained: list[int]) -> Rendered:
-        text, answers, end = "", [], self.special.get("eos_token", "")
+        text = ""
+        answers = []
+        end = self.special.get("eos_token", "")
         for index, message in enumerate(messages):
-            start, content = len(text), message["content"]
+            start = len(text)
+            content = message["content"]
             text += content.removesuffix(end) + end if message["role"] == "assistant" else content
             if index in trained:
                 answers.append((start, len(text)))

@@ -57,8 +57,10 @@ class Tokenized(NamedTuple):
 
 def tokenize(source: Source, tokenizer: Any) -> Tokenized:
     """Return the source's tokens, and log what was skipped even if they come from the cache."""
-    files, renderer = _files(source), Renderer(tokenizer)
-    name, found = f"{_key(source, files, renderer, tokenizer)}.npz", None
+    files = _files(source)
+    renderer = Renderer(tokenizer)
+    name = f"{_key(source, files, renderer, tokenizer)}.npz"
+    found = None
     with (
         suppress(OSError, ValueError, EOFError, BadZipFile, UsageError),  # a missing or damaged entry is rebuilt
         (cache_folder() / name).open("rb") as cached,
@@ -87,7 +89,8 @@ def _key(source: Source, files: list[Path], renderer: Renderer, tokenizer: Any) 
 
 def _files(source: Source) -> list[Path]:
     """List the conversation files, skipping others such as `dataset_infos.json`."""
-    there, mapping = columns_of_each(record_files(source.place)), parse_mapping(source.columns)
+    there = columns_of_each(record_files(source.place))
+    mapping = parse_mapping(source.columns)
     layouts = {
         path: layout_of(renamed(dict.fromkeys(names), mapping), mapping)
         for path, names in there.items()
@@ -108,14 +111,18 @@ def _files(source: Source) -> list[Path]:
 
 def _tokenize(source: Source, files: list[Path], renderer: Renderer, tokenizer: Any) -> Tokenized:
     warnings: list[str] = []
-    ids, trained, heldout, leading = [], [], [], _leading(tokenizer)
+    ids = []
+    trained = []
+    heldout = []
+    leading = _leading(tokenizer)
     sequences = _sequences(source, files, renderer, warnings)
     while batch := list(itertools.islice(sequences, _BATCH)):
         texts = [one.text for one, _ in batch]
         encoded = tokenizer(texts, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
         for (one, held), tokens, offsets in zip(batch, encoded["input_ids"], encoded["offset_mapping"], strict=True):
             if one.plain and leading and tokens[:1] != leading:
-                tokens, offsets = leading + tokens, [(0, 0), *offsets]
+                tokens = leading + tokens
+                offsets = [(0, 0), *offsets]
             starts, ends = np.fromiter(itertools.chain.from_iterable(offsets), np.int64).reshape(-1, 2).T
             ids.append(np.asarray(tokens, np.int32))
             # Any overlap counts, because an answer's first token can include the prompt's last space.
@@ -138,8 +145,10 @@ def _sequences(
     source: Source, files: list[Path], renderer: Renderer, warnings: list[str]
 ) -> Iterator[tuple[Rendered, bool]]:
     """Yield each sequence and whether it is held out, and append to `warnings`."""
-    mapping, bad = parse_mapping(source.columns), BadRows()
-    notes, first = Counter[str](), dict[str, str]()
+    mapping = parse_mapping(source.columns)
+    bad = BadRows()
+    notes = Counter[str]()
+    first = dict[str, str]()
     for row in bad.parsed(_rows(source, files, warnings)):
         try:
             example = example_of(row.record, mapping)
@@ -162,7 +171,9 @@ def _sequences(
 
 def _rows(source: Source, files: list[Path], warnings: list[str]) -> Iterator[Row]:
     """Yield rows up to the size limit, with a progress bar on a terminal and periodic log lines elsewhere."""
-    total, done, waiting = min(source.max_bytes, sum(path.stat().st_size for path in files)), 0, Waiting()
+    total = min(source.max_bytes, sum(path.stat().st_size for path in files))
+    done = 0
+    waiting = Waiting()
     shown = sys.stderr.isatty()
     with Progress(console=Console(stderr=True, quiet=not shown), transient=True, disable=not shown) as progress:
         bar = progress.add_task("tokenizing conversations", total=total)

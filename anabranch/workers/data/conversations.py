@@ -64,7 +64,8 @@ class Conversations:
         inputs = np.zeros((len(chosen), longest), np.int64)  # causal attention never sees the padding
         targets = np.full((len(chosen), longest), IGNORED, np.int64)
         for row, (tokens, wanted) in enumerate(chosen):
-            inputs[row, : tokens.size], targets[row, : wanted.size] = tokens, wanted
+            inputs[row, : tokens.size] = tokens
+            targets[row, : wanted.size] = wanted
         learned = sum(int((wanted != IGNORED).sum()) for _, wanted in chosen)
         return AnswerBatch(torch.from_numpy(inputs), torch.from_numpy(targets), learned)
 
@@ -77,7 +78,8 @@ def load_conversations(
     A `context` of 0 is chosen from the data, up to the model's `limit`. Without `hold_out`, the second part is empty.
     """
     found = tokenize(source, tokenizer)
-    count, longest = found.lengths.size, int(found.lengths.max()) - 1
+    count = found.lengths.size
+    longest = int(found.lengths.max()) - 1
     if not context:
         most = int(np.quantile(found.lengths, 0.99, method="lower")) - 1  # an outlier must not exhaust the memory
         context = min(longest, max(_USUAL_CONTEXT, most), limit or longest)
@@ -96,7 +98,8 @@ def load_conversations(
     remedy = "shorten them to the model's limit" if context == limit else "choose a longer task.options.context"
     remedy += f" (the longest has {longest} tokens)"
     late = f"{without} of {count} conversations have no answer in their first {context} tokens: {remedy}"
-    train, heldout = parts[False], parts[True]
+    train = parts[False]
+    heldout = parts[True]
     if hold_out and not (train and heldout):
         train, heldout = (train or heldout)[:-1], (train or heldout)[-1:]
     if not train:

@@ -129,7 +129,8 @@ class ByteCorpus:
         cls, directory: Path | None = None, max_bytes: int = MAX_BYTES, encoding: str = "", column: str = ""
     ) -> ByteCorpus:
         """Read up to `max_bytes` from `text_files`. If `encoding` is set, convert from it to UTF-8."""
-        files, beyond = text_files(directory, column), Beyond()
+        files = text_files(directory, column)
+        beyond = Beyond()
         if column:
             read = [
                 _records(part, limit, column, beyond, encoding) for part, limit in sides(files, directory, max_bytes)
@@ -178,7 +179,8 @@ def _records(
                 beyond.add(path, read)  # this record, too, is left out
                 break
             yield (piece := text.encode(errors="replace") + SEPARATOR)
-            limit_bytes, read = limit_bytes - len(piece), records.read
+            limit_bytes = limit_bytes - len(piece)
+            read = records.read
 
 
 def _pieces(files: Iterable[Path], limit_bytes: int, encodings: dict[Path, str], beyond: Beyond) -> Iterator[bytes]:

@@ -41,7 +41,8 @@ async def fetch_shared(url: RunUrl, options: dict[str, Any], wanted: Sequence[st
 
 
 async def _cached(connection: RunConnection, archive: Archive) -> Path:
-    place, waiting = cache_folder().with_name("data") / archive.digest, Waiting()
+    place = cache_folder().with_name("data") / archive.digest
+    waiting = Waiting()
     place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with place.with_suffix(".lock").open("ab") as lock:
         while not locks.take_if_there(lock.fileno(), place.parent):
@@ -58,7 +59,8 @@ async def _cached(connection: RunConnection, archive: Archive) -> Path:
 
 async def _download(connection: RunConnection, archive: Archive, packed: Path) -> None:
     """Complete the file, keeping the chunks of an earlier attempt that are intact."""
-    rate, waiting = bytes_per_s(connection.url.max_download), Waiting()
+    rate = bytes_per_s(connection.url.max_download)
+    waiting = Waiting()
     throttle = Throttle(rate) if rate else None
     with packed.open("a+b") as file:  # Nothing else runs on this loop.
         file.seek(0)

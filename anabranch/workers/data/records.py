@@ -19,7 +19,8 @@ RECORDS = frozenset({".json", ".jsonl", ".ndjson", ".parquet"}) | TABLES
 _WORKBOOKS = frozenset({".xls", ".xlsx", ".ods"})
 _LOOKED_AT = 100  # records sampled to find the columns
 _ROWS = 1000  # Parquet rows per read
-_FEW, _BAD_SHARE = 3, 0.05  # bad rows are skipped up to this count or this share
+_FEW = 3
+_BAD_SHARE = 0.05  # bad rows are skipped up to this count or this share
 
 
 class BadRow(ValueError):
@@ -52,7 +53,8 @@ class BadRows:
         """Return a warning if there are a few bad rows, and raise `UsageError` if there are many."""
         if not self.count:
             return []
-        counted, examples = f"{self.count:,} of {self.total:,} rows", "; ".join(self._examples)
+        counted = f"{self.count:,} of {self.total:,} rows"
+        examples = "; ".join(self._examples)
         if self.count > max(_FEW, share * self.total) or 2 * self.count >= self.total:
             raise UsageError(f"{counted} are unusable, which is too many to skip; correct or remove them: {examples}")
         return [f"skipped {counted}, such as {examples}"]
@@ -68,7 +70,8 @@ class TextColumn:
         self._column = spelled(column, columns_of(path)) or column
 
     def __iter__(self) -> Iterator[str]:
-        bad, without = BadRows(), 0
+        bad = BadRows()
+        without = 0
         for row in bad.parsed(rows(self._path, [self._column], self._encoding)):
             self.read = row.read
             value = row.record.get(self._column)
@@ -97,7 +100,8 @@ def columns_of(path: Path) -> list[str]:
 def columns_of_each(files: Iterable[Path]) -> dict[Path, list[str]]:
     """Return each file's columns. An invalid table or `.json` file, often a config with comments, is skipped with
     a warning, unless no file is valid."""
-    found, broken = dict[Path, list[str]](), list[UsageError]()
+    found = dict[Path, list[str]]()
+    broken = list[UsageError]()
     for path in files:
         try:
             found[path] = columns_of(path)
@@ -148,7 +152,9 @@ def rows(path: Path, columns: list[str] | None, encoding: str = "") -> Iterator[
     if suffix != ".parquet":
         yield from (table_rows if suffix in TABLES else _json)(path, encoding)
         return
-    file, size, count = _parquet(path), path.stat().st_size, 0
+    file = _parquet(path)
+    size = path.stat().st_size
+    count = 0
     for batch in file.iter_batches(batch_size=_ROWS, columns=columns):
         for record in batch.to_pylist():
             count += 1
@@ -170,7 +176,8 @@ def _json(path: Path, encoding: str) -> Iterator[Row]:
     """Read one record per line, or a single JSON value that is a record or a list of records."""
     lines = Lines(path, encoding)
     if _is_one_value(path):
-        text, size = "".join(lines), path.stat().st_size
+        text = "".join(lines)
+        size = path.stat().st_size
         try:
             found = json.loads(text)
         except ValueError as error:

@@ -89,7 +89,8 @@ def table_rows(path: Path, encoding: str) -> Iterator[Row]:
             raise UsageError(f"{path} has several columns named {repeated[0]!r}: rename all but one")
         ended = reader.line_num
         for cells in reader:
-            where, ended = f"{path}, line {ended + 1}", reader.line_num
+            where = f"{path}, line {ended + 1}"
+            ended = reader.line_num
             if _width(cells) > _width(names):
                 yield Row(where, {}, lines.read, f"the row has more cells than the header; quote any {delimiter!r}")
             elif _width(cells) and cells != names:  # concatenated files repeat their header

@@ -227,7 +227,8 @@ def _ask_for_column(path: Path) -> str:
 
 def _readable(files: Iterable[Path]) -> Iterator[Path]:
     """Yield the files that look like text."""
-    texts, others = Counter[str](), Counter[str]()
+    texts = Counter[str]()
+    others = Counter[str]()
     for path in files:
         if path.suffix and others[path.suffix] >= _TRIES and not texts[path.suffix]:
             continue
@@ -249,7 +250,8 @@ def _is_text(path: Path) -> bool:
 
 def _walk(root: Path, skips: frozenset[str]) -> Iterator[tuple[Path, bool]]:
     """Yield (file, whether in a symlinked folder), visiting each folder once."""
-    starts, seen = [root], set[tuple[int, int]]()
+    starts = [root]
+    seen = set[tuple[int, int]]()
     for start in starts:
         for folder, subfolders, names in os.walk(start, onerror=_warn_unreadable(start)):
             about = os.stat(folder)

@@ -168,7 +168,8 @@ def _tokens(
     dtype: Any = np.uint16 if len(tokenizer) <= 1 << 16 else np.uint32
     end = [] if tokenizer.eos_token_id is None else [tokenizer.eos_token_id]
     parts: list[Tokens] = []
-    waiting, read = Waiting(), 0
+    waiting = Waiting()
+    read = 0
     named = {} if column else encodings(files, encoding)
     for path in files:
         if limit_bytes <= 0:
@@ -197,7 +198,8 @@ def _records(path: Path, column: str, encoding: str) -> _Texts:
 
 
 def _texts(path: Path, limit_bytes: int, encoding: str) -> _Texts:
-    decoder, read = Decoder(path, encoding), 0
+    decoder = Decoder(path, encoding)
+    read = 0
     for piece in _pieces(path, limit_bytes):
         read += len(piece)
         yield [decoder.decode(piece)], len(piece), read

@@ -71,7 +71,8 @@ class Noted(Generic[T]):
     """A shared dataset that records each batch in a training trace."""
 
     def __init__(self, shards: Shards[T], diary: Diary) -> None:
-        self._shards, self._diary = shards, diary
+        self._shards = shards
+        self._diary = diary
         self.fingerprint = shards.fingerprint
 
     def __len__(self) -> int:

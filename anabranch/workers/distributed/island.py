@@ -106,7 +106,8 @@ class _Others(Companion):
 
     def take_recovered(self) -> bool:
         """Whether rank 0 has reset non-finite optimizer state since the last call."""
-        recovered, self._recovered = self._recovered, False
+        recovered = self._recovered
+        self._recovered = False
         return recovered
 
 
@@ -196,7 +197,8 @@ class Island(Participation):
             self._select(introduction.layout, introduction.child)
         if introduction.took_over:
             self._take_over(introduction.fragments)
-        parameters, buffers = dict(trainable(self._selection)), buffers_of(self._selection, _ANY_BUFFER)
+        parameters = dict(trainable(self._selection))
+        buffers = buffers_of(self._selection, _ANY_BUFFER)
         fragments = introduction.fragments
         self._parts = [[(name, parameters[name]) for name in names if name in parameters] for names in fragments]
         self._buffers = [[buffers[name] for name in names if name not in parameters] for names in fragments]
@@ -211,9 +213,11 @@ class Island(Participation):
         Call it on all ranks at the same step boundary. If a rank is missing after half of `drain_s`, every rank keeps
         its local model, and a sharded model leaves without its last contributions. With `contribute` False it waits
         for no other rank, so that an error on one rank can close what it has."""
-        sharded, began = self._others.sharded is not None, time.monotonic()
+        sharded = self._others.sharded is not None
+        began = time.monotonic()
         loads = final_s > 0 and not self._signalled and self.notice.reason is None
-        closed, self._closed = self._closed, True
+        closed = self._closed
+        self._closed = True
         if contribute and not closed and (sharded or loads):
             meet = self._ranks.meet if sharded else self._ranks.meet_or_give_up
             if meet(drain_s / 2):
@@ -224,7 +228,8 @@ class Island(Participation):
                 log.warning("leaving without last contributions: %s", missing)
             if loads:
                 report_local_model(missing)
-            contribute, final_s = not sharded, 0.0
+            contribute = not sharded
+            final_s = 0.0
         if self._leader is not None:
             self._leader.close(reason, drain_s=drain_s, contribute=contribute, final_s=final_s)
         self.notice.let_go()
@@ -286,7 +291,8 @@ class Island(Participation):
             try:
                 item = next(items, nothing)
             except Exception as raised:  # the others would wait for this rank
-                item, error = nothing, raised
+                item = nothing
+                error = raised
             ends = item is nothing or (self._leader is not None and self._leader.stopped is not None)
             ended, failed = self._ranks.sum([float(ends), float(error is not None)])
             if error is not None:
@@ -322,7 +328,9 @@ class Island(Participation):
         try:
             count, loss = whole("tokens", tokens, most=STEP_TOKENS), one_value("loss", loss)
         except UsageError as raised:  # the others would wait for this rank
-            refused, count, loss = raised, 0, None
+            refused = raised
+            count = 0
+            loss = None
         has_loss = self._wants_loss and loss is not None
         mean = 0.0
         if has_loss and loss is not None:
@@ -491,7 +499,8 @@ class Island(Participation):
         self._ranks.together(lambda: dist.broadcast(flags, self._ranks.first, group=self._ranks.group))
         failed, stopped, paused, self.tokens, wants_loss, recovered = flags[:_FLAGS].tolist()
         self._reset_non_finite(recovered)
-        self.paused, self._wants_loss = bool(paused), bool(wants_loss)
+        self.paused = bool(paused)
+        self._wants_loss = bool(wants_loss)
         if failed:
             raise self._ranks.broadcast_error(error)
         if stopped and self.stopped is None:

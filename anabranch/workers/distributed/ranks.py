@@ -43,7 +43,8 @@ class Ranks:
 
     def __init__(self, group: dist.ProcessGroup | None) -> None:
         numbers = dist.get_process_group_ranks(group or dist.group.WORLD)
-        self.rank, self.size = dist.get_rank(group), len(numbers)
+        self.rank = dist.get_rank(group)
+        self.size = len(numbers)
         self.first = numbers[0]  # global rank of the group's rank 0
         self.group = group_beside(numbers)
         # Entered by all ranks while rank 0 works alone, so that the others can serve its requests.

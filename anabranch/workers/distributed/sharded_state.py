@@ -33,7 +33,9 @@ class ShardedState:
     """Exists on every rank, and is the session's `StateStore` on rank 0."""
 
     def __init__(self, store: ShardedStore, ranks: Ranks, make_own: Callable[[Layout], OptimizerState]) -> None:
-        self._store, self._ranks, self._make_own = store, ranks, make_own
+        self._store = store
+        self._ranks = ranks
+        self._make_own = make_own
         self._made: OptimizerState | None = None
         self._asking = threading.Lock()
         self._copied: deque[StateShards] = deque()  # rank 0's shards of the current snapshot
@@ -67,7 +69,8 @@ class ShardedState:
         if self._giving is not None:
             self._giving.join()
         with self._asking:
-            rest, self._copied = self._copied, deque()
+            rest = self._copied
+            self._copied = deque()
             if rest:
                 self._ask(more=False)
 

@@ -77,7 +77,8 @@ class _Prefetch(IntEnum):
     OTHERS = 2  # the prefetched vectors are obsolete
 
 
-_VERSION, _DELTA = 1, 2  # tags of background transfers
+_VERSION = 1
+_DELTA = 2  # tags of background transfers
 _UNDER_WAY = 2  # maximum Δ transfers in flight per rank
 
 
@@ -209,7 +210,8 @@ class ShardedStore(PackedParameters):
         with self._turn:
             self._order(_Order.QUANTIZE, fragment)
             mine: EncodedDelta = self._do_packed(_Order.QUANTIZE, fragment, [], self._details(sent))
-            whole, shape = self._gather_later(fragment, mine.data, "int4"), self.layout.fragments[fragment]
+            whole = self._gather_later(fragment, mine.data, "int4")
+            shape = self.layout.fragments[fragment]
             update = EncodedDelta("int4", ComingBytes(shape.size, lambda: whole().data), shape.exact)
             self._numbers[update] = self._quantized
         return update
@@ -327,7 +329,8 @@ class ShardedStore(PackedParameters):
         with self._expecting:
             if not vectors or self._expected is None or self._expected[0] != fragment:
                 return _Prefetch.NOW
-            there, self._expected = self._expected[1], None
+            there = self._expected[1]
+            self._expected = None
         known = len(vectors) <= len(there) and all(one is other for one, other in zip(vectors, there, strict=False))
         return _Prefetch.BEFORE if known else _Prefetch.OTHERS
 
@@ -335,7 +338,8 @@ class ShardedStore(PackedParameters):
 
     def _begin(self, own: TorchStore, layout: Layout) -> None:
         own.agree = lambda holds: self.agree([holds])[0]
-        self._own, self._layout = own, layout
+        self._own = own
+        self._layout = layout
         self._shares = [Shares(fragment, self.places, self.givers) for fragment in layout.fragments]
         [self.packs] = self.agree([isinstance(own, PackedStore)])
         if isinstance(own, PackedStore):
@@ -354,7 +358,8 @@ class ShardedStore(PackedParameters):
 
     def _complete(self, fragment: int, groups: Float32) -> Float32:
         """Sum the ranks' parts of the int4 groups that they share. Each part is zero in the others' elements."""
-        shares, rank = self._shares[fragment], self._ranks.rank
+        shares = self._shares[fragment]
+        rank = self._ranks.rank
         if not shares.shared.size:
             return groups
         total = np.zeros((shares.shared.size, SHARING), np.float32)
@@ -366,7 +371,8 @@ class ShardedStore(PackedParameters):
 
     def _do_packed(self, what: _Order, fragment: int, shares: list[Bytes], details: _Details | None = None) -> Any:
         """Rank 0 supplies the `details`."""
-        store, (numbers, needed, digest, since) = self._own, self._ranks.broadcast_object(details)
+        store = self._own
+        (numbers, needed, digest, since) = self._ranks.broadcast_object(details)
         assert isinstance(store, PackedStore)
         self._updates = {number: self._updates[number] for number in needed}
         updates = [self._updates[number] for number in numbers]
@@ -380,7 +386,8 @@ class ShardedStore(PackedParameters):
         return store.rebase_packed(fragment, version, updates)
 
     def _do(self, what: _Order, fragment: int, shares: list[Bytes], alpha: float) -> Any:
-        store, vectors = self._own, [share.view(np.float32) for share in shares]
+        store = self._own
+        vectors = [share.view(np.float32) for share in shares]
         assert store is not None
         match what:
             case _Order.DELTA:
@@ -398,7 +405,8 @@ class ShardedStore(PackedParameters):
 
     def _follow(self) -> None:
         """Execute rank 0's commands until `DONE`."""
-        order, gives = torch.empty(5, dtype=torch.float64), self._ranks.rank in self.givers
+        order = torch.empty(5, dtype=torch.float64)
+        gives = self._ranks.rank in self.givers
         while True:
             self._ranks.together(lambda: dist.broadcast(order, self._ranks.first, group=self._ranks.group))
             number, fragment, count, sent = map(int, order[:4].tolist())
@@ -460,13 +468,15 @@ class ShardedStore(PackedParameters):
 
     def _send(self, share: Bytes, rank: int, group: dist.ProcessGroup | None = None, tag: int = 0) -> None:
         if share.size:
-            there, group = torch.from_numpy(share), group or self._ranks.group
+            there = torch.from_numpy(share)
+            group = group or self._ranks.group
             self._ranks.together(lambda: dist.send(there, group=group, group_dst=rank, tag=tag))
 
     def _receive(self, size: int, source: int, group: dist.ProcessGroup | None = None, tag: int = 0) -> Bytes:
         share = np.empty(size, np.uint8)
         if size:
-            there, group = torch.from_numpy(share), group or self._ranks.group
+            there = torch.from_numpy(share)
+            group = group or self._ranks.group
             self._ranks.together(lambda: dist.recv(there, group=group, group_src=source, tag=tag))
         return share
 

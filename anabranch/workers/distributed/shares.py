@@ -53,7 +53,8 @@ class Shares:
     def join(self, share_of: Callable[[int], Bytes], form: Form) -> Bytes:
         whole = np.empty(encoded_bytes(form, self.fragment.size, self.fragment.exact), np.uint8)
         for rank in self._givers:
-            share, start = share_of(rank), 0
+            share = share_of(rank)
+            start = 0
             for view in self._views(whole, rank, form):
                 view[...] = share[start : start + view.nbytes].view(view.dtype).reshape(view.shape)
                 start += view.nbytes

@@ -80,7 +80,8 @@ def adapter_of(
         raise CheckpointError(
             f"several adapters ({', '.join(adapters)}) do not fit in one folder: use --format safetensors"
         )
-    first, second = ("A", "embedding_A"), ("B", "embedding_B")
+    first = ("A", "embedding_A")
+    second = ("B", "embedding_B")
     part_of = {name: match["part"] or match["embedding"] for name, match in matches.items()}
     ranks = {match["module"]: tensors[name].shape[0] for name, match in matches.items() if part_of[name] in first}
     halves = {match["module"] for name, match in matches.items() if part_of[name] in second}
@@ -178,7 +179,8 @@ def base_of(task: Mapping[str, Any], config: Path | None, declared: Mapping[str,
 
 
 def _scale_and_base(task: Mapping[str, Any], config: Path | None, declared: Mapping[str, Any]) -> dict[str, Any]:
-    options, base = task.get("options", {}), base_of(task, config, declared)
+    options = task.get("options", {})
+    base = base_of(task, config, declared)
     if not declared and task.get("name") == "hf":
         declared = {"lora_alpha": options.get("lora_alpha", 16)}
     if "lora_alpha" not in declared:

@@ -142,7 +142,8 @@ def _compare(model: Any, base: str, description: Mapping[str, Any], replaced: Co
     """Warn if the base model is not the one that the workers had."""
     from anabranch.workers.model.fingerprint import beyond_quantization, distances
 
-    prefix, named = description.get("prefix", ""), dict(model.named_parameters())
+    prefix = description.get("prefix", "")
+    named = dict(model.named_parameters())
     frozen = {name.removeprefix(prefix): samples for name, samples in description.get("frozen", {}).items()}
     theirs = {_name_in_base(name): samples for name, samples in frozen.items() if name not in replaced}
     if other := [name for name, distance in distances(named, theirs) if beyond_quantization(named[name], distance)]:

@@ -139,7 +139,8 @@ def _is_base(config: Path, restored: Restored) -> bool:
 def _write_adapter(restored: Restored, tensors: Tensors, out: Path, options: ExportOptions) -> None:
     """Write adapters as a folder for PEFT, for llama.cpp, or added to the model that they belong to."""
     adapters = restored.description.get("adapters") or {}
-    prefix, listed = restored.description.get("prefix", ""), restored.description.get("extra", ())
+    prefix = restored.description.get("prefix", "")
+    listed = restored.description.get("extra", ())
     names = {*listed, *(tensor.name for tensor in restored.layout.tensors if tensor.is_buffer)}
     of_base = {n: t for n, t in tensors.items() if prefix + n in names and adapters.keys().isdisjoint(n.split("."))}
     if of_base and options.format == "gguf":
@@ -170,7 +171,8 @@ def _write_lora(
     restored: Restored, tensors: Tensors, of_base: Tensors, out: Path, options: ExportOptions
 ) -> str | None:
     """Write one plain LoRA adapter, and return the name of its base model."""
-    task, kept = restored.manifest["spec"].get("task", {}), restored.description.get("adapters")
+    task = restored.manifest["spec"].get("task", {})
+    kept = restored.description.get("adapters")
     weights, described = adapter_of(tensors, task, options.config, kept)
     name: str | None = described["base_model_name_or_path"]
     if revision := pinned_revision(restored.description, name) or described.get("revision"):

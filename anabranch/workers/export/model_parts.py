@@ -19,7 +19,8 @@ Tensors = dict[str, NDArray[Any]]  # float32, or int64 for counters
 
 def split_parts(tensors: Tensors, restored: Restored) -> tuple[Tensors, dict[str, Tensors]]:
     """Return the tensors of the transformers model under its own names, and all others by file."""
-    prefix, modules = restored.description.get("prefix", ""), _modules(restored)
+    prefix = restored.description.get("prefix", "")
+    modules = _modules(restored)
     main: Tensors = {}
     others: dict[str, Tensors] = {}
     for name, array in tensors.items():

@@ -95,7 +95,8 @@ class Client:
         )
         self.joined = self._process.joined
         self.range_requests = self._process.range_requests
-        self.facts, self.fact_pages = self._process.facts, self._process.fact_pages
+        self.facts = self._process.facts
+        self.fact_pages = self._process.fact_pages
         self._begin = partial(Incarnation, self.connection, self._process)
         self._heartbeats = Heartbeats(self.connection, self._progress, lambda: self.paused, self._round_spacing_s)
 
@@ -135,7 +136,8 @@ class Client:
 
     def figures(self) -> dict[str, float | None]:
         """Return the current metrics, named as in `metrics.py`. Thread-safe."""
-        incarnation, vitals = self.current, self.vitals
+        incarnation = self.current
+        vitals = self.vitals
         ledger = incarnation.ledger if incarnation is not None else None
         return {
             "joined": float(self.joined.is_set() and self.over is None),
@@ -275,7 +277,8 @@ class Client:
             return False
         if view is None or not view.head.stopped or view.head.job is None or view.head.job.stage != "trained":
             return False
-        self._process.job, self._process.tokens = view.head.job, view.head.tokens
+        self._process.job = view.head.job
+        self._process.tokens = view.head.tokens
         return True
 
     async def _same_run(self, record: RunRecord) -> RunRecord:

@@ -45,7 +45,9 @@ class RunConnection:
         def connection(purpose: str, retries: int = 3) -> Redis:
             return connect(url, name=f"anabranch-{purpose}-{name}"[:64], connections=4, retries=retries)
 
-        keys, redis, pulse = Keys(url.run), connection("member"), connection("heart")
+        keys = Keys(url.run)
+        redis = connection("member")
+        pulse = connection("heart")
         # redis-py would hide a lost connection of the reader: after each the state has to be read again.
         reading = connection("reader", retries=0)
         return cls(url, keys, name, redis, pulse, reading, RedisBlobs(redis, keys), Outages(log))
@@ -88,7 +90,8 @@ class RunConnection:
 
     async def post(self, message: messages.Message, schema: int) -> None:
         """Put a message into this member's inbox, which the synchronizer reads."""
-        inbox, data = self.keys.contributions(self.name), self.encode(message, schema)
+        inbox = self.keys.contributions(self.name)
+        data = self.encode(message, schema)
         await self.persist(lambda: self.redis.xadd(inbox, {"m": data}), f"send a {message.type}")
 
     async def post_all(self, batch: Sequence[messages.Message], schema: int) -> None:

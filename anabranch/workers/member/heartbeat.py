@@ -24,7 +24,8 @@ log = logging.getLogger("anabranch.worker")
 FACTOR = 0.25  # smoothing factor of the step time
 LEAST_S = 0.1  # reports are usually coalesced to 10 per second
 CALM_S = 1.0  # or to one per second if no round needs them, since each is written to the append-only file
-PER_ROUND, FASTEST_S = 2, 0.025  # Only a report opens a round, so frequent rounds need more reports than that.
+PER_ROUND = 2
+FASTEST_S = 0.025  # Only a report opens a round, so frequent rounds need more reports than that.
 EARLY = 0.9  # fraction of the heartbeat interval after which the next one is sent
 _KEPT = 16  # entries of the stream
 _TTL_S = 3600  # expires abandoned streams
@@ -106,7 +107,8 @@ class Heartbeats:
     async def beat(self, heartbeat_s: float) -> None:
         """Report at least once per heartbeat, and sooner when it is `due`."""
         while True:
-            started, least_s = time.monotonic(), pause_s(heartbeat_s, calm=self._calm(), spacing_s=self._spacing_s())
+            started = time.monotonic()
+            least_s = pause_s(heartbeat_s, calm=self._calm(), spacing_s=self._spacing_s())
             # Cap the backoff: the run drops a member three heartbeats after an outage ends.
             await self._connection.persist(lambda: self.report(), "send a heartbeat", longest_s=heartbeat_s)
             await asyncio.sleep(max(0.0, least_s - (time.monotonic() - started)))
@@ -131,7 +133,8 @@ class Heartbeats:
 
     async def _is_gone(self) -> bool:
         """Whether the run is missing from the server, in which case a write would leave an orphaned key."""
-        redis, keys = self._connection.pulse, self._connection.keys
+        redis = self._connection.pulse
+        keys = self._connection.keys
         gone = not await redis.exists(keys.spec)
         if gone and not self._gone:
             log.warning(

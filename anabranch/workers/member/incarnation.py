@@ -125,7 +125,8 @@ class Incarnation:
         self._connection = connection
         self._process = process
         self._broadcast = admission.broadcast
-        self._store, self._layout = store, layout
+        self._store = store
+        self._layout = layout
         self._tasks = tasks
         self._fetcher = Fetcher(
             connection,
@@ -184,7 +185,8 @@ class Incarnation:
                 self.ledger.read(number)
 
     def _start_background(self) -> None:
-        process, warm = self._process, self.warm_start
+        process = self._process
+        warm = self.warm_start
         process.range_requests.wake()
         asking = process.range_requests.ask(self.number, self._request_ranges, self.record.spec.workers.heartbeat_s)
         self._spawn("ask for data", asking)
@@ -266,11 +268,9 @@ class Incarnation:
     async def _snapshot(self) -> RunView | None:
         """Read `state`, retrying while it is damaged. The leader rewrites the shared part at the next change, and
         this member's part for its next incarnation."""
-        keys, count, heartbeat_s = (
-            self._connection.keys,
-            len(self._layout.fragments),
-            self.record.spec.workers.heartbeat_s,
-        )
+        keys = self._connection.keys
+        count = len(self._layout.fragments)
+        heartbeat_s = self.record.spec.workers.heartbeat_s
         read = partial(read_view, self._connection.redis, keys, count, self.number, self.nonce)
         for attempt in range(2 * UNREADABLE_HEARTBEATS):
             try:
@@ -299,12 +299,15 @@ class Incarnation:
             raise Over(reason, unknown=snapshot.own is not None)
 
     def _on_head(self, head: messages.Head) -> None:
-        self._process.tokens, self._process.paused, self._process.job = head.tokens, head.paused, head.job
+        self._process.tokens = head.tokens
+        self._process.paused = head.paused
+        self._process.job = head.job
         if head.stopped:
             self._process.stop("the run has stopped")
 
     async def _take_state(self, snapshot: RunView) -> None:
-        head, own = snapshot.head, snapshot.own
+        head = snapshot.head
+        own = snapshot.own
         restored = self._timeline not in ("", head.timeline)
         # Await nothing until the outcomes are settled: a heartbeat would report the new timeline with old counts.
         self._on_head(head)
@@ -312,7 +315,8 @@ class Incarnation:
             self._process.job = None
             if head.job is None and head.asked_init not in (0, self.number):
                 self._note_other_upload()
-        same, self._timeline = self._timeline == head.timeline, head.timeline
+        same = self._timeline == head.timeline
+        self._timeline = head.timeline
         self.learner.switch_timeline(head.timeline)
         self._settle(own.outcomes if own is not None else [])
         if own is not None and own.leave and self._process.dismissed is None:
@@ -409,7 +413,8 @@ class Incarnation:
         await self._fetcher.hand_over(NewVersion(fragment, 0, digest, theta))
 
     def _lost_head_start(self, snapshot: RunView) -> str | None:
-        ahead, records = self._upload.ahead, snapshot.fragments
+        ahead = self._upload.ahead
+        records = snapshot.fragments
         if records and any(records[fragment].theta.digest != digest for fragment, (_, digest) in ahead.items()):
             return "the run began with another worker's initial model, which arrived sooner"
         return None
@@ -463,7 +468,8 @@ class Incarnation:
 
     def farewell(self, reason: str) -> messages.Farewell:
         """Build the leave message with the final counters. Unsent work counts as discarded."""
-        figures, leases = self.ledger.farewell(), self.ledger.parting() if self.has_model else []
+        figures = self.ledger.farewell()
+        leases = self.ledger.parting() if self.has_model else []
         return messages.Farewell(
             incarnation=self.number, figures=figures, reason=reason[: messages.REASON_LIMIT], leases=leases
         )

@@ -143,7 +143,8 @@ class Learner:
     def network_free(self, coming: int | None) -> None:
         """Mark the uplink as idle. `coming` is the fragment being downloaded."""
         with self._lock:
-            self._free, self._coming = True, coming
+            self._free = True
+            self._coming = coming
 
     def expect(self, version: NewVersion) -> None:
         """Prepare for a version that is about to be offered. Thread-safe."""
@@ -184,7 +185,8 @@ class Learner:
     ) -> list[int]:
         """Adopt new versions, answer calls, and snapshot fragments due within `step_s`. Returns those changed."""
         with self._lock:
-            calls, versions = list(self._calls), list(self._versions.values())
+            calls = list(self._calls)
+            versions = list(self._versions.values())
             self._adopting = dict(self._versions)
             self._calls.clear()
             self._versions.clear()
@@ -237,7 +239,8 @@ class Learner:
         work = self.ledger.take_push(fragment)
         with self._lock:
             self._pushes.setdefault(fragment, []).append(encoded)
-            digest, loss = self._digests[fragment], self._loss
+            digest = self._digests[fragment]
+            loss = self._loss
         self.note("parcel", fragment, work.push, work.tokens, whole)
         return Outgoing(fragment, 0, self.timeline, digest, work, loss, encoded, needed_again=True)
 

@@ -34,7 +34,9 @@ class Waiting:
     def on(self, what: str, so_far: str = "") -> None:
         """Set the current wait, with an optional progress text."""
         if what != self.what:
-            self.what, self._since, self._logged_at = what, time.monotonic(), 0.0
+            self.what = what
+            self._since = time.monotonic()
+            self._logged_at = 0.0
         elif self.due:
             self._logged_at = time.monotonic()
             there = f": {so_far}" if so_far else ""
@@ -51,7 +53,8 @@ class Waiting:
 
 def part_of(sizes: Sequence[int], there: Sequence[bool], spent_s: float) -> str:
     """How much of a download has arrived, and how long the rest will take. `sizes`: bytes of each part."""
-    done, total = sum(size for size, here in zip(sizes, there, strict=True) if here), sum(sizes)
+    done = sum(size for size, here in zip(sizes, there, strict=True) if here)
+    total = sum(sizes)
     left = f", about {spent_s * (total - done) / done:.0f} s left" if done else ""
     return f"{done / 1e6:,.1f} of {total / 1e6:,.1f} MB{left}"
 
@@ -82,7 +85,8 @@ class MemberLog:
 
     def line(self, ledger: Ledger, sizes: Sequence[int], *, run_tokens: int, paused: bool) -> str | None:
         """Return a progress line, or None if nothing has changed."""
-        vitals, now = self._vitals, time.monotonic()
+        vitals = self._vitals
+        now = time.monotonic()
         run = f"; the run has merged {run_tokens:,} tokens"
         if vitals.heldout_loss is not None:
             if vitals.measured_tokens == self._heldout:

@@ -86,7 +86,8 @@ class Identity:
 log = logging.getLogger("anabranch.worker")
 
 REPEAT_S = 0.25
-RARER, RAREST_S = 1.5, 2.0  # backoff between knocks, since thousands of members may be waiting
+RARER = 1.5
+RAREST_S = 2.0  # backoff between knocks, since thousands of members may be waiting
 REFUSED_HEARTBEATS = 6.0  # how long a temporary refusal is retried
 FULL_HEARTBEATS = 60.0  # retry interval for a full run; long, because all members read every refusal
 JITTER = 0.75, 1.25  # spreads the retries of members that started together
@@ -135,7 +136,8 @@ class Registration:
         )
         self._broadcast = Broadcast(connection)
         self._heartbeat_s = record.spec.workers.heartbeat_s
-        self._knock_at, self._knock_s = 0.0, REPEAT_S
+        self._knock_at = 0.0
+        self._knock_s = REPEAT_S
         self._refused_at: float | None = None
         self._refused_s = 0.0
         self._refused_by: object = None
@@ -196,12 +198,14 @@ class Registration:
     def _is_final(self, message: messages.Refused, term: object) -> bool:
         now = time.monotonic()
         if _is_full(message):
-            self._refused_at, self._refused_s = now, 0.0
+            self._refused_at = now
+            self._refused_s = 0.0
             self._ask_every = FULL_HEARTBEATS
             return False
         self._ask_every = 1.0
         if term != self._refused_by:
-            self._refused_by, self._refused_s = term, 0.0
+            self._refused_by = term
+            self._refused_s = 0.0
         elif self._refused_at is not None:
             self._refused_s += min(now - self._refused_at, 2 * self._heartbeat_s)
         self._refused_at = now

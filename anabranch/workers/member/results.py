@@ -16,7 +16,8 @@ MOST_AT_ONCE = 32  # Messages share a round trip, so that a distant worker keeps
 
 class Results:
     def __init__(self, post_all: Callable[[Sequence[Message]], Awaitable[None]], tasks: asyncio.TaskGroup) -> None:
-        self._post_all, self._tasks = post_all, tasks
+        self._post_all = post_all
+        self._tasks = tasks
         self._waiting: list[Message] = []
         self._sending: asyncio.Task[None] | None = None
 

@@ -66,7 +66,8 @@ class NumpyStore:
     def _replace(self, fragment: int, base: Float32, live: Float32) -> bool:
         if not np.isfinite(live).all():
             return False
-        self.base[fragment], self.theta[fragment] = base, live
+        self.base[fragment] = base
+        self.theta[fragment] = live
         return True
 
     def recover(self, fragment: int) -> bool:
@@ -210,7 +211,8 @@ class SyntheticWorker:
         """Simulate a training thread's steps and boundaries on the event loop."""
         client = self.client
         if self._data is not None and (incarnation := client.current) is not None:
-            seed, wake = incarnation.record.spec.seed, client.range_requests.wake
+            seed = incarnation.record.spec.seed
+            wake = client.range_requests.wake
             self._feed = DataFeed(self._data.items, self._data.fingerprint, seed, incarnation.ledger, wake)
             client.feed(self._feed)
         self._began = self._last = time.monotonic()
@@ -254,10 +256,13 @@ class SyntheticWorker:
         loss = self._train(store, self.step)
         self.step += 1
         incarnation.ledger.step(self._pace.tokens)
-        now, vitals = time.monotonic(), self.client.vitals
+        now = time.monotonic()
+        vitals = self.client.vitals
         whole_s = now - self._last
         vitals.stepped(whole_s)
-        vitals.train_s, vitals.life_s, vitals.loss = vitals.train_s + whole_s, now - self._began, loss
+        vitals.train_s = vitals.train_s + whole_s
+        vitals.life_s = now - self._began
+        vitals.loss = loss
         self._last = now
         incarnation.learner.boundary(loss, incarnation.outbox.submit, self._pace.step_s)
         self.client.progressed()

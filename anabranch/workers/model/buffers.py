@@ -50,19 +50,23 @@ class FragmentBuffers:
 
     def reset(self) -> None:
         self.show_base()
-        self._carried, self.pushed = None, False
+        self._carried = None
+        self.pushed = False
 
     def carry(self, version: torch.Tensor, applied: torch.Tensor | None) -> torch.Tensor:
         """Compute the live values on `version`, which contains this worker's Δ `applied`. Changes nothing."""
         device = version.device
-        base, live = self._base.to(device), self.read(torch.empty_like(version))
+        base = self._base.to(device)
+        live = self.read(torch.empty_like(version))
         if applied is None or self.pushed:
             # The version's steps ran beside ours, so compare from the last adoption on. It may have no news at all.
             then = torch.zeros_like(base) if self._carried is None else self._carried.to(device)
             target = torch.where(self._rounded(version) == base, live, version)
         else:
-            then, target = applied.to(device), version
-        own, theirs = then - (base - live), target - (base - then)
+            then = applied.to(device)
+            target = version
+        own = then - (base - live)
+        theirs = target - (base - then)
         values = live + theirs.sign() * (theirs.abs() - own.abs()).clamp(min=0)
         highest = torch.maximum(live, target)
         values = torch.maximum(torch.minimum(values, highest), torch.minimum(live, target))  # despite rounding
@@ -78,7 +82,8 @@ class FragmentBuffers:
         self._base = self._rounded(version)
         for buffer, place in self._parts:
             buffer.put((self._base if values is None else values)[place])
-        self._carried, self.pushed = None if values is None else self.delta(torch.empty_like(version)), False
+        self._carried = None if values is None else self.delta(torch.empty_like(version))
+        self.pushed = False
 
     def _rounded(self, version: torch.Tensor) -> torch.Tensor:
         """Round as the buffers do, so that Δ is exactly zero until they change."""

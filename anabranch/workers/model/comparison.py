@@ -130,14 +130,16 @@ def _endings(key: str) -> list[str]:
 
 
 def _settings(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Difference]:
-    here, there = ours.get("digests", {}), run.get("digests", {})
+    here = ours.get("digests", {})
+    there = run.get("digests", {})
     for key, name in _SETTINGS.items():
         if key in here and there.get(key, here[key]) != here[key]:
             yield Difference(f"its {name} is not the first worker's, which exports use", certain=False)
 
 
 def _revision(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Difference]:
-    here, there = ours.get("revision"), pinned_revision(run, ours.get("name"))
+    here = ours.get("revision")
+    there = pinned_revision(run, ours.get("name"))
     if here and there and here != there:
         text = f"the base model's revision is {here} here, {there} in the run. Restart with the run's revision"
         yield Difference(text, certain=False)

@@ -23,7 +23,8 @@ Place = tuple[slice, ...]
 Bytes = NDArray[np.uint8]
 Form = Literal["bf16", "int4"]
 
-_SCALE_BYTES, _CODE_BYTES = 2, SHARING // 2  # per group
+_SCALE_BYTES = 2
+_CODE_BYTES = SHARING // 2  # per group
 
 
 def run_of(shape: tuple[int, ...], place: Place) -> range | None:
@@ -33,7 +34,8 @@ def run_of(shape: tuple[int, ...], place: Place) -> range | None:
         return range(0)
     first = last = 0
     for length, axis in zip(shape, axes, strict=True):
-        first, last = first * length + axis[0], last * length + axis[-1]
+        first = first * length + axis[0]
+        last = last * length + axis[-1]
     return range(first, last + 1) if last - first + 1 == size else None
 
 
@@ -58,7 +60,8 @@ class Cover:
             run = run_of(tensor.shape, places[tensor.name])
             assert run is not None
             if run:
-                low, high = (start + run.start) // SHARING, -(-(start + run.stop) // SHARING)
+                low = (start + run.start) // SHARING
+                high = -(-(start + run.stop) // SHARING)
                 if self._runs and low <= self._runs[-1].stop:
                     groups -= len(self._runs[-1])
                     low = self._runs.pop().start
@@ -84,7 +87,8 @@ class Cover:
     @property
     def shared_bytes(self) -> NDArray[np.int64]:
         """The positions of the shared groups' scales, and then of their codes, in the cover's int4 payload."""
-        groups, first_code = self._partial[:, None], _SCALE_BYTES * -(-self.size // SHARING)
+        groups = self._partial[:, None]
+        first_code = _SCALE_BYTES * -(-self.size // SHARING)
         scales = groups * _SCALE_BYTES + np.arange(_SCALE_BYTES)
         codes = first_code + groups * _CODE_BYTES + np.arange(_CODE_BYTES)
         return np.concatenate([scales.ravel(), codes.ravel()])
@@ -92,7 +96,8 @@ class Cover:
     def views(self, whole: Bytes, form: Form, *, buffers: bool) -> Iterator[Bytes]:
         """Yield the parts of the fragment's payload that together are the cover's payload."""
         weights = self._fragment.weights
-        cut, first_code = encoded_bytes(form, weights), _SCALE_BYTES * -(-weights // SHARING)
+        cut = encoded_bytes(form, weights)
+        first_code = _SCALE_BYTES * -(-weights // SHARING)
         sections = [(0, 2 * SHARING)] if form == "bf16" else [(0, _SCALE_BYTES), (first_code, _CODE_BYTES)]
         for start, width in sections:
             for run in self._runs:

@@ -74,7 +74,8 @@ def sample(tensor: torch.Tensor) -> Samples:
     """Read values at positions that depend only on the shape. Half are near the start, which rank 0 holds."""
     spread = (np.arange(1, _VALUES + 1) * _GOLDEN) % 1
     spread[: _VALUES // 2] /= 16
-    shape, share = tuple(tensor.shape) or (1,), local(tensor).detach()
+    shape = tuple(tensor.shape) or (1,)
+    share = local(tensor).detach()
     index = np.stack(np.unravel_index((spread * tensor.numel()).astype(np.int64), shape))  # [dimensions, values]
     if tensor.ndim == 0:
         share = share[None]

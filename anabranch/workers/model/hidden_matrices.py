@@ -67,10 +67,12 @@ def _overlap(one: torch.Tensor, other: torch.Tensor) -> bool:
     """Whether two tensors share memory: they are the same parameter, or overlapping views of one storage."""
     if one is other:
         return True
-    one, other = local(one), local(other)
+    one = local(one)
+    other = local(other)
     if one.untyped_storage().data_ptr() != other.untyped_storage().data_ptr() or not one.numel() or not other.numel():
         return False
-    (begin, end), (start, stop) = _extent(one), _extent(other)
+    (begin, end) = _extent(one)
+    (start, stop) = _extent(other)
     return begin < stop and start < end
 
 

@@ -12,7 +12,8 @@ class Int4:
     """A payload in the wire format, as a uint8 tensor on any device. Every `span` must start at a group boundary."""
 
     def __init__(self, raw: torch.Tensor, weights: int) -> None:
-        groups, cut = -(-weights // SHARING), linear_bytes(weights, 4)
+        groups = -(-weights // SHARING)
+        cut = linear_bytes(weights, 4)
         self.raw = raw
         self.buffers = raw[cut:]  # float32, but not aligned
         self._weights = weights

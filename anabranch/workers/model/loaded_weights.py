@@ -40,7 +40,8 @@ class LoadedWeights:
 
     def stepped(self) -> bool:
         """Call after an optimizer step. Returns whether that step started from loaded weights."""
-        found, self._found = self._found, False
+        found = self._found
+        self._found = False
         if self._parameters:
             self._mark = now = self._sample()
             if self._start is not None and not found:
@@ -69,11 +70,14 @@ class LoadedWeights:
         self._mark = None
 
     def _are_loaded(self) -> bool:
-        dtypes, self._dtypes = self._dtypes, [parameter.dtype for parameter in self._parameters]
+        dtypes = self._dtypes
+        self._dtypes = [parameter.dtype for parameter in self._parameters]
         if self._mark is None or dtypes != self._dtypes:
             return False
-        now, mark = self._sample().cpu(), self._mark.cpu()
-        habitual, self._changed_before = self._changed_before, not torch.equal(now, mark)
+        now = self._sample().cpu()
+        mark = self._mark.cpu()
+        habitual = self._changed_before
+        self._changed_before = not torch.equal(now, mark)
         if habitual or not self._changed_before:
             return False
         step = torch.zeros_like(now) if self._step is None else self._step.cpu()

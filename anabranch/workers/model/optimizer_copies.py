@@ -108,7 +108,8 @@ def adopter_for(
     parameters: Mapping[str, torch.nn.Parameter], optimizer: Optimizers, on_adopt: OnAdopt | None
 ) -> Adopter:
     """Build an adopter, probing the optimizers unless the user handles copies in `on_adopt`."""
-    optimizers, ours = [inner(one) for one in optimizers_of(optimizer)], list(parameters.values())
+    optimizers = [inner(one) for one in optimizers_of(optimizer)]
+    ours = list(parameters.values())
     if not optimizers or on_adopt is not None:
         return Adopter(on_adopt=on_adopt)
     # One of several optimizers may train only parameters that stay local.
@@ -234,7 +235,8 @@ def _matched(
     parameters: Iterable[torch.nn.Parameter], tensors: Iterable[torch.Tensor]
 ) -> dict[torch.nn.Parameter, list[torch.Tensor]]:
     """For each tensor the first parameter with its shape and its values (in the parameter's dtype)."""
-    free, found = list(tensors), dict[torch.nn.Parameter, list[torch.Tensor]]()
+    free = list(tensors)
+    found = dict[torch.nn.Parameter, list[torch.Tensor]]()
     for parameter in parameters:
         for place, tensor in enumerate(free):
             # FSDP2 has freed the memory of a whole tensor that an optimizer kept, so reading it would crash.
@@ -317,7 +319,9 @@ def _try_out(
 ) -> tuple[set[_State], float | None]:
     """Return the locations of copies, and the remaining fraction of an adopted update if it fades."""
     make = _maker(parameters, optimizer)
-    low, high, adopting = make(0.0), make(1.0), make(0.0)
+    low = make(0.0)
+    high = make(1.0)
+    adopting = make(0.0)
     for rehearsal in (low, high, adopting):
         rehearsal.step(_WARM_UP)
     roots = _places(low, high)
@@ -325,7 +329,8 @@ def _try_out(
     for rehearsal in (low, high, adopting):
         rehearsal.step(_STEPS - _WARM_UP)
     for below, above, adopted in zip(low.parameters, high.parameters, adopting.parameters, strict=True):
-        expected, got = float(_between(below, above)), float(_between(below, adopted))
+        expected = float(_between(below, above))
+        got = float(_between(below, adopted))
         if not expected > 0.5:
             raise ValueError("it moves the parameters even with zero gradients")
         if expected - got > _FADED:

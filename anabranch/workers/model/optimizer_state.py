@@ -113,7 +113,9 @@ class OptimizerState:
     ) -> None:
         """`copies` names the state keys that hold parameter copies. These are set from the local weights, since the
         peer's weights differ."""
-        self._model, self._optimizer, self._copies = model, optimizer, copies
+        self._model = model
+        self._optimizer = optimizer
+        self._copies = copies
         self._fragments = [{"", *names} for names in fragments]
         self._taken: Moments = {}
         self._before: Moments | None = None  # the state before `finish`
@@ -135,7 +137,8 @@ class OptimizerState:
 
     def begin(self) -> None:
         """Start loading a peer's state. The local optimizer must have none."""
-        self._taken, self._before = {}, None
+        self._taken = {}
+        self._before = None
         self._check_is_new()
 
     def _check_is_new(self) -> None:
@@ -160,7 +163,8 @@ class OptimizerState:
         covered = sum(parameter.numel() for parameter in self._taken)
         if covered < LEAST_COVERED * size:
             raise StateUnusable(f"the peer's state covers only {covered / size:.0%} of the parameters")
-        taken, self._taken = self._taken, {}
+        taken = self._taken
+        self._taken = {}
         for parameter, kept in taken.items():
             for key in self._copies & kept.keys():
                 kept[key] = parameter.detach().to(kept[key].dtype, copy=True)
@@ -204,7 +208,8 @@ def exchange(
         store.drop()
         soon(warm.came_too_late)
         return False
-    count, reason = None, None
+    count = None
+    reason = None
     try:
         if (count := store.take(part)) is not None:
             log.info("warm start: a peer's optimizer state for %d parameters", count)

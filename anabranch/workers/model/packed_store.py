@@ -106,10 +106,13 @@ class PackedStore(TorchStore, PackedParameters):
 
     def _encode(self, fragment: int, earlier: list[Int4]) -> tuple[Int4, list[torch.Tensor]]:
         """Return the update, and this rank's elements of the groups that it shares with others."""
-        cover, exact, device = self._covers[fragment], self._fragments[fragment].exact, self._device
+        cover = self._covers[fragment]
+        exact = self._fragments[fragment].exact
+        device = self._device
         size = encoded_bytes("int4", cover.size + exact, exact)
         raw = torch.empty(size, dtype=torch.uint8, device=device if self.placement.is_resident else "cpu")
-        payload, edges = Int4(raw, cover.size), []
+        payload = Int4(raw, cover.size)
+        edges = []
         for span, pieces in self._chunks(fragment):
             allocate = torch.zeros if cover.shared.size else torch.empty  # Other ranks' elements are not written.
             values = allocate(span.stop - span.start, dtype=torch.float32, device=device)
@@ -155,8 +158,10 @@ class PackedStore(TorchStore, PackedParameters):
     @torch.no_grad()
     def _adopt(self, fragment: int, version: PackedVersion, applied: list[Int4] | None) -> None:
         """Rebase onto the version, or overwrite the parameters if `applied` is None."""
-        weights, host = self._covers[fragment].size, _bytes(version.data)
-        base, tail = host[: 2 * weights].view(torch.bfloat16), host[2 * weights :]
+        weights = self._covers[fragment].size
+        host = _bytes(version.data)
+        base = host[: 2 * weights].view(torch.bfloat16)
+        tail = host[2 * weights :]
         steps = self.placement.attempt(partial(self._differences, fragment, version))
         self._digests.pop(fragment, None)
         self._put(self._new_values(fragment, base, steps, applied))
@@ -219,7 +224,8 @@ class PackedStore(TorchStore, PackedParameters):
         self, piece: _Piece, live: torch.Tensor, new: torch.Tensor, merged: torch.Tensor | None
     ) -> None:
         device = self._device
-        old, values = self._bases[piece.name][piece.own].to(device), live.to(device).float()
+        old = self._bases[piece.name][piece.own].to(device)
+        values = live.to(device).float()
         added = [chunk[piece.place].to(device) for chunk in (new, merged) if chunk is not None]
         _total([values.sub_(old), *added])
         if values is not live:
@@ -234,14 +240,18 @@ class PackedStore(TorchStore, PackedParameters):
 
     def _chunks(self, fragment: int) -> Iterator[tuple[slice, list[_Piece]]]:
         """An empty shard has a piece too, so that `on_adopt` gets the same names on all ranks."""
-        size, cover = BLOCK if self._home.type == "cpu" else CHUNK, self._covers[fragment]
+        size = BLOCK if self._home.type == "cpu" else CHUNK
+        cover = self._covers[fragment]
         chunks: dict[int, list[_Piece]] = {low: [] for low in range(0, max(cover.size, 1), size)}
         for name, parameter, _, _ in self._parts[fragment]:
-            start, stop = cover.spans[name].start, cover.spans[name].stop
+            start = cover.spans[name].start
+            stop = cover.spans[name].stop
             last = max(stop - 1, 0)
             for low in range(min(start, last) // size * size, last + 1, size):
-                first, end = max(start, low), min(stop, low + size)
-                own, place = slice(first - start, end - start), slice(first - low, end - low)
+                first = max(start, low)
+                end = min(stop, low + size)
+                own = slice(first - start, end - start)
+                place = slice(first - low, end - low)
                 chunks[low].append(_Piece(name, parameter, own, place))
         return ((slice(low, min(low + size, cover.size)), pieces) for low, pieces in chunks.items())
 

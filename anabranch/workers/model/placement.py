@@ -25,7 +25,8 @@ T = TypeVar("T")
 FIRST_STEPS = 3  # The optimizer's state exists only after the first step, so the peak comes later.
 REVIEW_S = 1.0
 # Later batches may be longer. The smaller of these margins must stay free:
-MARGIN_SHARE, MARGIN_TIMES = 0.25, 8  # of the device's memory, and of the memory that synchronization needs
+MARGIN_SHARE = 0.25
+MARGIN_TIMES = 8  # of the device's memory, and of the memory that synchronization needs
 
 
 class Placement:
@@ -47,11 +48,17 @@ class Placement:
         cautious: bool,
     ) -> None:
         """A resident store needs `bytes_each` per parameter at its peak, and `release` moves its base to the host."""
-        self._parameters, self._bytes_each, self._release = list(parameters), bytes_each, release
-        self.is_resident, self.has_scratch, self.batch_share = not (offload or cautious), True, 1.0
-        self._reviews, self._gives_way = cautious and not offload, True
+        self._parameters = list(parameters)
+        self._bytes_each = bytes_each
+        self._release = release
+        self.is_resident = not (offload or cautious)
+        self.has_scratch = True
+        self.batch_share = 1.0
+        self._reviews = cautious and not offload
+        self._gives_way = True
         self._fits: bool | None = None
-        self._steps, self._review_at = 0, 0.0
+        self._steps = 0
+        self._review_at = 0.0
         self._peaks: Counter[torch.device] = Counter()  # Scripts reset the device's own record.
 
     def _needs(self) -> Counter[torch.device]:
@@ -63,7 +70,8 @@ class Placement:
 
     def insist(self) -> None:
         """Use the device whatever happens, in order to test it."""
-        self.is_resident, self._gives_way = True, False
+        self.is_resident = True
+        self._gives_way = False
 
     def stepped(self) -> None:
         """Call this after each training step. It does not wait for the device."""
@@ -79,7 +87,8 @@ class Placement:
                 log.info("the base weights move to the device, where they take up to %.3g MB", needs.total() / 1e6)
             self._fits = self.is_resident = True
         elif self._fits is not False:
-            self._reviews, self._fits = not self._fits, False  # A base that had to leave does not return.
+            self._reviews = not self._fits
+            self._fits = False  # A base that had to leave does not return.
             self._to_host(problem)
 
     def _shortage(self, device: torch.device, need: int) -> str:
@@ -96,7 +105,8 @@ class Placement:
     def vacate(self) -> None:
         """Leave the device until after the next step, because an evaluation may need more memory than training."""
         if self._reviews and self.is_resident:
-            self.is_resident, self._review_at = False, 0.0
+            self.is_resident = False
+            self._review_at = 0.0
             self._release()
 
     def give_way(self) -> bool:

@@ -12,7 +12,8 @@ from numpy.typing import NDArray
 _ROUNDING = 2.0**-7  # relative; twice the error of bfloat16
 _SMALLEST = 1e-7  # float16 rounds smaller values to zero
 _FEWEST = 16  # distinct samples for a statement about their distribution
-_CORRELATED, _RESCALED = 0.95, 4.0
+_CORRELATED = 0.95
+_RESCALED = 4.0
 
 Values = NDArray[np.float64]
 

@@ -98,7 +98,9 @@ def report(selection: Selection) -> None:
 
 def _match_root(selection: Selection, names: Iterable[str]) -> None:
     """Accept a run that names the tensors relative to a module's only trained child, or to that child's parent."""
-    inner, wanted, child = unwrapped(selection), set(names), selection.child
+    inner = unwrapped(selection)
+    wanted = set(names)
+    child = selection.child
     trained = {name for name, parameter in _parameters(inner).items() if parameter.requires_grad}
     if trained <= wanted:
         return
@@ -125,7 +127,8 @@ def declared_names(model: torch.nn.Module, also_sync: AlsoSync | None) -> list[s
     entries: Any = [also_sync] if isinstance(also_sync, str | torch.nn.Module | torch.Tensor) else also_sync
     if entries is None:
         entries = [part.strip() for part in os.environ.get(ALSO_SYNC_VARIABLE, "").split(",") if part.strip()]
-    named, found = _parameters(model), list[str]()
+    named = _parameters(model)
+    found = list[str]()
     for entry in entries:
         if isinstance(entry, str):
             names = [name for name in named if fnmatchcase(name, entry) or fnmatchcase(name, f"{entry}.*")]
@@ -146,7 +149,8 @@ def declared_names(model: torch.nn.Module, also_sync: AlsoSync | None) -> list[s
 
 def _small_and_unpublished(model: torch.nn.Module, frozen: _Named) -> _Named:
     """Return the frozen parameters that each worker may have initialized randomly, up to `MOST_SHARED` elements."""
-    inner, used = unwrapped(model), frozen_tensors(model)
+    inner = unwrapped(model)
+    used = frozen_tensors(model)
     bases = tuple(
         plain_name(f"{path}.").lstrip(".") for path, module in inner.named_modules() if _is_pretrained(module)
     )

@@ -66,9 +66,11 @@ def verify(device: torch.device) -> None:
     magnitudes = np.geomspace(1e-9, 1e3, _CHECKED, dtype=np.float32)
     theta, live, step = np.random.default_rng(0).standard_normal((3, _CHECKED), np.float32) * magnitudes
     theta[:200] = live[:200] = step[:100] = 0
-    old, difference = encode("bf16", theta), encode("int4", step)
+    old = encode("bf16", theta)
+    difference = encode("int4", step)
     new = follow(old, difference, _CHECKED)
-    before, after = decode("bf16", old, _CHECKED), decode("bf16", new, _CHECKED)
+    before = decode("bf16", old, _CHECKED)
+    after = decode("bf16", new, _CHECKED)
 
     model = torch.nn.ParameterList([torch.empty(_CHECKED, dtype=torch.float32, device=device)])
     store = PackedStore(model, layout_of(RunSpec(), model, {}))

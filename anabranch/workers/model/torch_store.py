@@ -48,8 +48,10 @@ class TorchStore:
         adopter: Adopter | None = None,
     ) -> None:
         """With `offload_base`, bases stay on the host, which also does the arithmetic."""
-        named, buffers = dict(trainable(model)), buffers or {}
-        whole, layout = layout, _share_of(layout, named)
+        named = dict(trainable(model))
+        buffers = buffers or {}
+        whole = layout
+        layout = _share_of(layout, named)
         self.is_whole = layout == whole
         self._model = model
         self._trusted = True
@@ -267,7 +269,9 @@ class TorchStore:
     ) -> None:
         if not len(version):
             return
-        buffers, attempt, values = self._buffers[fragment], self.placement.attempt, None
+        buffers = self._buffers[fragment]
+        attempt = self.placement.attempt
+        values = None
         if keep and self.carries_buffers:
             values = attempt(lambda: buffers.carry(self._placed(version), applied))
         attempt(lambda: buffers.adopt(self._placed(version), values))

@@ -45,7 +45,9 @@ class HeldOut:
 
     def secret(self) -> str:
         """Return a digest of the order and of two batches, or "" if they show too little to keep it secret."""
-        planned, content, size = Planned(2), hashlib.sha256(digest(self._items).encode()), 0
+        planned = Planned(2)
+        content = hashlib.sha256(digest(self._items).encode())
+        size = 0
         planned.waiting.extend([self._items[0], self._items[-1]])
         with seeded(0):
             batches = list(following(self._original, planned, num_workers=0, timeout=0, pin_memory=False))

@@ -64,7 +64,8 @@ class BatchOrder:
         self.dataset: Any = loader.dataset
         outer = sampler_of(loader)
         if is_a(outer, "accelerate.data_loader.BatchSamplerShard"):  # It deals these batches out to the ranks.
-            ranks_share, outer = outer.split_batches, outer.batch_sampler
+            ranks_share = outer.split_batches
+            outer = outer.batch_sampler
         else:
             ranks_share = False
         is_plain = subclasses and type(outer).__iter__ is BatchSampler.__iter__
@@ -208,6 +209,7 @@ def _for_all_ranks(sampler: Any) -> Any:
     if is_a(sampler, "fabric.utilities.distributed.DistributedSamplerWrapper"):  # around the script's own sampler
         return cast("Any", sampler.dataset)._sampler
     whole: Any = copy.copy(sampler)
-    whole.rank, whole.num_replicas = 0, 1
+    whole.rank = 0
+    whole.num_replicas = 1
     whole.num_samples = whole.total_size = len(whole.dataset)
     return whole

@@ -118,9 +118,13 @@ class DatasetSource:
         self, loader: DataLoader[Any], order: BatchOrder, rank: int, ranks: int, own_seed: int | None
     ) -> None:
         """With an `own_seed`, positions only say how many items to draw from this worker's own order."""
-        self._original, self.order, self._rank, self._ranks = loader, order, rank, ranks
+        self._original = loader
+        self.order = order
+        self._rank = rank
+        self._ranks = ranks
         self._own = None if own_seed is None else order.endless(own_seed)
-        self.micro, self.size = order.micro * ranks, len(order.dataset)
+        self.micro = order.micro * ranks
+        self.size = len(order.dataset)
         self.unit = "example" if order.counts_examples else "micro-batch"
         self.ahead = loader.num_workers * (loader.prefetch_factor or 0)
         self._least = 1
@@ -158,7 +162,8 @@ class DatasetSource:
         )
 
     def begin(self, recipe: Recipe, least: int) -> dict[str, Any]:
-        self._recipe, self._least = recipe, min(least, self.micro)
+        self._recipe = recipe
+        self._least = min(least, self.micro)
         if self._own is not None:
             return {}
         self.order.begin(recipe)
@@ -167,7 +172,8 @@ class DatasetSource:
     def _plan(self, positions: Indices, shape: int) -> Plan:
         if not (positions := without(positions, self._skipped)).size:
             return []
-        recipe, count = self._recipe, -(-positions.size // self.micro)
+        recipe = self._recipe
+        count = -(-positions.size // self.micro)
         parts = np.array_split(positions, count) if count > 1 else [positions]
         least = min(self.micro, max(shape, self._least))
         if self._own is not None:
@@ -216,7 +222,8 @@ class DatasetSource:
 
     def load_whole(self) -> list[Any]:
         """Load the last step again. Its micro-batches, and all later ones, are filled to the script's size."""
-        self._least, self._batches = self.micro, None
+        self._least = self.micro
+        self._batches = None
         self._steps.appendleft(self._loaded)
         for step in self._steps:
             step.plan = self._plan(step.positions, step.shape)
@@ -234,7 +241,8 @@ class DatasetSource:
         self._skipped.append(positions)
         for step in self._steps:
             if without(step.positions, [positions]).size < step.positions.size:
-                step.plan, self._batches = self._plan(step.positions, step.shape), None
+                step.plan = self._plan(step.positions, step.shape)
+                self._batches = None
 
     def begin_epoch(self) -> None:
         if (size := len(self.order.dataset)) != self.size:

@@ -58,11 +58,17 @@ def begin_pass(loader: Any, epoch: int) -> Iterator[Any]:
 
 
 class StreamSource:
-    micro, ahead, size, unit = 1, 0, 1, "micro-batch"
+    micro = 1
+    ahead = 0
+    size = 1
+    unit = "micro-batch"
 
     def __init__(self, loader: Any, examples: int, *, own_seed: int | None, limit: int | None) -> None:
         """`examples` is the size of a micro-batch on all ranks, and `limit` the most micro-batches of an epoch."""
-        self._loader, self.examples, self._own_seed, self._limit = loader, examples, own_seed, limit
+        self._loader = loader
+        self.examples = examples
+        self._own_seed = own_seed
+        self._limit = limit
         self.held: Sequence[tuple[int, int]] = ()  # the ranges of positions that this worker has yet to train
         self._steps: deque[list[int]] = deque()
         self._skipped: list[range] = []
@@ -75,7 +81,8 @@ class StreamSource:
         attributes = getattr(getattr(self._loader, "dataset", None), "__dict__", {}).values()
         if self._opened != (seed, step_size) or list(map(id, attributes)) != list(map(id, self._attributes)):
             self._start_over(seed, step_size)
-            self._opened, self._attributes = (seed, step_size), list(attributes)
+            self._opened = (seed, step_size)
+            self._attributes = list(attributes)
         return [self._first] if self._next is _END else [self._first, self._next]
 
     def _start_over(self, seed: int, step_size: int) -> None:
@@ -83,7 +90,8 @@ class StreamSource:
         self._ended: list[Epoch] = []
         self._batches: Iterator[Any] | None = None  # None between passes
         self._next: Any = _END
-        self._position, self._step_size = 0, step_size
+        self._position = 0
+        self._step_size = step_size
         self._generators = generators_of(self._loader, seed)
         self._read_to(1)
         self._first: Any = copy.deepcopy(self._kept[0])
@@ -189,8 +197,10 @@ class StreamSource:
         return batch
 
     def _end_pass(self) -> None:
-        first, stop = self._pass_start, self._position + -self._position % self._step_size
+        first = self._pass_start
+        stop = self._position + -self._position % self._step_size
         self._ended.append(Epoch(len(self._ended), first, stop, self._position - first))
-        self._batches, self._position = None, stop
+        self._batches = None
+        self._position = stop
         if self._own_seed is not None and self._limit is None and len(self._ended) == 1:
             log.warning("this site's stream begins again. With --own-data, the end of a stream ends no epoch")

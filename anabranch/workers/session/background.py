@@ -77,7 +77,8 @@ class Background:
 
     def end(self, reason: str, drain_s: float) -> bool:
         """Leave the run. Returns False if it was already left."""
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         if thread is None:
             return False
         if self._loop is not None and self._closing is not None and thread.is_alive():
@@ -91,7 +92,8 @@ class Background:
         try:
             run_async(self._serve())
         except BaseException as error:
-            self._came_from, self.error = error.__traceback__, error
+            self._came_from = error.__traceback__
+            self.error = error
         finally:
             self._wake.set()
 

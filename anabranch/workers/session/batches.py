@@ -27,7 +27,8 @@ def own_batches(controls: Controls, source: Iterable[T]) -> Iterator[T]:
 
 def feed_for(controls: Controls, shards: Shards[T], feed: DataFeed | None) -> DataFeed:
     """Return the previous `feed` if it serves this dataset, so that a second loop resumes. Otherwise start one."""
-    client, background = controls.client, controls.background
+    client = controls.client
+    background = controls.background
     if (incarnation := client.current) is None:
         raise UsageError("batches() of a shared dataset: join the run first (`start`, or `with session:`)")
     if feed is None or (feed.items, feed.fingerprint) != (len(shards), shards.fingerprint):

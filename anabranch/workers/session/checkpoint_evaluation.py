@@ -48,7 +48,8 @@ def answer_request(measures: Measures, client: Client, background: Background, s
         return False
     if any(map(operator.lt, incarnation.ledger.report()["adopted"], request.versions)):
         return False
-    incarnation.evaluation, client.vitals.evaluating = None, True
+    incarnation.evaluation = None
+    client.vitals.evaluating = True
     background.call_soon(client.progressed)
     with store.global_weights():
         result = _measure(measures, request)

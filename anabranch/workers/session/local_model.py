@@ -55,7 +55,8 @@ class LocalModel:
 
     def prepare(self, record: RunRecord) -> tuple[ParameterStore, Layout]:
         """Select the tensors to synchronize. Runs in the background thread while the training thread waits."""
-        selection, self.early = self.selection, record.layout is None
+        selection = self.selection
+        self.early = record.layout is None
         if record.layout is not None:
             follow(selection, record.layout, record.description)
         self.buffers = buffers_of(selection, record.spec.merge)

@@ -45,7 +45,8 @@ class Rests:
 
     def _pause(self, seconds: float) -> bool:
         """Idle, and return whether training continues."""
-        started, goes_on = time.monotonic(), True
+        started = time.monotonic()
+        goes_on = True
         while goes_on and not self.hurried and (left := seconds - (time.monotonic() - started)) > 0:
             if self.wake.wait(left):
                 self.wake.clear()
@@ -55,7 +56,8 @@ class Rests:
 
     def _give_way(self, trained_s: float) -> None:
         """Idle for a fraction of time equal to the pressure, which is re-read periodically."""
-        rested_s, goes_on = 0.0, True
+        rested_s = 0.0
+        goes_on = True
         while goes_on and not self.hurried:
             load = self.vitals.load
             pressure = min(MOST_YIELDED, (load.pressure or 0.0) if load is not None else 0.0)

@@ -133,7 +133,9 @@ class Session(Participation):
         if warm_start and len(optimizers) != 1:
             raise UsageError("warm_start=True requires the optimizer argument, with a single optimizer")
         duty = real("duty", duty, above=0, most=1)
-        self._model, self._optimizers, self.optimizer = model, optimizers, as_one(optimizers)
+        self._model = model
+        self._optimizers = optimizers
+        self.optimizer = as_one(optimizers)
         self._companion = companion = companion or Companion()
         # A task's model is rebuilt for samples and replays, which know only its trainable parameters.
         selection = companion.selection or select(model, optimizers, also_sync, shares=not task)
@@ -161,8 +163,10 @@ class Session(Participation):
         self._new_rests = partial(Rests, duty, yields=yields)
         self._make_client()
         self._idles = duty < 1 or yields
-        self._timeout_s, self._on_adopt = timeout_s, on_adopt
-        self._diary, self._measures = diary, measures
+        self._timeout_s = timeout_s
+        self._on_adopt = on_adopt
+        self._diary = diary
+        self._measures = measures
         self.notice = Notice(self.hurry)
         self._leaving = threading.Lock()  # `close` and `abandon` come from two threads
 
@@ -182,7 +186,8 @@ class Session(Participation):
         return self
 
     def _join(self) -> None:
-        until, local = time.monotonic() + self._timeout_s, self._local
+        until = time.monotonic() + self._timeout_s
+        local = self._local
         if self.optimizer is None and self._on_adopt is None and self._client.identity.role == "worker":
             log.info("no optimizer was given: any parameter copies that it keeps will not receive global updates")
         parameters = {name: p for name, p in trainable(local.selection) if p.requires_grad}
@@ -221,7 +226,8 @@ class Session(Participation):
 
     def _await_admission(self, until: float) -> None:
         self._background.start()
-        waiting, is_silent = self._client.waiting, launched() is not None and not log.isEnabledFor(logging.INFO)
+        waiting = self._client.waiting
+        is_silent = launched() is not None and not log.isEnabledFor(logging.INFO)
         while not self._adopted() and not self.stopped:
             self.poll(JOIN_POLL_S)
             if is_silent and waiting.what and waiting.waited_s > SILENT_S and not self._client.joined.is_set():
@@ -253,7 +259,8 @@ class Session(Participation):
         self._local.compare(record)
 
     def _await_model(self) -> None:
-        there, waiting = [version >= 0 for version in self.versions()], self._client.waiting
+        there = [version >= 0 for version in self.versions()]
+        waiting = self._client.waiting
         if self.layout is None or not any(there):
             waiting.on("version 0 of the model")
             return
@@ -268,7 +275,8 @@ class Session(Participation):
 
     def _close(self, reason: str, drain_s: float, final_s: float, *, contribute: bool) -> None:
         known = self._background.error
-        identity, stopped = self._client.identity, self._client.stopped is not None
+        identity = self._client.identity
+        stopped = self._client.stopped is not None
         contribute = contribute and not self._is_final
         # A session with a task belongs to `anabranch worker`, which discards its model.
         loads = self._background.is_there and identity.role == "worker" and not (identity.task or self._is_final)
@@ -283,7 +291,8 @@ class Session(Participation):
             self._background.check()
 
     def _leave(self, reason: str, drain_s: float, *, contribute: bool) -> None:
-        loaded, self._loaded = self._loaded, None
+        loaded = self._loaded
+        self._loaded = None
         if loaded is not None and loaded.close() and contribute and self._client.stopped is None:
             contribute = False
             log.warning(
@@ -292,7 +301,8 @@ class Session(Participation):
             )
         with self._leaving:
             if contribute and self._background.is_there:
-                within_s, sharded = drain_s - farewell_s(drain_s), self._companion.has_shares
+                within_s = drain_s - farewell_s(drain_s)
+                sharded = self._companion.has_shares
                 drain_s -= send_last_contributions(
                     self._client, self._background, self._boundary, within_s, sharded=sharded
                 )
@@ -348,7 +358,8 @@ class Session(Participation):
             if isinstance(source, Iterable) and not hasattr(source, "fingerprint"):
                 yield from own_batches(self._controls(), source)
             else:
-                shards, controls = cast("Shards[T]", source), self._controls()
+                shards = cast("Shards[T]", source)
+                controls = self._controls()
                 self._feed = feed_for(controls, shards, self._feed)
                 yield from shared_batches(controls, shards, self._feed, batch)
 
@@ -356,7 +367,8 @@ class Session(Participation):
         """Run a step boundary without a step. Returns False if shutdown was requested or no data can arrive."""
         if self._rests.hurried or not self._background.is_there:
             return False
-        self._client.vitals.idle, self._client.vitals.waiting_for_data = idle, True
+        self._client.vitals.idle = idle
+        self._client.vitals.waiting_for_data = True
         self._boundary(self._trained_s)
         self._evaluate()
         self._restart_clock()
@@ -377,7 +389,8 @@ class Session(Participation):
         )  # fmt: skip
 
     def step(self, tokens: SupportsInt, loss: torch.Tensor | float | None = None) -> None:
-        count, loss = whole("tokens", tokens, most=STEP_TOKENS), one_value("loss", loss)
+        count = whole("tokens", tokens, most=STEP_TOKENS)
+        loss = one_value("loss", loss)
         self._background.check()
         if not self._steps:  # After a head start, an accelerator works on its first step meanwhile.
             self._load_kernels()
@@ -553,7 +566,8 @@ class Session(Participation):
         vitals = self._client.vitals
 
         def publish() -> None:  # runs in the I/O thread, so that a heartbeat sees both values or neither
-            vitals.measured_tokens, vitals.heldout_loss = tokens, value
+            vitals.measured_tokens = tokens
+            vitals.heldout_loss = value
             self._client.progressed()
 
         self._background.call_soon(publish)
@@ -585,7 +599,8 @@ class Session(Participation):
             self._companion.took_over()
         if self._diary is not None and incarnation is not self._noted:
             self._diary.note("life", incarnation.number)
-            incarnation.learner.note, self._noted = self._diary.note, incarnation
+            incarnation.learner.note = self._diary.note
+            self._noted = incarnation
 
         def send(item: Outgoing | DeclinedCall) -> None:
             self._background.call_soon(partial(incarnation.outbox.submit, item))

@@ -123,7 +123,8 @@ class Recipe:
 
     def build_optimizer(self, model: torch.nn.Module, *, fused: bool | None = None) -> torch.optim.Optimizer:
         """Build the configured optimizer, without decay on biases and norm gains. `fused` applies to AdamW."""
-        rate, betas = self.rate(0), (self.beta1, self.beta2)
+        rate = self.rate(0)
+        betas = (self.beta1, self.beta2)
         if self.optimizer == "muon":
             return Muon.of(model, rate, weight_decay=self.weight_decay, betas=betas)
         trained = [parameter for parameter in model.parameters() if parameter.requires_grad]

@@ -133,7 +133,8 @@ class GPT(nn.Module):
         x: torch.Tensor = self.embeddings[0](inputs)  # [B, T, width]
         for back in range(1, min(len(self.embeddings), length)):
             x = x + functional.pad(self.embeddings[back](inputs[:, :-back]), (0, 0, back, 0))
-        cos, sin = self.cos[:length], self.sin[:length]
+        cos = self.cos[:length]
+        sin = self.sin[:length]
         for block in self.blocks:
             x = block(x, cos, sin)
         logits: torch.Tensor = self.head(self.final_norm(x))
@@ -155,7 +156,8 @@ class GPTTask:
 
     def batches(self, seed: int, worker: str) -> Iterator[TokenBatch]:
         """Random windows of the training text, drawn by a generator of (seed, worker)."""
-        rng, corpus = generator_of(seed, worker), self._corpus()
+        rng = generator_of(seed, worker)
+        corpus = self._corpus()
         while True:
             yield TokenBatch.of(corpus.random_windows(rng, self.config.batch, self.config.context))
 

@@ -190,7 +190,8 @@ class HFTask:
         return model
 
     def _enable_checkpointing(self, model: Any, device: torch.device) -> bool:
-        wish, possible = self.config.gradient_checkpointing, model.supports_gradient_checkpointing
+        wish = self.config.gradient_checkpointing
+        possible = model.supports_gradient_checkpointing
         require(possible or wish is not True, "gradient_checkpointing", wish, f"false for {type(model).__name__}")
         if enabled := bool(possible and device.type != "cpu" if wish == "auto" else wish):
             # Recent transformers have renamed the method.
@@ -314,7 +315,8 @@ class HFTask:
             chosen = np.unique(np.linspace(0, len(held) - 1, num=HELDOUT_WINDOWS).astype(np.int64))
             borders = range(self.config.batch, chosen.size, self.config.batch)
             return [held.batch(part, 0) for part in np.split(chosen, borders)]
-        separate, size = self.config.separate_evaluation, self.config.batch
+        separate = self.config.separate_evaluation
+        size = self.config.batch
         heldout = self._load_tokens(evaluation=True).train if separate else self._tokens.heldout
         length = heldout_length(heldout, self._window)
         last = self._last_start(heldout, length)

@@ -30,7 +30,8 @@ def read_options(kind: type[T], options: Mapping[str, Any], task: str) -> T:
     Raises:
         SpecError: An option is unknown or has the wrong type.
     """
-    types, fields = get_type_hints(kind), dataclasses.fields(kind)  # type: ignore[arg-type]
+    types = get_type_hints(kind)
+    fields = dataclasses.fields(kind)  # type: ignore[arg-type]
     wanted: Any = {field.name: (types[field.name], field.default) for field in fields}
     parsed: dict[str, Any] = {}
     texts: dict[str, str] = {}
@@ -49,7 +50,8 @@ def read_options(kind: type[T], options: Mapping[str, Any], task: str) -> T:
         return kind(**{**create_model(task, __config__=_EXACT, **wanted)(**parsed).model_dump(), **texts})
     except ValidationError as error:
         first = error.errors()[0]
-    name, value = str(first["loc"][0]), first["input"]
+    name = str(first["loc"][0])
+    value = first["input"]
     if name not in wanted:
         known = ", ".join(sorted(wanted))
         raise SpecError(f"task.options.{name} = {value!r} is unknown: the task {task} accepts {known}")

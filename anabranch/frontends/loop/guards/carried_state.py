@@ -14,7 +14,8 @@ from anabranch.job.memory_guard import claim_job, may_carry_state
 from anabranch.job.worker import JobWorker
 from anabranch.workers.sampling.examples import leaves
 
-PASSES, MOST_MODULES = 3, 16
+PASSES = 3
+MOST_MODULES = 16
 
 _STATES = frozenset({"h", "h0", "hx", "hidden", "hiddens", "state", "states", "mem", "mems", "memory", "carry"})
 # Samples of a module's first inputs and last outputs in this step. A hook that held them could not be pickled.
@@ -23,7 +24,9 @@ _seen: WeakKeyDictionary[torch.nn.Module, list[list[torch.Tensor]]] = WeakKeyDic
 
 class CarriedState:
     def __init__(self, model: torch.nn.Module, worker: JobWorker, name: str, stack: ExitStack) -> None:
-        self._worker, self._name, self._hooks = worker, name, stack.enter_context(ExitStack())
+        self._worker = worker
+        self._name = name
+        self._hooks = stack.enter_context(ExitStack())
         self._outputs: dict[torch.nn.Module, list[torch.Tensor]] = {}  # of the last step
         self._passes = 0
         modules = model.modules() if may_carry_state(worker) else ()

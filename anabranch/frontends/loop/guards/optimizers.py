@@ -22,9 +22,12 @@ class Optimizers:
         self, model: torch.nn.Module, worker: JobWorker, step: Callable[[], Step | None], stack: ExitStack
     ) -> None:
         """`step` returns the step whose body is running."""
-        self._model, self._ours, self._step = unwrapped(model), worker.optimizer_step, step
+        self._model = unwrapped(model)
+        self._ours = worker.optimizer_step
+        self._step = step
         reshard(model)
-        named, names = self._model.named_parameters(), worker.synchronized()
+        named = self._model.named_parameters()
+        names = worker.synchronized()
         synchronized: list[Any] = [one for name, one in named if one.requires_grad or plain_name(name) in names]
         synchronized += [one for one in self._ours.parameters() if one.requires_grad]
         self._synchronized = {id(one): one for one in synchronized}
@@ -42,7 +45,8 @@ class Optimizers:
             return
         if self._ours.is_stepping or len(self._ours.made) > self._made:
             return  # One optimizer wraps the other.
-        step, groups = self._step(), optimizer.param_groups
+        step = self._step()
+        groups = optimizer.param_groups
         trains_model = any(id(one) in self._synchronized for group in groups for one in group["params"])
         # An optimizer that lives for one step or evaluation, as for an adversarial example, leaves nothing behind.
         lasts = step is not None and not step.is_marked and self._first_steps.setdefault(optimizer, step) is not step

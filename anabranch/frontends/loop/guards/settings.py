@@ -40,7 +40,8 @@ class Settings:
     """
 
     def __init__(self, plan: Plan, worker: JobWorker) -> None:
-        self._worker, self._optimizers = worker, worker.optimizer_step.optimizers
+        self._worker = worker
+        self._optimizers = worker.optimizer_step.optimizers
         self._parameters = list(plan.model.parameters())
         self.own: set[str] = set()
         self.wants_probe = False
@@ -69,7 +70,8 @@ class Settings:
     # --- whose change it is -------------------------------------------------------------------------------
 
     def _differences(self) -> dict[Key, Any]:
-        before, self._marks = self._marks, [group.copy() for group in self._groups()]
+        before = self._marks
+        self._marks = [group.copy() for group in self._groups()]
         return {
             (place, name): value
             for place, (old, group) in enumerate(zip(before, self._marks, strict=False))
@@ -80,7 +82,8 @@ class Settings:
 
     def collect(self) -> None:
         """Charge the changes since the last call to the script."""
-        groups, marks = self._groups(), self._marks
+        groups = self._groups()
+        marks = self._marks
         self._assigned.update(key for key in self._renewed if groups[key[0]][key[1]] is not marks[key[0]][key[1]])
         self._changed |= self._differences()
 
@@ -102,7 +105,9 @@ class Settings:
     # --- a step -------------------------------------------------------------------------------------------
 
     def begin(self, step: Step) -> None:
-        groups, self._renewed, self._assigned_before = self._groups(), list(self._watched), self._assigned
+        groups = self._groups()
+        self._renewed = list(self._watched)
+        self._assigned_before = self._assigned
         if step.probe_factor is not None:
             self._renewed = [
                 (n, name) for n, group in enumerate(groups) for name in group if _is_setting(group[name])
@@ -110,13 +115,16 @@ class Settings:
         for place, name in self._renewed:  # A new object shows an assignment even of the same value.
             value = groups[place][name]
             groups[place][name] = (*value,) if isinstance(value, tuple) else value * 1.0
-        self._marks, self._changed, self._assigned = [group.copy() for group in groups], {}, set()
+        self._marks = [group.copy() for group in groups]
+        self._changed = {}
+        self._assigned = set()
         self._at_start, self._shape, self.wants_probe = self._marks, self.shape(), False
 
     def end(self, step: Step) -> bool:
         """Returns whether the step has changed which parameters are trained."""
         self.collect()
-        changed, shape = self._changed, self.shape()
+        changed = self._changed
+        shape = self.shape()
         if step.repeats:
             self._compare(step)
             return False

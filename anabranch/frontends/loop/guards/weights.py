@@ -50,7 +50,8 @@ class Weights:
     def note(self, *, thoroughly: bool = False, has_stepped: bool = False) -> None:
         """Call this whenever the optimizer or the run may have changed the weights."""
         self._before_step = self._samples if has_stepped else []
-        self._watched, self._loaded_at = self._all if thoroughly else self._few, ""
+        self._watched = self._all if thoroughly else self._few
+        self._loaded_at = ""
         self._samples = [one.clone() for one in self._views()]
         self._versions = [one._version for one in self._watched]
 
@@ -68,7 +69,9 @@ class Weights:
         samples = self._views()
         if all(one.is_cpu for one in (*samples, *self._samples)) and all(map(torch.equal, self._samples, samples)):
             return []
-        before, now, sizes = on_host(self._samples), on_host(samples), [len(one) for one in samples]
+        before = on_host(self._samples)
+        now = on_host(samples)
+        sizes = [len(one) for one in samples]
         if before.shape != now.shape or any(torch.equal(before.to(kind).float(), now) for kind in _PRECISIONS):
             return []
         pairs = zip(before.split(sizes), now.split(sizes), strict=True)  # type: ignore[no-untyped-call]
@@ -103,7 +106,9 @@ class Weights:
         """A wrapper such as Lookahead moves the weights after some steps, by about as much as those steps did."""
         if not self._before_step:
             return False
-        before, after, now = on_host(self._before_step), on_host(self._samples), on_host(self._views())
+        before = on_host(self._before_step)
+        after = on_host(self._samples)
+        now = on_host(self._views())
         return distance(after, now) < min(RESET, STEPS * distance(before, after))
 
     def end_step(self, step: int, *, is_marked: bool) -> None:
@@ -113,7 +118,9 @@ class Weights:
             self._refuse(self._suspect)
         self._is_habit |= self._is_touched and self._was_touched and not is_marked
         self._suspect = step if self._is_rewritten and not self._is_habit else None
-        self._was_touched, self._is_touched, self._is_rewritten = self._is_touched, False, False
+        self._was_touched = self._is_touched
+        self._is_touched = False
+        self._is_rewritten = False
 
     def _refuse(self, step: int) -> None:
         refuse(

@@ -49,7 +49,9 @@ class Averages:
 
     def __init__(self, worker: JobWorker, inventory: Inventory, references: References, most_skipped: int) -> None:
         self._hidden = references.hidden_path
-        self._worker, self._inventory, self._most_skipped = worker, inventory, most_skipped
+        self._worker = worker
+        self._inventory = inventory
+        self._most_skipped = most_skipped
         self._averages: dict[Path, _Average] = {}
         self._before: dict[Path, dict[str, torch.Tensor]] = {}
         self._trained = self._next = 0
@@ -57,7 +59,8 @@ class Averages:
     def begin(self, step: Step) -> None:
         if step.is_rehearsal:
             return
-        skipped, self._next = step.number - self._next, step.number + 1
+        skipped = step.number - self._next
+        self._next = step.number + 1
         self._trained += 1
         if skipped and skipped <= self._most_skipped:
             self._catch_up(skipped)
@@ -84,7 +87,9 @@ class Averages:
 
     def _classify(self, path: Path, average: _Average, step: int) -> None:
         if not average.rate or not (average.is_exponential or _agree(average.rate, average.earlier_rate)):
-            average.earlier_rate, average.earlier_step, average.lacking = average.rate, step, 0
+            average.earlier_rate = average.rate
+            average.earlier_step = step
+            average.lacking = 0
         elif not average.is_exponential and step >= MUCH_LATER * average.earlier_step:
             average.is_exponential = True
             if is_rank_0():
@@ -96,7 +101,8 @@ class Averages:
             average.lacking = max(-self._most_skipped, average.lacking + skipped)
             weight = 1 - (1 - average.rate) ** max(0, average.lacking)
             if average.is_exponential and weight >= LEAST_CORRECTION:
-                due[path], average.lacking = weight, 0
+                due[path] = weight
+                average.lacking = 0
         found = self._find() if due else {}
         for path in due.keys() & found.keys():
             for name in found[path].keys() & self._averages[path].names:
@@ -106,11 +112,13 @@ class Averages:
 
     def _find(self) -> dict[Path, Pairs]:
         """Parameters and buffers count as two averages, because many scripts copy their buffers or leave them."""
-        inventory, found = self._inventory, dict[Path, Pairs]()
+        inventory = self._inventory
+        found = dict[Path, Pairs]()
         moving = {path for path, entry in inventory.entries.items() if entry.is_moving}
         for path, holder in inventory.holders().items() if moving else ():
             for name, original in holder.originals.items() if path in moving and holder.is_sendable else ():
-                own, weights = holder.tensors[name], inventory.copies.weights[original]
+                own = holder.tensors[name]
+                weights = inventory.copies.weights[original]
                 if own.is_floating_point() and original in inventory.copies.synchronized:
                     kind = "parameters" if isinstance(weights, torch.nn.Parameter) else "buffers"
                     found.setdefault((*path, kind), {})[name] = own, weights

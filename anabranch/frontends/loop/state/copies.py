@@ -67,14 +67,16 @@ class Copies:
     """`synchronized` has the names of the run's tensors, once the worker has joined."""
 
     def __init__(self, plan: Plan, variables: Variables) -> None:
-        self._plan, self._variables = plan, variables
+        self._plan = plan
+        self._variables = variables
         self._trained = [name for name, one in _parameters(plan.model).items() if one.requires_grad]
         self.synchronized: Container[str] = ()
         self.weights: Tensors = {}  # the model's, as of the last search
 
     def holders(self, found: Found) -> dict[Path, Holder]:
         reshard(model := self._plan.model)
-        parameters, buffers = _parameters(model), _buffers(model)
+        parameters = _parameters(model)
+        buffers = _buffers(model)
         self.weights = parameters | buffers
         trained = {name: parameters[name] for name in self._trained if name in parameters}
         taken = {0, *(_address(one) for name, one in self.weights.items() if name in self.synchronized)}
@@ -98,7 +100,9 @@ class Copies:
         return holders
 
     def _modules(self, found: Found, parameters: Tensors, buffers: Tensors) -> dict[Path, Holder]:
-        holders, covered, ours = dict[Path, Holder](), set[int](), set(map(id, self.weights.values()))
+        holders = dict[Path, Holder]()
+        covered = set[int]()
+        ours = set(map(id, self.weights.values()))
         for path, module in found.items():
             if not issubclass(type(module), torch.nn.Module) or id(module) in covered:
                 continue
@@ -106,7 +110,8 @@ class Copies:
             if path == ("model",):
                 holders[path] = Holder("module", dict(self.weights), {})
                 continue
-            own, theirs = _parameters(module), _buffers(module)
+            own = _parameters(module)
+            theirs = _buffers(module)
             # A wrapper may hold the model itself beside its copy, and its own buffers come first.
             others = {name: one for name, one in own.items() if id(one) not in ours}
             if originals := _paired(own, parameters) or _paired(others, parameters):
@@ -146,11 +151,13 @@ class Copies:
 
     def packed(self, holder: Holder, *, only_buffers: bool) -> bytes:
         """Leave out what every worker has, such as a frozen base model."""
-        entries, trained = dict[str, Any](), set(self._trained)
+        entries = dict[str, Any]()
+        trained = set(self._trained)
         for name, tensor in holder.tensors.items():
             if only_buffers and isinstance(tensor, torch.nn.Parameter):
                 continue
-            values, original = tensor.detach().cpu(), holder.originals.get(name, "")
+            values = tensor.detach().cpu()
+            original = holder.originals.get(name, "")
             is_frozen = original and original not in trained and original not in self.synchronized
             is_known = is_frozen and torch.equal(values, self.weights[original].detach().cpu().to(values.dtype))
             data = original if is_known else values.contiguous().view(-1).view(torch.uint8).numpy().data

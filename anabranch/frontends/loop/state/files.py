@@ -41,7 +41,10 @@ class Files:
         is_skippable: Callable[[], bool],
         stack: ExitStack,
     ) -> None:
-        self._worker, self._references, self._step, self._is_skippable = worker, references, step, is_skippable
+        self._worker = worker
+        self._references = references
+        self._step = step
+        self._is_skippable = is_skippable
         # The step and the folder of each file, by its name. Both names are references.
         self._saved: dict[str, tuple[int, str]] = {}  # since the last record
         self._lacking: dict[str, tuple[int, str]] = {}
@@ -57,7 +60,8 @@ class Files:
         def save(obj: Any, f: Any, *args: Any, **named: Any) -> None:
             if not isinstance(f, str | os.PathLike) or os.getpid() != process:
                 return original(obj, f, *args, **named)
-            path, step = Path(f), self._step()
+            path = Path(f)
+            step = self._step()
             name, folder = self._place(path)
             self._folders[name].add(folder)
             if self.is_late and self._step_of(path) >= step:
@@ -97,7 +101,8 @@ class Files:
         return next((int(step) for step in steps if step is not None), -1)
 
     def take(self) -> list[tuple[str, int, str]]:
-        saved, self._saved = self._saved, {}
+        saved = self._saved
+        self._saved = {}
         return [(name, *rest) for name, rest in saved.items()]
 
     def missed(self, files: Iterable[list[Any]]) -> None:
@@ -124,7 +129,8 @@ class Files:
         name, folder = self._place(path)
         if name not in self._lacking:
             return False
-        (step, theirs), own = self._lacking[name], self._folders[name]
+        (step, theirs) = self._lacking[name]
+        own = self._folders[name]
         is_elsewhere = folder not in own if own else bool(theirs and self._references.shown(folder))
         return (folder == theirs or not is_elsewhere) and self._step_of(path) < step
 

@@ -25,10 +25,15 @@ from anabranch.workers.common.notes import is_rank_0, show
 
 log = logging.getLogger("anabranch.worker")
 
-MOVING, REQUEST, OFFER = "moving tensors", "request for tensors", "offer of tensors"
-GAP_STEPS, GAP_SHARE = 4, 0.02  # An average may miss so many steps in a row, or this share of the job.
-ANSWER_TTL_S, ANSWERS = 300.0, 3  # A worker has at most so many answers on the server.
-LEAVING_TTL_S, LEAVING_S = 24 * 3600.0, 15.0  # A preempted machine must still have time for its last update.
+MOVING = "moving tensors"
+REQUEST = "request for tensors"
+OFFER = "offer of tensors"
+GAP_STEPS = 4
+GAP_SHARE = 0.02  # An average may miss so many steps in a row, or this share of the job.
+ANSWER_TTL_S = 300.0
+ANSWERS = 3  # A worker has at most so many answers on the server.
+LEAVING_TTL_S = 24 * 3600.0
+LEAVING_S = 15.0  # A preempted machine must still have time for its last update.
 FINAL_TTL_S = 3600.0
 KEPT_S = 120.0  # to wait after the loop for a worker that has the kept weights
 
@@ -41,9 +46,14 @@ class Handover:
     def __init__(
         self, worker: JobWorker, inventory: Inventory, variables: Variables, references: References, steps: int
     ) -> None:
-        self._worker, self._inventory, self._variables, self._steps = worker, inventory, variables, steps
-        self._hidden, self._revealed = references.hidden_path, references.revealed_path
-        self._entries, self._name = inventory.entries, secrets.token_hex(8)
+        self._worker = worker
+        self._inventory = inventory
+        self._variables = variables
+        self._steps = steps
+        self._hidden = references.hidden_path
+        self._revealed = references.revealed_path
+        self._entries = inventory.entries
+        self._name = secrets.token_hex(8)
         self.gap = max(GAP_STEPS, int(GAP_SHARE * steps))
         self.recorded = 0
         self._is_waiting = False  # the same on all ranks
@@ -62,15 +72,18 @@ class Handover:
         if stop - first <= self.gap:
             return
         for path in self._worker.on_rank_0(lambda: self._worker.facts.series(MOVING)):
-            entry, self._is_waiting = self._inventory.set_moving(self._revealed(path)), True
-            entry.lacks, entry.missed = stop - self.gap, max(entry.missed, stop - first)
+            entry = self._inventory.set_moving(self._revealed(path))
+            self._is_waiting = True
+            entry.lacks = stop - self.gap
+            entry.missed = max(entry.missed, stop - first)
 
     def missed(self, holders: Iterable[Any], step: int) -> None:
         """All ranks call this with the kept holders of a record that they replay, and whether each accumulates."""
         for path, accumulates in holders:
             self._is_waiting = True
             if not (entry := self._entries.setdefault(self._revealed(path), Entry())).is_moving:
-                entry.lacks, entry.has_gap = step, True
+                entry.lacks = step
+                entry.has_gap = True
                 entry.accumulates |= accumulates
 
     def receive(self) -> None:
@@ -81,7 +94,8 @@ class Handover:
                 show(f"this worker has received `{shown(path)}` from another worker")
 
     def _fetch(self) -> tuple[list[Parcel], bool]:
-        facts, parcels = self._worker.facts, list[Parcel]()
+        facts = self._worker.facts
+        parcels = list[Parcel]()
         for number, (listed, step, missed, reference) in reversed(list(enumerate(facts.series(OFFER)))):
             entry = self._entries.get(path := self._revealed(listed))
             if entry is None or entry.lacks is None or (number, entry.lacks) in self._tried:
@@ -89,7 +103,9 @@ class Handover:
             self._tried.add((number, entry.lacks))
             if step >= entry.lacks and missed <= entry.missed and (data := self._download(path, reference)):
                 parcels.append((path, data, entry.is_moving))
-                entry.lacks, entry.missed, entry.has_gap = None, missed, False
+                entry.lacks = None
+                entry.missed = missed
+                entry.has_gap = False
         lacking = {(path, entry.lacks) for path, entry in self._entries.items() if entry.lacks is not None}
         for path, step in () if self._worker.complete else lacking - self._asked:
             facts.append(REQUEST, [self._hidden(path), step, self._entries[path].missed, self._name])
@@ -160,7 +176,8 @@ class Handover:
 
     def _offering(self, paths: list[Path], step: int, ttl_s: float, within_s: float) -> Callable[[], None]:
         """Copy the holders now, and return a function that uploads them."""
-        facts, until = self._worker.facts, time.monotonic() + within_s
+        facts = self._worker.facts
+        until = time.monotonic() + within_s
         offers = [
             (path, as_of, self._entries[path].missed, data)
             for path in paths
@@ -212,7 +229,8 @@ class Handover:
 
     def _load_older_averages(self) -> None:
         """Release 0.7 stored each `ema` as a set of the model's weights, so it has to pass through the model."""
-        worker, inventory = self._worker, self._inventory
+        worker = self._worker
+        inventory = self._inventory
 
         def stored() -> list[tuple[Path, Any]]:
             paths = [path for path in self._entries if path[0] == "ema"]
@@ -230,11 +248,13 @@ class Handover:
                 else:
                     holder.attributes[name] = value
             inventory.note(self._variables.find(), path)
-            self._entries[path].lacks, self._entries[path].is_final = None, True
+            self._entries[path].lacks = None
+            self._entries[path].is_final = True
 
     def _final(self, path: Path) -> bytes | None:
         """Return the job's final value of a holder, unless this worker has it."""
-        facts, entry = self._worker.facts, self._entries[path]
+        facts = self._worker.facts
+        entry = self._entries[path]
         if entry.is_final:
             return None
         # The host keeps the blobs of keys that begin like this. Release 0.8 has hidden no part of the path.
@@ -246,11 +266,14 @@ class Handover:
             self._check_complete(path, entry)
             if facts.are_shared and (data := self._packed(path)):
                 found = facts.agree(key, own := [facts.attachments.upload(data, FINAL_TTL_S)])
-        entry.lacks, entry.missed, entry.is_final = None, 0, True
+        entry.lacks = None
+        entry.missed = 0
+        entry.is_final = True
         return None if found is None or found == own else facts.attachments.download(found[0])
 
     def _check_complete(self, path: Path, entry: Entry) -> None:
-        name, holder = shown(path), self._inventory.holders().get(path)
+        name = shown(path)
+        holder = self._inventory.holders().get(path)
         if not self._worker.has_trained and (entry.lacks is not None or not self._worker.facts.are_shared):
             raise UsageError(
                 f"the job is finished, but the run does not have its moving average or kept weights `{name}`: take "

@@ -42,7 +42,8 @@ class Inventory:
     """
 
     def __init__(self, plan: Plan, variables: Variables) -> None:
-        self._variables, self.copies = variables, Copies(plan, variables)
+        self._variables = variables
+        self.copies = Copies(plan, variables)
         holders = self.holders()
         for number, average in enumerate(plan.averages):
             if not (own := [one for path, one in holders.items() if path[:2] == ("ema", number) and one.originals]):
@@ -66,7 +67,8 @@ class Inventory:
         return self.copies.holders(self._variables.find())
 
     def equals_model(self, holder: Holder) -> bool:
-        own, weights = self.copies.sample(holder), self.copies.sample(holder, of_model=True)
+        own = self.copies.sample(holder)
+        weights = self.copies.sample(holder, of_model=True)
         return bool(holder.originals) and _is_copy(own, weights)
 
     def joined(self) -> None:
@@ -108,8 +110,10 @@ class Inventory:
     def look(self, found: Found, step: int, *, after_steps: bool) -> dict[Path, Holder]:
         """Note what has changed since the last look, either in ordinary steps or at a point that gets a record."""
         holders = self.copies.holders(found)
-        before, self._samples = self._samples, {path: self._sample(one) for path, one in holders.items()}
-        sources, self._weights = self._weights, [self.copies.sample(one, of_model=True) for one in holders.values()]
+        before = self._samples
+        self._samples = {path: self._sample(one) for path, one in holders.items()}
+        sources = self._weights
+        self._weights = [self.copies.sample(one, of_model=True) for one in holders.values()]
         for path, holder in holders.items():
             now = self._samples[path]
             if holder.originals:
@@ -118,7 +122,8 @@ class Inventory:
                 has_changed = self._is_trained(path, holder, after_steps=after_steps)
                 has_changed |= distance(before.get(path, now), now) > 0
             else:  # The loop builds this module anew, as it may a probe for its evaluation.
-                self._parameters[path], has_changed = (id(found[path]), _sample_of(holder, parameters=True)), False
+                self._parameters[path] = (id(found[path]), _sample_of(holder, parameters=True))
+                has_changed = False
             if not has_changed:
                 continue
             entry = self.set_moving(path) if after_steps else self.entries.setdefault(path, Entry())
@@ -135,7 +140,8 @@ class Inventory:
         return holders
 
     def _is_trained(self, path: Path, holder: Holder, *, after_steps: bool) -> bool:
-        (identity, before), now = self._parameters[path], _sample_of(holder, parameters=True)
+        (identity, before) = self._parameters[path]
+        now = _sample_of(holder, parameters=True)
         if before.shape != now.shape or distance(before, now) <= ROUNDING:
             return False
         self._parameters[path] = identity, now

@@ -54,10 +54,16 @@ class Records:
         references: References,
         files: Files,
     ) -> None:
-        self._plan, self._worker, self._schedules, self._settings = plan, worker, schedules, settings
-        self._variables, self._inventory, self.files = variables, inventory, files
+        self._plan = plan
+        self._worker = worker
+        self._schedules = schedules
+        self._settings = settings
+        self._variables = variables
+        self._inventory = inventory
+        self.files = files
         self.handover = Handover(worker, inventory, variables, references, plan.steps)
-        self._references, self._warned = references, set[str]()
+        self._references = references
+        self._warned = set[str]()
         self._taken: dict[str, None] = {}  # the variables that replays have set since the last message
         self._late: set[str] = set()  # the points that this worker is passing with later weights
         self._passes = 0  # through steps, since the values were noted
@@ -66,7 +72,9 @@ class Records:
 
     def begin(self) -> int:
         """Call this when the loop begins. Returns the step of the checkpoint from which the job began, or our own."""
-        found, start, worker = self._variables.find(), self._plan.start, self._worker
+        found = self._variables.find()
+        start = self._plan.start
+        worker = self._worker
         self._values = Values(self._variables, found)
         self._inventory.begin(found, is_late=worker.step > start)
         self._shape = self._settings.shape()
@@ -85,7 +93,8 @@ class Records:
 
     def look(self, step: int, found: Found | None = None) -> dict[Path, Holder]:
         """Call this where ordinary steps begin or end, so that each change is charged to the right part."""
-        after_steps, self._has_stepped = self._has_stepped, False
+        after_steps = self._has_stepped
+        self._has_stepped = False
         return self._inventory.look(found or self._variables.find(), step, after_steps=after_steps)
 
     def begin_step(self, step: Step) -> None:
@@ -110,14 +119,17 @@ class Records:
         holders = self.look(step, found := self._variables.find())
         copies = {path for path, holder in holders.items() if holder.originals}
         changes, built = self._values.take(found, copies | {("ema", n) for n in range(len(self._plan.averages))})
-        before, self._shape = self._shape, self._settings.shape()
+        before = self._shape
+        self._shape = self._settings.shape()
         changes = [one for one in changes if one[0][0] != "optimizer" or one[0][-1] not in self._settings.own]
         declared = plain_state(self._plan, holders)
         changes = [one for one in changes if one[0][0] != "state" or one[0][1] not in declared]
         if self._worker.script.own_data:
             private = (path for path, *_ in changes if path[0] not in _SETTINGS and self._is_lasting(path))
-            changes, built = [one for one in changes if one[0][0] in _SETTINGS], built or next(private, None)
-        entries, hidden = self._inventory.entries, self._references.hidden_path
+            changes = [one for one in changes if one[0][0] in _SETTINGS]
+            built = built or next(private, None)
+        entries = self._inventory.entries
+        hidden = self._references.hidden_path
         effects: dict[str, Any] = {
             "values": changes,
             "kept": [(hidden(path), entries[path].accumulates) for path in self._inventory.unrecorded],
@@ -128,7 +140,8 @@ class Records:
             effects["trained"] = self._shape[1]
         if built is not None or before[0] != self._shape[0]:
             effects["built"] = _variable(built) if built else "a parameter group"
-        self.handover.recorded, self._passes = step, 0
+        self.handover.recorded = step
+        self._passes = 0
         if point in self._late:  # The first worker's results replace those from this worker's later weights.
             self._apply([[], *self._worker.known(f"passed {point}")[1:]], step)
             self._late.remove(point)
@@ -162,7 +175,8 @@ class Records:
 
     def _lacking(self, record: list[Any]) -> str:
         """Name what this worker can get only from its own script: an object, or a text that is no literal."""
-        effects, references = _effects(record), self._references
+        effects = _effects(record)
+        references = self._references
 
         def find() -> str:
             paths = [one[0] for one in effects.get("values", []) if references.revealed_change(one) is None]

@@ -68,7 +68,8 @@ def _summary(value: Any) -> Any:
 
 class Values:
     def __init__(self, variables: Variables, found: Found) -> None:
-        self._variables, self._flipped = variables, set[Path]()
+        self._variables = variables
+        self._flipped = set[Path]()
         variables.initial = set(found)
         # Tensors that appear later are batches and results, and no state.
         self._arrays = {path: one.shape for path, one in found.items() if _is_small_array(one) and path[0] != "data"}
@@ -88,11 +89,14 @@ class Values:
 
     def take(self, found: Found, copies: Container[Path]) -> tuple[list[Change], Path | None]:
         """Return the changes since the last call, and an object that another worker would have to build itself."""
-        before, changes, built = self._before, list[Change](), None
+        before = self._before
+        changes = list[Change]()
+        built = None
         self.note(found)
         closed = set[Path]()  # Nothing below these is described.
         for path, now in self._before.items():
-            old, parent = before.get(path, _Other()), path[:-1]
+            old = before.get(path, _Other())
+            parent = path[:-1]
             if path in copies and any(_is_new_object(before, self._before, one) for one in (path, parent)):
                 built = built or path  # Another worker's tensors need this object to hold them.
             if parent in closed or path in copies:
@@ -132,7 +136,8 @@ class Values:
         """Yield the paths that this script has."""
         device = device_of(found["model",])
         for listed, action, value, old in changes:
-            path, new = tuple(listed), decoded(value, device)
+            path = tuple(listed)
+            new = decoded(value, device)
             own = value_at(found, path)
             if type(new) is torch.Tensor and new.ndim:
                 if not _is_small_array(own) or own.numel() != new.numel():

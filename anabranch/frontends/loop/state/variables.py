@@ -46,7 +46,8 @@ class Variables:
     """`frame` contains the loop, or else it consumes the `generator` that does."""
 
     def __init__(self, plan: Plan, frame: FrameType) -> None:
-        self._plan, self.frame = plan, frame
+        self._plan = plan
+        self.frame = frame
         self.generator: FrameType | None = None
         self._file = frame.f_code.co_filename
         self.initial: set[Path] = set()  # An object with several names is known by one from before the loop.
@@ -75,7 +76,8 @@ class Variables:
 
     def find(self, inner_frame: FrameType | None = None) -> Found:
         """With the frame of the inner loop, also search the function that trains an epoch."""
-        plan, frame = self._plan, self.frame
+        plan = self._plan
+        frame = self.frame
         search = _Search(str(frame.f_globals.get("__name__")).partition(".")[0])
         for number, optimizer in enumerate(plan.optimizers):
             # Each worker has its own moments, and a checkpoint's dictionary holds these very objects.
@@ -167,7 +169,8 @@ class _Search:
     def __init__(self, package: str) -> None:
         self.found: Found = {}
         self.seen: set[int] = set()
-        self._package, self._room = package, 0
+        self._package = package
+        self._room = 0
 
     def start(self, path: Path, value: Any, *, is_declared: bool = False) -> None:
         self._room = MOST_OBJECTS

@@ -27,7 +27,9 @@ TRAINERS = ("transformers.trainer", "pytorch_lightning.trainer.trainer", "lightn
 OPTIMIZERS = "torch.optim.optimizer"
 SETTINGS = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".env", ".txt", ".py")
 LIBRARIES = ("site-packages", "dist-packages", ".cache", os.path.dirname(os.__file__))
-MOST_FILES, MOST_RUN, MOST_BYTES = 64, 4096, 1 << 20
+MOST_FILES = 64
+MOST_RUN = 4096
+MOST_BYTES = 1 << 20
 
 
 class FilesSeen:
@@ -42,7 +44,8 @@ class FilesSeen:
 
     def watch(self) -> None:
         """An audit hook would also see this, but it cannot be removed, and slows down calls such as `id`."""
-        loader, get_code = importlib.machinery.SourceFileLoader, importlib.machinery.SourceFileLoader.get_code
+        loader = importlib.machinery.SourceFileLoader
+        get_code = importlib.machinery.SourceFileLoader.get_code
 
         def noting(module: Any, name: str) -> Any:
             self.note(module.path, "run")
@@ -77,7 +80,8 @@ class _Open:
 
     def __init__(self, original: Any, files: FilesSeen) -> None:
         functools.update_wrapper(self, original)
-        self._original, self._files = original, files
+        self._original = original
+        self._files = files
 
     def __call__(self, file: Any, mode: str = "r", *args: Any, **named: Any) -> Any:
         if self._files.check is not None:

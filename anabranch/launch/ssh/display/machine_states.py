@@ -28,7 +28,8 @@ class Board:
         for site in sites:
             own = [worker for worker in workers if worker.site is site]
             if (task := site.activity.current) is not None:
-                stage, detail = task.stage, task.detail
+                stage = task.stage
+                detail = task.detail
             elif own:
                 stage, detail = _of_workers(own, joined)
             else:

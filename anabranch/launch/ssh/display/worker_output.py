@@ -19,7 +19,8 @@ _TRACEBACK = "Traceback (most recent call last)"
 
 class Reporter:
     def __init__(self, launch: Launch) -> None:
-        self._launch, self._screen = launch, launch.screen
+        self._launch = launch
+        self._screen = launch.screen
         self._shown: Worker | None = None
         self._printed = deque[str](maxlen=5 * RECENT_LINES)
         self._of_errors: set[str] = set()  # lines that another worker need not repeat
@@ -54,7 +55,8 @@ class Reporter:
             if not self._printed or _exception_in(error) not in self._printed:
                 for line in error:
                     self._print(line)
-            is_first, self._of_errors = not self._of_errors, self._of_errors | {*error}
+            is_first = not self._of_errors
+            self._of_errors = self._of_errors | {*error}
             log = worker.program.log.relative_to(self._launch.record.root)
             self._screen.say(f"{worker.name}: the script has failed with exit status {worker.status}; see {log}")
             if is_first:

@@ -65,7 +65,8 @@ class Address:
 @asynccontextmanager
 async def started(*command: str, **options: Any) -> AsyncIterator[Process]:
     """Run a program during the block. It has no terminal, so it can neither prompt nor get Ctrl-C."""
-    loop, options = asyncio.get_running_loop(), {"stdin": PIPE, "stdout": PIPE, "stderr": PIPE} | options
+    loop = asyncio.get_running_loop()
+    options = {"stdin": PIPE, "stdout": PIPE, "stderr": PIPE} | options
     try:
         transport, protocol = await loop.subprocess_exec(
             lambda: SubprocessStreamProtocol(LINE_BYTES, loop), *command, start_new_session=True, **options
@@ -127,7 +128,8 @@ class Machine:
     """One SSH connection carries all commands and forwarded ports. `socket` is a free path for controlling it."""
 
     def __init__(self, text: str, socket: Path) -> None:
-        self.address, self.is_local = Address.parse(text), text == LOCAL
+        self.address = Address.parse(text)
+        self.is_local = text == LOCAL
         self.has_rsync = False
         self.preamble = ""  # precedes each script on this connection
         self._socket = socket
@@ -150,7 +152,8 @@ class Machine:
     @asynccontextmanager
     async def connected(self, script: str) -> AsyncIterator[str]:
         """Stay logged in during the block, and yield the output of `script`."""
-        self._shared, ssh = [], []
+        self._shared = []
+        ssh = []
         self.preamble = ""
         # The user's own shared connection may have needed a password or a second factor.
         if not self.is_local and (await output_of(*self._ssh("-O", "check"), *self.address.words))[0]:

@@ -23,7 +23,8 @@ from anabranch.launch.ssh.plan import variables
 from anabranch.launch.ssh.plan.project import Project, some
 from anabranch.launch.ssh.remote import folder
 
-FIRST_RETRY_S, LAST_RETRY_S = 0.5, 15.0
+FIRST_RETRY_S = 0.5
+LAST_RETRY_S = 15.0
 SHORTEST_SECRET = 8  # Hiding a shorter value would garble the output.
 
 
@@ -60,7 +61,8 @@ class Site:
     installation: Installation
 
     def __init__(self, launch: Launch, name: str, address: str) -> None:
-        self.name, self._launch = name, launch
+        self.name = name
+        self._launch = launch
         self.machine = Machine(address, launch.sockets / os.urandom(4).hex())
         self.connections = 0  # that have been made. Each has its own forwarded ports.
         self.waits_for_return = True  # after a lost connection
@@ -69,7 +71,8 @@ class Site:
             None  # why torch cannot use its GPU; "" if it can, and None until that is known
         )
         self.folders_lock = asyncio.Lock()  # Its workers get their files one by one, so that they can share them.
-        self._stack, self._lock = AsyncExitStack(), asyncio.Lock()
+        self._stack = AsyncExitStack()
+        self._lock = asyncio.Lock()
         self._installed_on = 0  # the number of a connection
         self._failure: MachineFailed | None = None  # which the other workers of the machine need not repeat
 
@@ -100,7 +103,9 @@ class Site:
                 await self._install()
 
     async def _connect(self, patience_s: float) -> None:
-        plan, give_up_at, wait_s = self._launch.plan, time.monotonic() + patience_s, FIRST_RETRY_S
+        plan = self._launch.plan
+        give_up_at = time.monotonic() + patience_s
+        wait_s = FIRST_RETRY_S
         await self.close()
         if patience_s:
             self.say(f"the connection is lost; trying again for {patience_s:g} s (--wait-s)")

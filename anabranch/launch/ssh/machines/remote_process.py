@@ -43,11 +43,16 @@ class Exit:
 
 class Program:
     def __init__(self, launch: Launch, site: Site, name: str, on_line: Callable[[str], None]) -> None:
-        self.log, self.recent = launch.record.log(name), deque[str](maxlen=RECENT_LINES)
+        self.log = launch.record.log(name)
+        self.recent = deque[str](maxlen=RECENT_LINES)
         self.running = asyncio.Event()
-        self._launch, self._site, self._name, self._on_line = launch, site, name, on_line
+        self._launch = launch
+        self._site = site
+        self._name = name
+        self._on_line = on_line
         self._offset = self.log.stat().st_size if self.log.exists() else 0
-        self._lines, self._stopping = Lines(), asyncio.Event()
+        self._lines = Lines()
+        self._stopping = asyncio.Event()
 
     def stop(self) -> None:
         """Ask the program to end. This holds until `run` has returned its exit."""
@@ -78,7 +83,8 @@ class Program:
         if news.get("is_running"):
             self.running.set()
         if "output" in news:
-            data, self._offset = news["output"].encode("latin-1"), news["offset"]
+            data = news["output"].encode("latin-1")
+            self._offset = news["offset"]
             with suppress(OSError), self.log.open("ab") as log:  # The machine has the log too.
                 log.write(data)
             self._show(b"" if news["is_old"] else data)

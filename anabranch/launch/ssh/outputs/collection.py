@@ -18,7 +18,8 @@ from anabranch.launch.ssh.workers.worker import Worker
 
 async def fetch(launch: Launch, worker: Worker) -> list[str]:
     """Copy them to the launch's `results/`, and return their names."""
-    site, folder = worker.site, launch.record.path / "results"
+    site = worker.site
+    folder = launch.record.path / "results"
     folder.mkdir(exist_ok=True)
     for _ in range(RESTARTS):
         try:
@@ -51,8 +52,10 @@ async def _transfer(launch: Launch, worker: Worker, names: list[str], size: int,
 
 def deliver(launch: Launch, names: list[str]) -> bool:
     """Move fetched files into the project, and return whether all of them are there."""
-    record, say = launch.record, launch.screen.say
-    fetched, spare = record.path / "results", record.path / "replaced"
+    record = launch.record
+    say = launch.screen.say
+    fetched = record.path / "results"
+    spare = record.path / "replaced"
     placed = results.place(names, fetched, record.root, launch.project, launch.plan.began_ns, spare)
     returned.add(record.root, set(placed.moved) - set(placed.unchanged))
     if placed.moved:

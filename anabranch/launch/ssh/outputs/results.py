@@ -61,7 +61,8 @@ def place(names: Collection[str], fetched: Path, root: Path, project: Project, b
     """A local file that was not sent moves to `spare` first, because the script alone might have appended to it."""
     placed = Placed(links=[name for name in sorted(names) if _leaves(fetched, name)])
     for name in sorted({*names} - {*placed.links}):
-        source, target = fetched / name, root / name
+        source = fetched / name
+        target = root / name
         if _has_changed(target, project.files.get(name), began_ns):
             placed.held_back.append(name)
             continue

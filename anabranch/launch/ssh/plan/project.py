@@ -27,7 +27,9 @@ from anabranch.launch.ssh.plan import command as commands
 from anabranch.launch.ssh.plan import git_files
 from anabranch.launch.ssh.remote.folder import ancestry
 
-COPIED_FILE_BYTES, COPIED_BYTES, COPIED_FILES = 1 << 20, 64 << 20, 4000
+COPIED_FILE_BYTES = 1 << 20
+COPIED_BYTES = 64 << 20
+COPIED_FILES = 4000
 
 _CODE = (*SETTINGS, ".sh")
 _NEVER = {OURS, ".git", ".hg", "__pycache__", "node_modules", ".ipynb_checkpoints", ".DS_Store"}
@@ -99,7 +101,8 @@ class Project(BaseModel):
         """Copy the small files, code first. Large data is only watched, because a copy could fill the disk."""
         total = 0
         for name in sorted(self.files, key=lambda name: (name not in self.links, not name.endswith(_CODE), name)):
-            size, is_link = self.files[name][0], name in self.links
+            size = self.files[name][0]
+            is_link = name in self.links
             is_small = size <= COPIED_FILE_BYTES and total + size <= COPIED_BYTES and len(self.copied) < COPIED_FILES
             if is_link or is_small:
                 (to / name).parent.mkdir(parents=True, exist_ok=True)
@@ -271,8 +274,10 @@ def _own_output() -> Iterator[tuple[int, int]]:
 
 class _Walk:
     def __init__(self, root: Path, named: set[Path], sent: set[Path]) -> None:
-        self.project, self.sent = Project(), sent
-        self._root, self._named = root, named
+        self.project = Project()
+        self.sent = sent
+        self._root = root
+        self._named = named
         self._on_the_way = {above for path in named | sent for above in path.parents}
         self._output = set(_own_output())
         self._tracked = {path for name in git_files.tracked(root) for path in ancestry(name)}
@@ -287,7 +292,9 @@ class _Walk:
                 )
 
     def _take(self, path: Path, rules: _Rules | None, *, is_named: bool, is_sent: bool) -> None:
-        project, name, is_folder = self.project, str(path.relative_to(self._root)), path.is_dir()
+        project = self.project
+        name = str(path.relative_to(self._root))
+        is_folder = path.is_dir()
         if is_folder and is_environment(path):
             project.environments.append(name)
             return
@@ -319,7 +326,8 @@ class _Walk:
         )
 
     def _link(self, path: Path, name: str, *, is_named: bool) -> None:
-        project, target = self.project, Path(os.path.realpath(path))
+        project = self.project
+        target = Path(os.path.realpath(path))
         project.files[name] = stamp(path.lstat())
         if target.is_relative_to(self._root):
             project.links[name] = os.path.relpath(target, path.parent)

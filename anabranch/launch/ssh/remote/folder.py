@@ -244,7 +244,8 @@ def written(place: str) -> dict[str, tuple[int, bool]]:
 def reach(hosts: list[str], port: int, certificate: str) -> str:
     """Return the first of the addresses at which the run's host answers, or "". No password is sent."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
 
     def answers(host: str) -> bool:
         with suppress(OSError), socket.create_connection((host, port), PROBE_S) as plain:

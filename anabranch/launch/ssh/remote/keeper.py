@@ -25,13 +25,17 @@ from typing import Any
 
 from anabranch.launch.hook import marks
 
-ALIVE, STOP = b".", b"s"
+ALIVE = b"."
+STOP = b"s"
 SILENT_S = 60
 ORPHAN_S = 10.0  # from SIGTERM to SIGKILL when the launcher is gone, and probably the host with it
 FULL_BYTES = 1 << 20
 
-_SOCKET, _LOG, _STATE = "keeper.sock", "output.log", "state.json"
-_STATE_BYTES, _READ_BYTES = 512, 1 << 16
+_SOCKET = "keeper.sock"
+_LOG = "output.log"
+_STATE = "state.json"
+_STATE_BYTES = 512
+_READ_BYTES = 1 << 16
 _LOOK_S = 0.05
 _PR_SET_PDEATHSIG = 1
 
@@ -92,9 +96,11 @@ def _start(request: dict[str, Any]) -> tuple[socket.socket | None, int]:
 
 def _keep(request: dict[str, Any], listener: socket.socket) -> None:
     listener.settimeout(SILENT_S)
-    followers, kill_at = [listener.accept()[0]], math.inf
+    followers = [listener.accept()[0]]
+    kill_at = math.inf
     secrets = re.compile(os.fsencode(request["secrets"]))
-    log, (output, its_end) = os.open(_LOG, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), os.pipe()
+    log = os.open(_LOG, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+    (output, its_end) = os.pipe()
     prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else lambda *_: 0
     child = subprocess.Popen(
         ["sh", "-c", request["script"]], env=os.environ | request["variables"], stdout=its_end, stderr=its_end,

@@ -109,15 +109,18 @@ class Worker:
                 problem = str(error)
                 await asyncio.sleep(SETTLE_S)
             except MachineFailed as error:
-                self.state, self.problem = "lost", str(error)
+                self.state = "lost"
+                self.problem = str(error)
                 return
             except ServerError:  # The launcher reports the host's failure.
-                self.state, self.status = "stopped", _LEFT
+                self.state = "stopped"
+                self.status = _LEFT
                 return
             if problem:
                 failures = 1 if time.monotonic() - began > HEALTHY_S else failures + 1
                 if failures > RESTARTS:
-                    self.state, self.problem = "lost", f"{problem}, and it has been started again {RESTARTS} times"
+                    self.state = "lost"
+                    self.problem = f"{problem}, and it has been started again {RESTARTS} times"
                 elif not self.may_run and self.site.machine.is_connected:
                     self._launch.screen.say(f"{self.name}: {problem}; starting it again")
 
@@ -136,9 +139,12 @@ class Worker:
         if self.site.name not in (plan := self._launch.plan).started:
             plan.started.append(self.site.name)
             self._launch.record.store(plan)
-        self.state, self.may_run = "running", True
+        self.state = "running"
+        self.may_run = True
         end = await self.program.run(self.site.place(self.name), start)
-        self.state, self.may_run, self.status = "preparing", False, end.status or 0
+        self.state = "preparing"
+        self.may_run = False
+        self.status = end.status or 0
         return self._judge(end)
 
     def _judge(self, end: Exit) -> str:
@@ -156,7 +162,8 @@ class Worker:
         elif self._is_stopped or (status == _LEFT and not end.was_stopped):
             self.state = "stopped"
         elif end.is_full:
-            self.state, self.problem = "lost", DISK_FULL
+            self.state = "lost"
+            self.problem = DISK_FULL
         elif end.was_stopped or -status in _FROM_OUTSIDE or status - 128 in _FROM_OUTSIDE:
             self.restarts += 1
             return "its worker was cut off" if end.was_stopped else f"its worker got {_signal_name(status)}"

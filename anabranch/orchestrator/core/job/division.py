@@ -30,7 +30,8 @@ def divide(batch: int, workers: Mapping[int, Capacity], before: Mapping[int, int
     """Return each worker's items per step."""
     parts = {}
     for number, share in shares(workers).items():
-        worker, ideal = workers[number], share * batch
+        worker = workers[number]
+        ideal = share * batch
         part = before.get(number, 0)
         if not part or part % worker.grain or abs(part - ideal) > STICKY * worker.grain:
             part = round(ideal / worker.grain) * worker.grain

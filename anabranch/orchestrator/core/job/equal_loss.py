@@ -10,7 +10,8 @@ import math
 from collections.abc import Sequence
 
 #: Values of `drift`: the best fit, and one under which hardly any trial did worse. The second protects the model.
-TYPICAL, CAUTIOUS = 0.2, 1.4
+TYPICAL = 0.2
+CAUTIOUS = 1.4
 END_CYCLES = 2  # After the last step, the updates in transit and then the remaining ones cross the link.
 
 

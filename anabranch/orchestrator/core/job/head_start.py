@@ -47,7 +47,8 @@ def review(state: State) -> Iterator[Instruction]:
     if state.initialized or (job := state.job) is None:
         return
     workers = progress.workers(state)
-    others, before = sorted(workers)[1:], job.spares
+    others = sorted(workers)[1:]
+    before = job.spares
     steps = _done(job) / job.recipe.batch
     is_far = steps * len(others) >= MOST_DRIFT or steps >= MOST_SHARE * (job.recipe.steps - job.recipe.start)
     job.spares = {n: before.get(n) or job.batches.get(n, workers[n].most) for n in others if is_far or n in before}

@@ -91,7 +91,8 @@ class Fleet(NamedTuple):
         """`oversize` is that of the smallest possible parts."""
         if not self.drifts(oversize):
             return 1
-        chosen, too_long = FACTOR, TOO_FAR._replace(inner_steps=SHORT, drift=0)
+        chosen = FACTOR
+        too_long = TOO_FAR._replace(inner_steps=SHORT, drift=0)
         while chosen < round(self.workers) and (chosen <= oversize or self.drifts(chosen, too_long)):
             chosen *= FACTOR
         return min(chosen, round(self.workers))
@@ -105,7 +106,8 @@ def _on_slow_links(
         return None
     if not state.spec.rounds.adaptive or room * links.update_s(state, fleet) < links.SLOW_S:
         return None
-    batch, workers = job.recipe.batch, equal_loss.equal_workers(list(division.shares(fleet).values()))
+    batch = job.recipe.batch
+    workers = equal_loss.equal_workers(list(division.shares(fleet).values()))
     inner_steps = room * links.period_s(state, fleet) * sum(one.items_per_s for one in fleet.values()) / batch
     oversize = division.oversize(batch, fleet, division.divide(batch, fleet, {}))
     return Fleet(workers, max(1.0, inner_steps), job.recipe.steps), max(1.0, oversize)

@@ -41,7 +41,8 @@ def reported(state: State, event: Received, report: JobReport) -> Iterator[Instr
 
 def _stop_early(state: State, job: JobState, reason: str) -> Iterator[Instruction]:
     if job.stage == "training":
-        job.stage, job.reason = "stopping", reason
+        job.stage = "stopping"
+        job.reason = reason
         yield Note(reason, "job")
         yield from progress.announce(state, job, always=True)
 
@@ -96,7 +97,8 @@ def _hangs(member: Member, state: State, now: float) -> bool:
 
 def finish_training(state: State, now: float) -> Iterator[Instruction]:
     """Announce the final model once nothing is left to train or to merge."""
-    job, data = state.job, state.data
+    job = state.job
+    data = state.data
     if job is None or data is None or not data.in_order or job.stage == "trained" or not state.initialized:
         return
     if job.stage != "closing" and not _is_merged(state, data, job, now):
@@ -104,7 +106,8 @@ def finish_training(state: State, now: float) -> Iterator[Instruction]:
     job.stage = "closing"
     if state.rounds:
         return
-    job.stage, job.reason = "trained", job.reason or f"the job's {job.recipe.steps:,} steps are done"
+    job.stage = "trained"
+    job.reason = job.reason or f"the job's {job.recipe.steps:,} steps are done"
     left = sum(x.delivered - x.settled for member in state.members.values() for x in member.leases.values())
     without = f", without the last {left:,} items, whose updates could not be merged" if left else ""
     yield Note(f"the final model is ready{without}: {job.reason}", "job")
@@ -112,7 +115,8 @@ def finish_training(state: State, now: float) -> Iterator[Instruction]:
 
 
 def _is_merged(state: State, data: DataQueue, job: JobState, now: float) -> bool:
-    holders, end = [member for member in state.members.values() if member.leases], state.job_end
+    holders = [member for member in state.members.values() if member.leases]
+    end = state.job_end
     untrained = job.stage == "training" and (
         progress.needs_more(state, data, job)
         or any(lease.delivered < lease.stop for member in holders for lease in member.leases.values())

@@ -18,12 +18,15 @@ from anabranch.queue.protocol.messages import BEGUN_STEPS, JOB_RESOLUTION, Capac
 
 RANGES = 1024  # per job, up to twice as many; a range has a whole number of the recipe's steps
 AHEAD_SHARE = 1 / 16  # of a worker's remaining work that it may hold, so that all workers end together
-AHEAD_STEPS, AHEAD_S = 2, 0.5  # It may always hold this much, to hide the time that a request takes.
+AHEAD_STEPS = 2
+AHEAD_S = 0.5  # It may always hold this much, to hide the time that a request takes.
 MOST_WORKERS = 2048  # as many as one announcement can list; later ones wait for a place
 LAST_STEPS = 2  # Reports of the trained items may trail the updates by a step.
 LITTLE_GAIN = 0.2  # Below this power of the oversize, the user is told. Noisy gradients reach 0.5.
-SETTLED_STEPS, SETTLED_SHARE = 30, 0.1  # until either of which gradients have unusually little noise
-REST_CYCLES, REST_S = 4, 1.0  # A model's second half takes so many cycles to download, which matters from this time.
+SETTLED_STEPS = 30
+SETTLED_SHARE = 0.1  # until either of which gradients have unusually little noise
+REST_CYCLES = 4
+REST_S = 1.0  # A model's second half takes so many cycles to download, which matters from this time.
 
 
 def declare_script(state: State, member: Member, request: RangeRequest, recipe: Recipe) -> Iterator[Instruction]:
@@ -91,7 +94,8 @@ def needs_more(state: State, data: DataQueue, job: JobState) -> bool:
 
 def may_lease(state: State, data: DataQueue, member: Member) -> bool:
     """Whether a script's worker gets another range now."""
-    job, capacity = state.job, member.capacity
+    job = state.job
+    capacity = member.capacity
     if job is None or capacity is None or job.stage != "training" or member.incarnation in job.spares:
         return False
     part = job.batches.get(member.incarnation, capacity.most)
@@ -104,7 +108,8 @@ def may_lease(state: State, data: DataQueue, member: Member) -> bool:
 
 def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[Instruction]:
     """Divide the batch again, and broadcast the job's status if it has changed."""
-    fleet, done = _training(state, job), trained(state, job)
+    fleet = _training(state, job)
+    done = trained(state, job)
     yield from larger_parts.review(state, job, {number: one for number, one in fleet.items() if one.items_per_s})
     batches = division.divide(job.recipe.batch * larger_parts.factor(job), fleet, job.batches)
     oversize = division.oversize(job.recipe.batch, _measured(fleet) if state.revision >= 8 else fleet, batches)
@@ -117,7 +122,9 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
         yield from _note_little_gain(state, job, oversize, discount * oversize)
     advanced = abs(done - job.done) * JOB_RESOLUTION > (length(state, job) or job.dataset_items)
     if always or advanced or (batches, discount) != (job.batches, job.discount):
-        job.batches, job.discount, job.done = batches, discount, done
+        job.batches = batches
+        job.discount = discount
+        job.done = done
         yield Send(f"the job has trained {done:,.0f} items", status(state, job))
 
 
@@ -151,7 +158,8 @@ def _note_little_gain(state: State, job: JobState, oversize: float, gain: float)
 
 def status(state: State, job: JobState) -> JobStatus:
     fleet = {number: one for number, one in workers(state).items() if number in job.batches}
-    shares, end = division.shares(fleet), state.job_end
+    shares = division.shares(fleet)
+    end = state.job_end
     parts = {number: job.batches[number] for number in fleet} | job.spares
     return JobStatus(
         recipe=job.recipe,
@@ -183,7 +191,8 @@ def speedup(state: State, job: JobState) -> float | None:
     fleet = _training(state, job).values()
     if (alone := max((one.alone_per_s for one in fleet), default=0.0)) <= division.SLOWEST:
         return None
-    together, items = job.discount * sum(one.items_per_s for one in fleet), length(state, job)
+    together = job.discount * sum(one.items_per_s for one in fleet)
+    items = length(state, job)
     if not items or not together:
         return together / alone
     seconds = job.head_start_s + (items - job.head_start) / together + END_CYCLES * cycle_s(state)

@@ -84,6 +84,8 @@ def _publish(state: State) -> Iterator[Instruction]:
 
 def published(state: State, event: BestPublished) -> Iterator[Instruction]:
     end = state.job_end
-    end.best, end.best_claim, end.no_best = "answered", event.claim, event.reason[:REASON_LIMIT]
+    end.best = "answered"
+    end.best_claim = event.claim
+    end.no_best = event.reason[:REASON_LIMIT]
     if state.job is not None:
         yield from progress.announce(state, state.job, always=True)

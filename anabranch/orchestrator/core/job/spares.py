@@ -20,7 +20,8 @@ from anabranch.queue.protocol.messages import Capacity
 
 SHORTEST_JOB_S = 20.0
 MARGIN = 1.25  # by which another choice must be better, once there are spares
-RETIRE_S, RECALL_S = 5.0, 20.0  # for which noisy measurements must favor a change
+RETIRE_S = 5.0
+RECALL_S = 20.0  # for which noisy measurements must favor a change
 MOST_TRIED = 16  # fleet sizes
 
 Fleet = dict[int, Capacity]
@@ -87,7 +88,8 @@ def _choose(state: State, job: JobState, fleet: Fleet) -> Fleet:
 
 
 def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
-    margin, alone_s = MARGIN if job.spares else 1.0, _alone_s(job, fleet)
+    margin = MARGIN if job.spares else 1.0
+    alone_s = _alone_s(job, fleet)
     usual_period_s = short_interval.USUAL * job.recipe.batch / sum(one.items_per_s for one in fleet.values())
     if margin * links.update_s(state, fleet) < max(links.SLOW_S, usual_period_s) or margin * alone_s < SHORTEST_JOB_S:
         return fleet
@@ -108,7 +110,8 @@ def _smaller(state: State, fleet: Fleet) -> list[Fleet]:
 
 
 def _speedup(state: State, job: JobState, alone_s: float, fleet: Fleet) -> float:
-    batch, link_s = job.recipe.batch, links.update_s(state, fleet)
+    batch = job.recipe.batch
+    link_s = links.update_s(state, fleet)
     discount = division.discount(division.oversize(batch, fleet, division.divide(batch, fleet, {})))
     speeds = [discount * one.items_per_s if len(fleet) > 1 else one.alone_per_s for one in fleet.values()]
     period_s = max(links.period_s(state, fleet), batch / sum(speeds))

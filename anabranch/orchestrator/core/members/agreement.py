@@ -36,7 +36,8 @@ def merged(state: State, round_: Round) -> Iterator[Instruction]:
     compared = [(offer, offer.agreement) for offer, _ in round_.parts]
     if all(cosine is None for _, cosine in compared) or (round_.base + round_.fragment) % _stride(state):
         return
-    of_all, of_judged = _usual(_workers(state)), _usual(_judged(state))
+    of_all = _usual(_workers(state))
+    of_judged = _usual(_judged(state))
     for offer, cosine in compared:
         if cosine is not None and (member := state.members.get(offer.message.incarnation)) is not None:
             usual = of_judged if must_agree(state, member) else of_all
@@ -91,7 +92,8 @@ def _look(state: State) -> Iterator[Instruction]:
     workers = _judged(state)
     usual = _usual(workers)
     for member in workers:
-        standing, complaint = member.standing, _complaint(member.standing)
+        standing = member.standing
+        complaint = _complaint(member.standing)
         if standing.aside and state.merges >= standing.until:
             if complaint is None or standing.measured < KNOWN:
                 why = (
@@ -104,7 +106,8 @@ def _look(state: State) -> Iterator[Instruction]:
             continue
         elif _suffice(state, workers, 1) and not _has_minor_part(member, workers):
             _pause(state, standing)
-            standing.aside, standing.shared = True, member.shares_data
+            standing.aside = True
+            standing.shared = member.shares_data
             yield Note(
                 f"{member.name} is quarantined: its updates {complaint} (cosine {standing.agreement:.3f}, median "
                 f"{usual:.3f}); anabranch admit {member.name} releases it immediately",
@@ -143,7 +146,8 @@ def let_in(state: State, member: Member, reason: str, times: int | None = None) 
 def _pause(state: State, standing: Standing) -> None:
     """Start a quarantine twice as long as the previous one, and restart the measurement."""
     cycles = (PAUSE * _stride(state)) << min(standing.times, LONGEST)
-    standing.until, standing.measured = state.merges + cycles * len(state.fragments), 0
+    standing.until = state.merges + cycles * len(state.fragments)
+    standing.measured = 0
     standing.times += 1
 
 
@@ -157,7 +161,8 @@ def _judged(state: State) -> list[Member]:
 
 def _suffice(state: State, workers: Sequence[Member], more: int = 0) -> bool:
     """Whether a majority of the judged `workers`, and a quorum of all, remain if `more` are quarantined."""
-    quorum, aside = state.spec.rounds.quorum, more + sum(member.standing.aside for member in workers)
+    quorum = state.spec.rounds.quorum
+    aside = more + sum(member.standing.aside for member in workers)
     live = len(_workers(state))
     needed = 1 if quorum == "all" else min(quorum, live)
     return 2 * aside < len(workers) and live - aside >= needed

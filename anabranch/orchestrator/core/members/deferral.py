@@ -34,7 +34,8 @@ from anabranch.orchestrator.core.state import Member, Serving, State
 from anabranch.queue.protocol.messages import Load, Recall
 from anabranch.spec import ServingSpec
 
-PARTS, DECADES = 32, 5  # The pressure histogram is logarithmic, because a server may be lightly loaded all day.
+PARTS = 32
+DECADES = 5  # The pressure histogram is logarithmic, because a server may be lightly loaded all day.
 USUAL_S = 300.0  # half-life of the histogram
 IDLE_PERIODS = 10  # budgets without a request, after which a worker is treated like any other
 
@@ -110,7 +111,8 @@ def _place(pressure: float) -> tuple[int, float]:
 
 def rank(serving: Serving) -> float:
     """Return the share of the last minutes with less pressure than is expected now."""
-    total, (part, within) = sum(serving.usual), _place(serving.expected)
+    total = sum(serving.usual)
+    (part, within) = _place(serving.expected)
     return (sum(serving.usual[:part]) + within * serving.usual[part]) / total if total > 0 else 0.0
 
 
@@ -136,7 +138,8 @@ def period_s(state: State) -> float:
 
 def look(state: State, member: Member, earlier: Load | None, passed_s: float, now: float) -> Iterator[Instruction]:
     """Decide after a heartbeat whether the member synchronizes. `earlier` is its load `passed_s` ago."""
-    load, settings = member.load, state.spec.serving
+    load = member.load
+    settings = state.spec.serving
     if load is None or not state.initialized:
         member.serving = None
         return
@@ -155,7 +158,8 @@ def look(state: State, member: Member, earlier: Load | None, passed_s: float, no
         return
     if serving.stage != "deferred":
         yield from _defer(state, member, now)
-    made, draw = member.steps - serving.steps, _draw(state, member)
+    made = member.steps - serving.steps
+    draw = _draw(state, member)
     if made >= settings.max_steps:
         yield begin(state, member, f"{made} steps without a synchronization (serving.max_steps)")
     elif made >= settings.min_steps and POLICIES[settings.policy](
@@ -166,7 +170,8 @@ def look(state: State, member: Member, earlier: Load | None, passed_s: float, no
 
 def like_any_other(serving: Serving, state: State) -> str | None:
     """Why this worker is not deferred although its machine serves requests; None if it may be."""
-    settings, adoption = state.spec.serving, state.spec.workers.adoption
+    settings = state.spec.serving
+    adoption = state.spec.workers.adoption
     if settings.policy == "always":
         return 'serving.policy is "always"'
     if adoption != "rebase":
@@ -182,7 +187,8 @@ def _defer(state: State, member: Member, now: float) -> Iterator[Instruction]:
     serving = member.serving
     assert serving is not None
     again = serving.stage == "synchronizing"
-    serving.stage, serving.steps = "deferred", member.steps
+    serving.stage = "deferred"
+    serving.steps = member.steps
     state.changed.add(member.incarnation)
     if not any(eligibility.paces(other, state, now) for other in state.members.values()):
         state.due_at = None  # The next worker to synchronize opens rounds.

@@ -24,7 +24,8 @@ LEAST_S = 0.02  # Shorter transfer times reflect CPU load, not the link.
 def limit_s(state: State, now: float, rounds: RoundsSpec | None = None, step_s: float = 0.0) -> float | None:
     """Return the transfer time above which workers use push mode, if any. `rounds` overrides the settings, and
     `step_s` is the step time of an additional worker that would pace the rounds if it is faster."""
-    interval_s, quorum = state.averages.interval_s(rounds or state.pacing), state.spec.rounds.quorum
+    interval_s = state.averages.interval_s(rounds or state.pacing)
+    quorum = state.spec.rounds.quorum
     if not interval_s or quorum == "all":
         return None
     if step_s:

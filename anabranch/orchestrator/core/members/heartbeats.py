@@ -25,13 +25,17 @@ def progressed(state: State, sender: str, message: Progress, now: float) -> Iter
     fits = _fits(state, message)
     if fits and (reason := timelines.claim_of_newer(state, member, message)) is not None:
         yield from timelines.begin(state, reason)
-    before, member.seen_at = member.seen_at, now
+    before = member.seen_at
+    member.seen_at = now
     if not member.live and not member.left and not member.expelled:
-        member.live, member.gone = True, ""
+        member.live = True
+        member.gone = ""
         state.changed.add(member.incarnation)
         why = f"{member.name} is back: its heartbeat resumed before its token ledger was closed"
         yield Note(why, "back", leaving.who(member))
-    could, earlier, fetched = _able(member, state, now), member.load, joining.is_fetching(member, now)
+    could = _able(member, state, now)
+    earlier = member.load
+    fetched = joining.is_fetching(member, now)
     _take_steps(state, member, message, before, now)
     if not state.initialized and head_start.holds_its_own_model(state, message):
         if member.capacity is not None:
@@ -83,7 +87,8 @@ def _take_figures(state: State, member: Member, message: Progress) -> Iterator[I
     for index, discarded in enumerate(message.discarded):
         member.learn(index, message.processed, discarded)
     if message.timeline == state.timeline:  # Otherwise it reports outcomes and leases that were rolled back.
-        member.adopted, member.held = message.adopted, message.held
+        member.adopted = message.adopted
+        member.held = message.held
         goodput.look(member, state)
         yield from check_books(state, member)
         yield from ranges.reported(state, member, message.leased, message.leases)

@@ -26,8 +26,10 @@ def ask_another(state: State, now: float) -> Iterator[Instruction]:
     others = [m for m in candidates if m.incarnation not in state.init_requests and steps <= {m.register.step}]
     if not others:
         return
-    other, is_remote = others[0], not any(member.register.beside for member in asked)
-    is_closer, is_shared = is_remote and other.register.beside, state.initial is not None
+    other = others[0]
+    is_remote = not any(member.register.beside for member in asked)
+    is_closer = is_remote and other.register.beside
+    is_shared = state.initial is not None
     helps = is_remote and is_shared and other.capacity is not None
     # Two workers that divide an upload take the memory of one, so a closer worker may still overtake them.
     has_room = len(asked) < MOST_UPLOADS or (is_shared and is_closer)
@@ -73,7 +75,8 @@ def ready(state: State, event: InitReady) -> Iterator[Instruction]:
         return
     state.init_requests.clear()
     yield from head_start.end(state)
-    state.layout_hash, state.timeline = event.layout_hash, f"0-{state.nonce}"
+    state.layout_hash = event.layout_hash
+    state.timeline = f"0-{state.nonce}"
     state.fragments = [
         FragmentState(index, size, digest)
         for index, (size, digest) in enumerate(zip(event.sizes, event.digests, strict=True))

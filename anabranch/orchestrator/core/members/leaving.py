@@ -43,7 +43,8 @@ def expire(state: State, now: float) -> Iterator[Instruction]:
 
 def go(state: State, member: Member, reason: str) -> Iterator[Instruction]:
     """Mark a member as gone. Its buffered contributions stay valid."""
-    member.live, member.gone = False, reason[: messages.REASON_LIMIT]
+    member.live = False
+    member.gone = reason[: messages.REASON_LIMIT]
     # If it is still alive, it must stop pushing updates, or its ledger would never close.
     member.distant = False
     state.changed.add(member.incarnation)
@@ -176,7 +177,8 @@ def _forget_lost_outcomes(member: Member) -> None:
 
 
 def _final_ledger(state: State, member: Member) -> Departed:
-    sizes, message = state.sizes, member.report
+    sizes = state.sizes
+    message = member.report
     final = Departed(
         incarnation=member.incarnation,
         name=member.name,
@@ -192,6 +194,8 @@ def _final_ledger(state: State, member: Member) -> Departed:
         **member.account.weighted(sizes),
     )
     if message is not None:
-        final.train_s, final.rest_s, final.life_s = message.train_s, message.rest_s, message.life_s
+        final.train_s = message.train_s
+        final.rest_s = message.rest_s
+        final.life_s = message.life_s
         final.bytes_sent = message.bytes_sent
     return final

@@ -53,7 +53,8 @@ def offered(state: State, event: Received, request: StateOffer) -> Iterator[Inst
         reason = f"optimizer state of {peer.name} refused: the payload is {request.claim.owner}'s"
         yield Note(reason, "refused", {"name": peer.name})
         return
-    reason, short = f"optimizer state of {peer.name} for {joiner.name}", ""
+    reason = f"optimizer state of {peer.name} for {joiner.name}"
+    short = ""
     if request.claim is None:
         reason = f"{peer.name} has no optimizer state for {joiner.name}: {request.reason}"
         short = outcomes.shortened(reason)

@@ -93,7 +93,8 @@ def _close(state: State, round_: Round, how: Closed, now: float) -> Iterator[Ins
     )  # The result must not depend on the order of arrival.
     round_.move("merging")
     round_.parts = tuple(zip(offers, credit.weights(state, offers), strict=True))
-    round_.closed, round_.closed_at = how, now
+    round_.closed = how
+    round_.closed_at = now
     waited = now - round_.opened_at
     round_.reason = f"{how} after {waited:.2f} s: {len(offers)} of {len(offers) + len(missing)}"
     if missing:
@@ -117,7 +118,9 @@ def _give_up(state: State, round_: Round, reason: str, now: float) -> Iterator[I
     if round_.stage != "merging":
         round_.move("merging")
     state.failure = f"work of {', '.join(names[:8])} is refused"
-    round_.parts, round_.closed, round_.closed_at = (), "all arrived", now
+    round_.parts = ()
+    round_.closed = "all arrived"
+    round_.closed_at = now
     round_.reason = (
         f"{reason}: the weights are republished unchanged, because updates to them were refused "
         f"({', '.join(names[:8])})"
@@ -185,7 +188,8 @@ def merged(state: State, event: MergeFinished, now: float) -> Iterator[Instructi
 
 def _cannot_merge(state: State, round_: Round, event: MergeFinished, now: float) -> Iterator[Instruction]:
     """Refuse the contributions of a failed merge, or only the unreadable ones, so that the failure cannot repeat."""
-    fragment, reason = state.fragments[round_.fragment], event.reason
+    fragment = state.fragments[round_.fragment]
+    reason = event.reason
     unread = {(sender, entry): gone for sender, entry, gone in event.unread}
     for offer, _ in round_.parts:
         incarnation = offer.message.incarnation

@@ -45,7 +45,8 @@ def excessive_norm(state: State, member: Member, offer: Offer, now: float) -> st
         return None
     if (found := _usual(state, fragment)) is None:
         return None
-    usual, usual_stride = max(found[0], fragment.length), max(found[1], fragment.stride)
+    usual = max(found[0], fragment.length)
+    usual_stride = max(found[1], fragment.stride)
     if offer.length <= MAX_NORM_RATIO * usual or stride <= MAX_NORM_RATIO * usual_stride:
         return None
     return f"update norm is {brief(offer.length / usual)} times the median for fragment {fragment.index}"
@@ -95,13 +96,15 @@ def most_speed(state: State) -> float:
 
 def shortest_step_s(state: State) -> float:
     """Return the shortest credible step time."""
-    factor, least_s = state.spec.limits.speed_factor, state.spec.workers.min_step_s
+    factor = state.spec.limits.speed_factor
+    least_s = state.spec.workers.min_step_s
     return least_s if factor is None else max(least_s, state.usual_step_s / factor)
 
 
 def tokens(state: State, member: Member, offer: Offer, now: float) -> int | None:
     """Return the capped token count, or None if the cap does not apply."""
-    message, factor = offer.message, state.spec.limits.speed_factor
+    message = offer.message
+    factor = state.spec.limits.speed_factor
     if offer.length is None or factor is None:
         return None
     if not state.usual_batch:  # nothing was merged yet
@@ -116,7 +119,8 @@ def tokens(state: State, member: Member, offer: Offer, now: float) -> int | None
 
 def noted(state: State, member: Member, offer: Offer) -> Iterator[Instruction]:
     """Log an event when a worker's token counts start being capped."""
-    message, before = offer.message, member.overclaims
+    message = offer.message
+    before = member.overclaims
     member.overclaims = ""
     if offer.counted is None:
         return

@@ -74,7 +74,8 @@ def _has_a_large_fragment(state: State) -> bool:
 
 def _useful_share(rounds: RoundsSpec, workers: list[Member], state: State, now: float) -> float:
     """Estimate training progress under these settings, in doublings of total work."""
-    limit_s, period_s = distance.limit_s(state, now, rounds), state.averages.sync_period_s(rounds)
+    limit_s = distance.limit_s(state, now, rounds)
+    period_s = state.averages.sync_period_s(rounds)
     most = credit.most_speed(state)
     speeds = {m.incarnation: min(credit.speed(m), most) for m in workers}
     called = [speeds[m.incarnation] for m in workers if limit_s is None or m.transfer_s <= limit_s]
@@ -102,7 +103,8 @@ def _stale_value(periods: float, state: State) -> float:
 
 
 def _reason(steps: int, state: State) -> str:
-    rounds, averages = state.pacing, state.averages
+    rounds = state.pacing
+    averages = state.averages
     if steps < rounds.inner_steps:
         return "links are fast enough for a shorter sync interval"
     if not averages.keeps_up(rounds):

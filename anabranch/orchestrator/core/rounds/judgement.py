@@ -41,7 +41,8 @@ def offered(state: State, event: Received, message: Contribution) -> Iterator[In
 
 def _accept(state: State, member: Member, fragment: FragmentState, offer: Offer) -> Iterator[Instruction]:
     """Fetch an answer on the current version or a pushed update, unless it is a duplicate or invalid."""
-    who, message = member.incarnation, offer.message
+    who = member.incarnation
+    message = offer.message
     if (known := member.outcome(message)) is not None:  # refused when the base was still unknown
         yield Consume("already settled", member.name, (offer.entry,))
         yield outcomes.repeat_outcome(member, message, known)

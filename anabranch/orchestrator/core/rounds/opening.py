@@ -35,7 +35,8 @@ def open_due(state: State, now: float) -> Iterator[Instruction]:
             return
         if pacer.step_s > 0:
             state.averages.step_s = average(state.averages.step_s, pacer.step_s)
-        made, interval = pacer.steps - pacer.mark, state.interval_steps
+        made = pacer.steps - pacer.mark
+        interval = state.interval_steps
         _restart_interval(state, pacer, now)
         why = "synchronizes" if pacer.synchronizing else f"made {made:.0f} steps (H/P = {interval:g})"
         yield from _open(state, *choice, f"{pacer.name} {why}", now)
@@ -60,7 +61,8 @@ def _pacer(state: State, now: float) -> Member | None:
     synchronizing ones whose machines also serve (`deferral.py`), rounds follow each other at once: the sooner they
     are done, the better for the requests.
     """
-    interval, quorum = state.interval_steps, state.spec.rounds.quorum
+    interval = state.interval_steps
+    quorum = state.spec.rounds.quorum
     members = state.members.values()
     if not any(eligibility.paces(m, state, now) and not m.synchronizing for m in members):
         interval = 0.0
@@ -80,7 +82,8 @@ def _pacer(state: State, now: float) -> Member | None:
 def _restart_interval(state: State, pacer: Member, now: float) -> None:
     """Restart the step count when a round opens. Steps beyond the interval count for the next round, at most one
     interval of them, so that neither coarse reports nor waiting for the K-th worker lower the rate of rounds."""
-    interval, made = state.interval_steps, pacer.steps - pacer.mark
+    interval = state.interval_steps
+    made = pacer.steps - pacer.mark
     carried = max(interval, 1.0) if state.revision > 1 else interval  # with H < P, one step opens several rounds
     state.due_at = None
     for member in state.members.values():
@@ -89,7 +92,8 @@ def _restart_interval(state: State, pacer: Member, now: float) -> None:
             # Its current step pays for this round. A reset would round away credit whenever steps end out of phase.
             member.mark = member.steps - max(beyond, -carried)
         elif beyond < 0:
-            member.mark, member.marked_at = float(member.steps), now
+            member.mark = float(member.steps)
+            member.marked_at = now
         elif state.has_short_interval:  # A step that ends during the wait for a worker still opens its rounds.
             member.mark = member.steps - min(beyond, carried)
         else:
@@ -100,7 +104,8 @@ def _restart_interval(state: State, pacer: Member, now: float) -> None:
 def _next_fragment(state: State, now: float) -> tuple[FragmentState, list[Member]] | None:
     """The next fragment of the cycle that is not in flight and that enough workers can answer for."""
     in_flight = {r.fragment for r in state.rounds.values()}
-    count, wanted = len(state.fragments), eligibility.wanted(state, now)
+    count = len(state.fragments)
+    wanted = eligibility.wanted(state, now)
     for offset in range(count):
         fragment = state.fragments[(state.next_fragment + offset) % count]
         if fragment.index in in_flight:

@@ -202,7 +202,8 @@ def _dropped(state: State, message: Contribution) -> int:
 
 def _settle(state: State, verdict: Verdict, reason: str, counted: int | None = None) -> Iterator[Book]:
     """Record an outcome. Tokens beyond `counted` are recorded as rejected, although the verdict is "applied"."""
-    member, fragment = state.members[verdict.incarnation], verdict.fragment
+    member = state.members[verdict.incarnation]
+    fragment = verdict.fragment
     column: Column = "applied" if verdict.applied else "rejected"
     tokens = verdict.tokens if counted is None else counted
     member.account.add(column, fragment, tokens)

@@ -22,7 +22,8 @@ from anabranch.spec import RoundsSpec
 CHOICES = (1, 2, 3, 4)
 USUAL = 8  # Above this H, `inner_steps.py` has found the rounds too slow.
 LEAST_PERIOD_S = 0.8  # A worker's I/O thread also takes time from training, which no heartbeat shows.
-FREE, BUDGET = 0.01, 0.04  # bounds of the workers' share of time for snapshots and adoption
+FREE = 0.01
+BUDGET = 0.04  # bounds of the workers' share of time for snapshots and adoption
 TOLERANCE = 1.2  # H rises once it is too small by this factor, and returns only with as much headroom.
 CALM_CYCLES = 5, 64  # bounds of the sync periods before such a return, which grow with the job's age
 LONG_STEP = 1.5  # multiple of its usual step time for which a worker's answer is awaited
@@ -37,7 +38,8 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
     workers = [m for m in state.members.values() if m.step_s and eligibility.advances(m, state, now)]
     before = state.inner_steps
     if obstacle := _obstacle(state, job):
-        chosen, why = 0, obstacle
+        chosen = 0
+        why = obstacle
     elif len(workers) > 1:
         chosen, why = _choose(state, job, workers)
     else:
@@ -65,7 +67,8 @@ def _choose(state: State, job: JobState, workers: list[Member]) -> tuple[int, st
     # An average step time long remembers a compilation or a larger part, so it is only the fallback.
     step_s = _step_s(workers, job) or min(member.step_s for member in workers)
     slowest_s = max(_step_s([member], job) for member in workers)
-    link_s, cost_s = max(m.transfer_s for m in workers), fmean(m.sync_cost.cycle_s for m in workers)
+    link_s = max(m.transfer_s for m in workers)
+    cost_s = fmean(m.sync_cost.cycle_s for m in workers)
     rounds_s = cycle_s(state.pacing, link_s, state.averages.sync_s or 0.0)
     affordable_s = _affordable_s(state, job, len(workers), cost_s, step_s)
     period_s, why = max(

@@ -15,7 +15,8 @@ LONGER = 3.0  # multiple of the average time between merges, which dominates on 
 def watch(state: State, now: float) -> None:
     """Track how long a merge has been possible. While none is, the timer resets and other findings explain why."""
     if not state.may_open_rounds or not _enough(state, now):
-        state.unmerged_since, state.failure = None, ""
+        state.unmerged_since = None
+        state.failure = ""
     elif state.unmerged_since is None:
         state.unmerged_since = now
 
@@ -25,7 +26,8 @@ def merged(state: State, now: float) -> None:
     if state.unmerged_since is not None:
         passed_s = min(now - state.unmerged_since, _patience_s(state))  # Keep stalls out of the average.
         state.averages.merged_s = average(state.averages.merged_s, passed_s)
-    state.unmerged_since, state.failure = now, ""
+    state.unmerged_since = now
+    state.failure = ""
 
 
 def reason(state: State, now: float) -> str | None:
@@ -60,7 +62,8 @@ def _merges(state: State) -> bool:
 
 def _patience_s(state: State) -> float:
     """Return the alarm's timeout: time for one failed and one successful round, and more than the usual gap."""
-    averages, pacing = state.averages, state.pacing
+    averages = state.averages
+    pacing = state.pacing
     steps_s = sorted(member.step_s for member in _live(state)) or [0.0]
     quorum = len(steps_s) if pacing.quorum == "all" else min(pacing.quorum, len(steps_s))
     step_s = max(averages.step_s or steps_s[-1], steps_s[quorum - 1])  # The pacing worker may have left.

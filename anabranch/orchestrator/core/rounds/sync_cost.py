@@ -23,8 +23,10 @@ class SyncCost:
             return
         if report.steps == self.steps or report.life_s == self.life_s:
             return  # The totals agree with each other only after a step's boundary.
-        self.steps, self.life_s = report.steps, report.life_s
-        lost_s, versions = report.life_s - report.train_s - report.rest_s, sum(report.adopted)
+        self.steps = report.steps
+        self.life_s = report.life_s
+        lost_s = report.life_s - report.train_s - report.rest_s
+        versions = sum(report.adopted)
         if self.since is not None and (cycles := (versions - self.since[1]) / len(report.adopted)) >= 0:
             if cycles < 1:
                 return

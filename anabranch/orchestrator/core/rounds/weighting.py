@@ -33,7 +33,8 @@ def choose(state: State) -> Iterator[Instruction]:
         if m.standing.agreement <= OPPOSED and UNEQUAL * m.weight <= heaviest and not datasets.must_agree(state, m)
     ]
     if drowned:
-        value, names = balanced(state), several(sorted(drowned))
+        value = balanced(state)
+        names = several(sorted(drowned))
         state.spec = state.spec.changed("merge.weighting", value)
         reason = f"merge.weighting = {value}: the data of {names} differs from that of faster workers"
         yield Send(reason, Setting(key="merge.weighting", value=value), "set")

@@ -35,7 +35,9 @@ def dataset_size(state: State, now: float) -> Finding | None:
     """Report workers that `merge.weighting = "dataset"` cannot weight by the size they gave."""
     if state.spec.merge.weighting != "dataset":
         return None
-    workers, sizes, weights = _contributors(state), datasets.sizes(state), datasets.weights(state)
+    workers = _contributors(state)
+    sizes = datasets.sizes(state)
+    weights = datasets.weights(state)
     problems = []
     if missing := [m for m in workers if m.incarnation not in sizes]:
         problems.append(f"the dataset size of {_names(missing)} is missing or invalid and counts as the median")

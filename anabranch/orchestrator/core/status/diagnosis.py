@@ -77,12 +77,11 @@ def standing(state: State, now: float) -> Finding | None:
     if not state.initialized:
         asked = state.members.get(state.asked_init)
         if asked is not None:
-            message, remedy = (
-                f"waiting for the initial model from {asked.name}",
-                "its weights become the first global model",
-            )
+            message = f"waiting for the initial model from {asked.name}"
+            remedy = "its weights become the first global model"
         else:
-            message, remedy = "waiting for a first worker", f"start one: {_join_command(state)}"
+            message = "waiting for a first worker"
+            remedy = f"start one: {_join_command(state)}"
         return Finding("no model yet", message, remedy)
     if state.paused and state.paused_for:
         return Finding("short pause", f"paused: {state.paused_for}", "the run resumes automatically")
@@ -94,7 +93,8 @@ def standing(state: State, now: float) -> Finding | None:
             f"the server is {state.memory:.0%} full: no round opens",
             "workers keep training; raise the server's maxmemory, or wait for payloads to expire",
         )
-    waits, silent = _waits_to_open(state, now), _waits_for_answers(state, now)
+    waits = _waits_to_open(state, now)
+    silent = _waits_for_answers(state, now)
     return _lacks_workers(state, now) or _merges_nothing(state, now, waits, silent) or waits or silent
 
 
@@ -121,7 +121,8 @@ def _lacks_workers(state: State, now: float) -> Finding | None:
         )
     new = [member for member in workers if _may_yet_step(member, state, now)]
     if new and (not advancing or (quorum != "all" and advancing < quorum <= advancing + len(new))):
-        names, one = several([member.name for member in new]), len(new) == 1
+        names = several([member.name for member in new])
+        one = len(new) == 1
         return Finding(
             "joining", f"{names} join{'s' * one}", "a new worker downloads the global model before its first step"
         )
@@ -162,15 +163,19 @@ def _merges_nothing(state: State, now: float, waits: Finding | None, silent: Fin
     if waits is not None:
         reason = waits.says
     elif silent is not None:
-        reason, remedy = silent.says, silent.remedy
+        reason = silent.says
+        remedy = silent.remedy
     return Finding("standstill", f"nothing is merged although workers train: {reason}", remedy)
 
 
 def _waits_for_answers(state: State, now: float) -> Finding | None:
     """Report overdue workers that a quorum needs. Their links may carry heartbeats but no payloads."""
-    quorum, silent, most = state.spec.rounds.quorum, dict[int, Member](), 0
+    quorum = state.spec.rounds.quorum
+    silent = dict[int, Member]()
+    most = 0
     for fragment in state.fragments:
-        round_, answered = state.round_of(fragment.index), eligibility.counting(fragment, state)
+        round_ = state.round_of(fragment.index)
+        answered = eligibility.counting(fragment, state)
         passed_s = math.inf if state.failure else now - round_.opened_at if round_ is not None else 0.0
         if passed_s <= REPORT_AFTER_S or not answered or (quorum != "all" and len(answered) >= quorum):
             continue
@@ -181,10 +186,12 @@ def _waits_for_answers(state: State, now: float) -> Finding | None:
             if member.incarnation not in replied
             and passed_s > REPORT_AFTER_S + member.step_s + eligibility.PATIENCE * member.transfer_s
         }
-        silent, most = silent | late, max(most, len(answered)) if late else most
+        silent = silent | late
+        most = max(most, len(answered)) if late else most
     if not silent:
         return None
-    names, one = several([member.name for _, member in sorted(silent.items())]), len(silent) == 1
+    names = several([member.name for _, member in sorted(silent.items())])
+    one = len(silent) == 1
     return Finding(
         "below quorum",
         f"quorum {most}/{most + len(silent) if quorum == 'all' else quorum}: {names} {'has' if one else 'have'} not "
@@ -199,7 +206,8 @@ def _waits_to_open(state: State, now: float) -> Finding | None:
         return None
     if any(short_interval.awaits_workers(fragment, state, now) for fragment in state.fragments):
         return None  # A worker applies the last version when its step ends. This wait is usual, and bounded.
-    longest_s, wanted = eligibility.longest_step_s(state, now), eligibility.wanted(state, now)
+    longest_s = eligibility.longest_step_s(state, now)
+    wanted = eligibility.wanted(state, now)
     able = max(len(eligibility.able_for(fragment, state, now)) for fragment in state.fragments)
     why = {member.name: eligibility.condition(member, state, now, longest_s) for member in _live(state)}
     others = [f"{name}: {condition}" for name, condition in sorted(why.items()) if condition != "live"]
@@ -232,7 +240,8 @@ def _vanished_workers(state: State, now: float) -> Finding | None:
     gone = {name: seconds for name, seconds in away.items() if seconds <= NEWS_S}
     if len(gone) < NOTED * (len(here) + len(gone)) or not gone:
         return None
-    minutes, one = math.ceil(max(gone.values()) / 60), len(gone) == 1
+    minutes = math.ceil(max(gone.values()) / 60)
+    one = len(gone) == 1
     within = "minute" if minutes == 1 else f"{minutes} minutes"
     return Finding(
         "vanished workers",
@@ -263,7 +272,8 @@ def _rounds_too_fast(state: State, now: float) -> Finding | None:
     merged = sum(shares["merged"] for shares in parts.values()) / len(parts)
     if merged >= FEW and min(shares["merged"] for shares in parts.values()) >= goodput.LOW:
         return None
-    averages, live = state.averages, len(_live(state))
+    averages = state.averages
+    live = len(_live(state))
     interval_s = averages.interval_s(state.pacing)
     return Finding(
         "rounds too fast",
@@ -383,7 +393,9 @@ def _slow_network(state: State, now: float) -> Finding | None:
 
 def _too_late(member: Member, state: State) -> tuple[str, str]:
     """Return a message and remedy for a worker whose pushed updates are too stale."""
-    averages, pacing, codec = state.averages, state.pacing, state.spec.workers.codec
+    averages = state.averages
+    pacing = state.pacing
+    codec = state.spec.workers.codec
     message = (
         f"{member.name}'s link takes {brief(member.transfer_s)} s per fragment, and the model changes every "
         f"{brief(averages.sync_period_s(pacing))} s: its updates are too stale to help much"

@@ -178,7 +178,8 @@ def at(text: str, address: str) -> str:
 
 def several(names: Sequence[str], most: int = 3) -> str:
     """ "a, b, c and 4 others"."""
-    shown, more = list(names[:most]), len(names) - most
+    shown = list(names[:most])
+    more = len(names) - most
     if more > 0:
         return f"{', '.join(shown)} and {more} other{'s' * (more > 1)}"
     return " and ".join([", ".join(shown[:-1]), shown[-1]] if len(shown) > 1 else shown)

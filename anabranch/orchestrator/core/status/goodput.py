@@ -63,10 +63,12 @@ PARTS: tuple[Part, ...] = ("merged", "rejected", "discarded")
 
 def look(member: Member, state: State) -> None:
     """Close a span, if it was long enough, after a heartbeat that fits the run's fragments."""
-    lately, merges = member.lately, state.merges
+    lately = member.lately
+    merges = state.merges
     if lately.ends and merges - lately.merges < len(state.fragments):
         return
-    account, sizes = member.account, state.sizes
+    account = member.account
+    sizes = state.sizes
     figures = [weighted(tokens, sizes) for tokens in (account.applied, account.rejected, member.discarded)]
     lately.merges = merges
     if lately.ends and sum(figures) < sum(lately.ends[-1]):  # A new timeline rolled the ledger back.

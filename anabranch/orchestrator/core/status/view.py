@@ -156,7 +156,8 @@ def _member(state: State, member: Member, now: float, longest_s: float) -> dict[
 
 def member_ledger(member: Member, sizes: Sequence[int]) -> dict[str, float]:
     """Return a member's token ledger. Pending tokens are derived, so it balances even if the member lags behind."""
-    account, wrong = member.account, [member.imbalances.get(index, 0) for index in range(len(sizes))]
+    account = member.account
+    wrong = [member.imbalances.get(index, 0) for index in range(len(sizes))]
     discarded = [known[1] for known in member.known]
     decided = [account.settled(index) + gone + wrong[index] for index, gone in enumerate(discarded)]
     processed = [max(known[0], total) for known, total in zip(member.known, decided, strict=True)]
@@ -204,7 +205,8 @@ def _job(state: State) -> dict[str, Any] | None:
     """Summarize the shared job. A task's job has no `steps`, because `data` describes its length."""
     if (job := state.job) is None:
         return None
-    recipe, members = job.recipe, state.members
+    recipe = job.recipe
+    members = state.members
     return {
         "stage": job.stage,
         "step": min(recipe.steps, int((job.done + 0.5) / recipe.batch)) if recipe.steps else None,

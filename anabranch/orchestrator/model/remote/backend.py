@@ -21,7 +21,8 @@ from anabranch.queue.protocol.messages import Claim
 
 class RemoteBackend(MergeBackend):
     def __init__(self, roster: Roster, local: LocalBackend) -> None:
-        self._roster, self._local = roster, local
+        self._roster = roster
+        self._local = local
         self._delegated: dict[tuple[str, bytes], Offer] = {}  # buffered by mergers, by sender and entry
 
     async def fetch(self, fragment: Fragment, offer: Offer) -> Fetched:

@@ -15,7 +15,8 @@ from anabranch.queue.protocol.messages import Claim
 
 class RequestHandler:
     def __init__(self, backend: LocalBackend, model: ModelVersions) -> None:
-        self.backend, self.model = backend, model
+        self.backend = backend
+        self.model = model
         self._prepared: defaultdict[int, dict[int, Version]] = defaultdict(dict)  # by fragment and round
 
     async def handle(self, request: protocol.Request) -> object:

@@ -42,7 +42,8 @@ DRAIN_S = 10.0  # time to finish merges at shutdown
 class MergerProcess:
     def __init__(self, url: RunUrl, name: str | None = None) -> None:
         self.name = f"{name or 'merger'}-{secrets.token_hex(3)}"  # unique per process
-        self._url, self._keys = url, Keys(url.run)
+        self._url = url
+        self._keys = Keys(url.run)
         self._outages = Outages(log)
         self._redis = connect(url, name=f"anabranch-{self.name}"[:64], connections=8)
         self._reading = connect(url, name="anabranch-calls", retries=0)

@@ -20,7 +20,8 @@ SILENT_S = 2.5  # heartbeat timeout, chosen so that a lost merger is reported wi
 KEPT = 1000  # approximate maximum length of a stream
 STREAM_TTL_S = 60
 FIELD = b"m"
-_HEARTBEAT, _LEAVING = 0, -1  # sent in the place of a request number
+_HEARTBEAT = 0
+_LEAVING = -1  # sent in the place of a request number
 
 
 class FetchRequest(NamedTuple):

@@ -82,7 +82,8 @@ class Roster:
 
     async def _recent_reports(self) -> tuple[bytes, list[Any]]:
         """Return the last entry's id and the reports of the last `SILENT_S`, by the server's clock."""
-        redis, stream = self._context.redis, self._context.keys.mergers
+        redis = self._context.redis
+        stream = self._context.keys.mergers
         last: Any = await redis.xrevrange(stream, count=1)
         if not last:
             return START, []
@@ -123,7 +124,8 @@ class Roster:
         return False
 
     async def _ask(self, name: str, fragment: int, request: Request) -> Any:
-        number, answer = next(self._numbers), asyncio.get_running_loop().create_future()
+        number = next(self._numbers)
+        answer = asyncio.get_running_loop().create_future()
         self._waiting[number] = _Waiting(name, fragment, time.monotonic(), answer)
         try:
             await self._send(name, number, request)
@@ -144,7 +146,8 @@ class Roster:
     # --- membership -----------------------------------------------------------------------------------------
 
     async def _listen(self, reader: StreamReader) -> None:
-        context, redis = self._context, self._context.open("mergers")
+        context = self._context
+        redis = self._context.open("mergers")
         read_at = time.monotonic()
         while True:
             entries = await context.persist(lambda: reader.read(redis, BLOCK_MS), "listen to mergers")
@@ -222,7 +225,8 @@ class Roster:
         loads = self._loads()
         if len(loads) < 2:
             return
-        most, least = max(loads, key=lambda name: loads[name]), min(loads.values())
+        most = max(loads, key=lambda name: loads[name])
+        least = min(loads.values())
         least += sum(size for fragment, size in enumerate(self.sizes) if fragment not in self._places)  # pending
         own = [f for f, name in self._places.items() if name == most and f not in busy]
         if (smallest := min(own, key=lambda f: self.sizes[f], default=None)) is None:

@@ -83,7 +83,9 @@ class DataFeed:
         """Start a new incarnation, dropping the previous one's ranges."""
         with self._changed:
             self._open.clear()
-            self.ledger, self.exhausted, self._refused = ledger, False, ""
+            self.ledger = ledger
+            self.exhausted = False
+            self._refused = ""
 
     def drop(self) -> None:
         """Drop all ranges at the end of an incarnation."""
@@ -92,7 +94,8 @@ class DataFeed:
     def take(self, leases: Iterable[Lease], *, exhausted: bool = False, refused: str = "") -> None:
         """Accept the run's reply, ignoring leases that are already known."""
         with self._changed:
-            self.exhausted, self._refused = exhausted, refused
+            self.exhausted = exhausted
+            self._refused = refused
             for lease in leases:
                 if (lease.first + lease.stop > self.items and not self._in_order) or lease.start >= lease.stop:
                     self._refused = f"range {lease.range} does not lie within the dataset's {self.items:,} items"
@@ -129,7 +132,8 @@ class DataFeed:
 
     def _measure(self) -> None:
         """Update the time per item, assuming that the previous batch has just been trained."""
-        now, (at, items) = self.clock(), self._taken
+        now = self.clock()
+        (at, items) = self._taken
         if items and (item_s := (now - at) / items) > 0:
             self._item_s += (FACTOR if self._item_s else 1.0) * (item_s - self._item_s)
 

@@ -17,7 +17,8 @@ from anabranch.workers.member.steps.step_sizes import StepSizes
 
 LAG_S = 0.25  # by which an announcement may trail the training
 UNCONFIRMED = 3  # such lags of the other workers' work count without an announcement
-BOOST_POWER, MOST_BOOST = 0.25, 2.0  # measured on up to eight workers
+BOOST_POWER = 0.25
+MOST_BOOST = 2.0  # measured on up to eight workers
 UNEVEN = 1.3  # by which rounded parts may lengthen a worker's stride
 MOST_OWED = 8  # steps of the recipe that later strides make up for
 
@@ -28,8 +29,10 @@ class StepPlanner:
     def __init__(
         self, feed: DataFeed, sizes: StepSizes, status: Callable[[], JobStatus | None], incarnation: Callable[[], int]
     ) -> None:
-        self.feed, self.sizes = feed, sizes
-        self._status, self._incarnation = status, incarnation
+        self.feed = feed
+        self.sizes = sizes
+        self._status = status
+        self._incarnation = incarnation
         self.boosts = False  # whether the optimizer's steps will follow `boost`
         self.is_ragged: Callable[[int], bool] = lambda _: False  # whether the micro-batch at a position is short
         #: The steps of the recipe that the current step stands for, and the fleet's items in its time.
@@ -50,10 +53,13 @@ class StepPlanner:
             self._done = max(self._done, status.done if self._seen is None else 0.0)
             before_step = status.done - self._step
             self._certain = max(self._certain, before_step) if self._continues_alone(status) else before_step
-            self._seen, self._since, self._own_since = status, 0.0, 0.0
+            self._seen = status
+            self._since = 0.0
+            self._own_since = 0.0
             if (incarnation := self._incarnation()) in status.incarnations:
                 place = status.incarnations.index(incarnation)
-                self._part, self._gain = status.batches[place], status.gains[place]
+                self._part = status.batches[place]
+                self._gain = status.gains[place]
                 self.sizes.shapes.workers = len(status.incarnations)
         return self._seen
 
@@ -98,7 +104,8 @@ class StepPlanner:
             return min(1.0, items / batch), items
         discount = 1 / sum(1 / gain for gain, _ in fleet)
         oversize = min(gain * part for gain, part in fleet) / discount / batch
-        work, longest = self._gain * items, UNEVEN * math.sqrt(max(1.0, oversize)) * batch
+        work = self._gain * items
+        longest = UNEVEN * math.sqrt(max(1.0, oversize)) * batch
         covered = min(work + self._owed, longest)
         self._owed = min(self._owed + work - covered, MOST_OWED * batch)
         return covered / batch, max(work, covered) / discount
@@ -127,7 +134,9 @@ class StepPlanner:
 
     def _size_at(self, position: int) -> int:
         assert self._seen is not None
-        recipe, micro, part = self._seen.recipe, self.sizes.micro, self._part or 0
+        recipe = self._seen.recipe
+        micro = self.sizes.micro
+        part = self._part or 0
         if not recipe.steps or recipe.batch % micro:  # The job's batches are not made of this worker's.
             return self.sizes.next(part)
         size = self.sizes.next(part, room := micro - position % micro)

@@ -13,7 +13,8 @@ import math
 from collections.abc import Iterator
 from functools import lru_cache
 
-FEWEST, MOST = 3, 5  # shapes, with the script's own. Torch compiles a function for eight, evaluations included.
+FEWEST = 3
+MOST = 5  # shapes, with the script's own. Torch compiles a function for eight, evaluations included.
 ABOVE = 1.3  # A step may exceed its part by the factor that the run tolerates (`core/job/division.py`).
 KEPT = (0.55, 1.45)  # A shape stays while it is within these factors of the part, since speeds are noisy.
 PATIENCE = 6  # steps for which the part must ask for a further shape. Parts move while workers join.
@@ -27,7 +28,8 @@ class Shapes:
         self.workers = 1  # of the job. Each doubling beyond four allows one more shape.
         self._micro = self._current = micro
         self._ladder = _ladder(least, grain, micro)
-        self._wish, self._wished = micro, 0
+        self._wish = micro
+        self._wished = 0
 
     def _with(self, shape: int) -> set[int]:
         return self.known if shape in self.known else self.known | {shape, self._micro % shape or shape}
@@ -43,7 +45,8 @@ class Shapes:
     def size_for(self, part: int, least: int) -> int:
         """Round a part of at `least` so many items to the size of a step."""
         if part >= self._micro:
-            self._current, self._wished = self._micro, 0
+            self._current = self._micro
+            self._wished = 0
             return self._micro * min(round(part / self._micro), int(ABOVE * part / self._micro))
         if self._current >= least and KEPT[0] <= self._current / part <= KEPT[1]:
             self._wished = 0

@@ -18,16 +18,19 @@ from statistics import median
 from anabranch.queue.protocol.messages import Capacity
 from anabranch.workers.member.steps.shapes import Shapes
 
-LARGE_LEAD, SMALL_LEAD = 5, 3  # pairs by which a size must be ahead of the other to win a trial
+LARGE_LEAD = 5
+SMALL_LEAD = 3  # pairs by which a size must be ahead of the other to win a trial
 MOST_PAIRS = 20  # An undecided trial keeps the smaller size.
 FLAT = 0.35  # The larger size wins if the time grows by less than this power of the size. 0.5 would be a tie.
 CLEAR = 1.8  # A pair that exceeds that growth by this factor earns the small size its whole lead.
 UNTESTED = 0.8  # A part below this share of the smallest size so far begins a trial.
-REPEAT_STEPS, REPEAT_FACTOR = 64, 4
+REPEAT_STEPS = 64
+REPEAT_FACTOR = 4
 WIDEST = 4  # ratio of a trial's sizes. Up to it, a known shape is preferred to a new one.
 WINDOW = 32  # steps that give the speed
 MEASURE_S = 0.25  # of training between two evaluations of a full window
-OUTLIER, OUTLIERS = 4.0, 2  # Of steps that take this many times the usual, so many are left out of the window.
+OUTLIER = 4.0
+OUTLIERS = 2  # Of steps that take this many times the usual, so many are left out of the window.
 
 _capacity = lru_cache(maxsize=1)(Capacity)  # Most steps change nothing, and validating a message takes time.
 
@@ -47,11 +50,14 @@ class StepSizes:
     def __init__(self, least: int, most: int, grain: int, micro: int) -> None:
         """`least` is the smallest safe step. Sizes up to `micro` are tried; `micro = least` turns trials off."""
         self._safe = self._least = least
-        self._most, self._grain, self.micro = most, grain, micro
+        self._most = most
+        self._grain = grain
+        self.micro = micro
         self.shapes = Shapes(least, grain, micro)
         self._trial: _Trial | None = None
         self._tested = self._last = micro
-        self._steps, self._repeat_at = 0, REPEAT_STEPS
+        self._steps = 0
+        self._repeat_at = REPEAT_STEPS
         self._warm: set[int] = set()  # shapes that have had their first step
         self._window: deque[tuple[int, float]] = deque(maxlen=WINDOW)
         self.items_per_s = self._mean_size = self._unmeasured_s = 0.0
@@ -75,7 +81,8 @@ class StepSizes:
     def keep_whole(self) -> None:
         """Divide no further micro-batch."""
         self._safe = self._least = self._grain = self.micro
-        self.shapes, self._trial = Shapes(self.micro, self.micro, self.micro), None
+        self.shapes = Shapes(self.micro, self.micro, self.micro)
+        self._trial = None
 
     def next(self, part: int, room: int | None = None) -> int:
         """Return the size of the next step, given the `part` that the run has assigned, and the items that are left
@@ -120,7 +127,8 @@ class StepSizes:
             trial.small_s = seconds
         elif size == trial.large and trial.small_s:
             trial.ratios.append(seconds / trial.small_s)
-            trial.small_s, flat = 0.0, (trial.large / trial.small) ** FLAT
+            trial.small_s = 0.0
+            flat = (trial.large / trial.small) ** FLAT
             lead = sum(1 if ratio < flat else -1 if ratio < CLEAR * flat else -SMALL_LEAD for ratio in trial.ratios)
             if not -SMALL_LEAD < lead < LARGE_LEAD or len(trial.ratios) >= MOST_PAIRS:
                 self._decide(trial, median(trial.ratios), is_flat=lead >= LARGE_LEAD)
@@ -131,16 +139,20 @@ class StepSizes:
         longest = OUTLIER * steps[(len(steps) - 1) // 2][0]
         steps[-OUTLIERS:] = [step for step in steps[-OUTLIERS:] if step[0] <= longest]
         _, sizes, times = zip(*steps, strict=True)
-        self.items_per_s, self._mean_size = sum(sizes) / sum(times), sum(sizes) / len(sizes)
+        self.items_per_s = sum(sizes) / sum(times)
+        self._mean_size = sum(sizes) / len(sizes)
         self._unmeasured_s = 0.0
 
     def _decide(self, trial: _Trial, slower: float, *, is_flat: bool) -> None:
-        small, large = trial.small, trial.large
+        small = trial.small
+        large = trial.large
         self._overhead = max(0.0, large - slower * small) / max(slower - 1, 1e-3)
-        self._trial, self._tested = None, min(self._tested, small)
+        self._trial = None
+        self._tested = min(self._tested, small)
         self._repeat_at = REPEAT_STEPS + REPEAT_FACTOR * self._steps
         if is_flat:
             self._least = large
             self._trial = self._rising_trial(large) if trial.rising else None
         elif not trial.rising:
-            self._least, self._tested = self._safe, small
+            self._least = self._safe
+            self._tested = small

@@ -30,7 +30,8 @@ class CallForecast:
         """Record a call, ignoring repeats."""
         if call.round <= self._newest_round:
             return
-        now, self._newest_round = self._clock(), call.round
+        now = self._clock()
+        self._newest_round = call.round
         if self._called_at is not None:
             spacing = now - self._called_at
             old = self._spacing_s

@@ -118,11 +118,16 @@ class _Page:
         """Go back to the same base. A contribution on it keeps its outcome, so no other can be sent on it."""
         closed = self.closed or self.sent > 0
         self.overwrite(self.version, processed)
-        self.closed, self.restarted = closed, processed
+        self.closed = closed
+        self.restarted = processed
 
     def _begin(self, version: int) -> None:
-        self.version, self.sent, self.settled, self.applied = version, 0, None, False
-        self.closed, self.restarted = False, -1
+        self.version = version
+        self.sent = 0
+        self.settled = None
+        self.applied = False
+        self.closed = False
+        self.restarted = -1
         self.steps_sent.clear()
         self.pushes = {number: push for number, push in self.pushes.items() if not push.settled}
         for push in self.pushes.values():
@@ -192,7 +197,9 @@ class Ledger:
 
     def _mean_boost(self, steps: int) -> float:
         """Average over the last `steps` steps, which are always those of a Δ."""
-        first, end, excess = self.steps - steps, self.steps, 0.0
+        first = self.steps - steps
+        end = self.steps
+        excess = 0.0
         for since, factor in reversed(self._boosts):
             excess += (factor - 1) * max(0, end - max(since, first))
             end = since
@@ -285,7 +292,8 @@ class Ledger:
         with self._lock:
             page = self._pages[fragment]
             figures = Figures(processed=self.processed, discarded=page.discarded, pending=page.pending)
-            tokens, steps = page.unpushed, page.steps - page.steps_inside
+            tokens = page.unpushed
+            steps = page.steps - page.steps_inside
             page.newest += 1
             page.pushes[page.newest] = _Push(self.processed - tokens, tokens, steps, page.version)
             return UnmergedWork(page.version, tokens, steps, figures, page.newest, self._mean_boost(steps))
@@ -335,7 +343,8 @@ class Ledger:
 
     def outcome(self, verdict: Verdict) -> None:
         """Note the outcome of a contribution. Repeats change nothing."""
-        base, tokens = verdict.base, verdict.tokens
+        base = verdict.base
+        tokens = verdict.tokens
         with self._lock:
             page = self._pages[verdict.fragment]
             if verdict.parcel:
@@ -346,7 +355,8 @@ class Ledger:
                 if not push.inside:
                     del page.pushes[verdict.parcel]
             elif page.version == base and page.waits:
-                page.settled, page.applied = tokens, verdict.applied
+                page.settled = tokens
+                page.applied = verdict.applied
             elif (sent := page.in_flight.pop(base, None)) is not None:
                 page.discarded += max(0, sent.tokens - tokens)  # a newer snapshot arrived too late to count
             else:

@@ -40,11 +40,13 @@ class EncodedDelta:
     def data(self) -> memoryview:
         with self._lock:
             if isinstance(self._delta, ComingBytes):
-                self._data, self._delta = self._delta.wait(), None
+                self._data = self._delta.wait()
+                self._delta = None
             elif self._data is None:
                 assert self._delta is not None
                 delta = self._delta.wait() if isinstance(self._delta, ComingDelta) else self._delta
-                self._data, self._delta = encode(self.codec, delta, self.exact), None
+                self._data = encode(self.codec, delta, self.exact)
+                self._delta = None
             return self._data
 
     def as_sent(self) -> Float32:
@@ -85,7 +87,8 @@ class Outgoing:
 
     def payload(self) -> memoryview:
         """Return Δ without its steps' rate boost. The worker still subtracts all of Δ when it adopts the merge."""
-        encoded, boost = self.encoded, self.snapshot.boost
+        encoded = self.encoded
+        boost = self.snapshot.boost
         data = encoded.data()
         return data if boost == 1 else scaled(encoded.codec, data, encoded.size, encoded.exact, 1 / boost)
 

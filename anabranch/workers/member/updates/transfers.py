@@ -29,7 +29,8 @@ class Transfers:
     def measured(self, way: Way, size: int) -> Iterator[None]:
         """Time one transfer. Failed transfers are ignored."""
         if not self._under_way[way]:
-            self._began[way], self._moved[way] = time.monotonic(), 0
+            self._began[way] = time.monotonic()
+            self._moved[way] = 0
         self._under_way[way] += 1
         try:
             yield

@@ -43,7 +43,8 @@ class HeldVersion:
         get: Callable[[Claim], Awaitable[memoryview]],
     ) -> PackedVersion | None:
         """Download and apply the differences. Returns None unless the result has the digest of `wanted`."""
-        data, differences = self.data, []
+        data = self.data
+        differences = []
         try:
             for claim in path:
                 differences.append(await get(claim))

@@ -109,7 +109,8 @@ class Fetcher:
                     self._there.add(fragment)
 
     async def _fetch(self, fragment: int, record: FragmentRecord) -> None:
-        size, exact = self.fragments[fragment].size, self.fragments[fragment].exact
+        size = self.fragments[fragment].size
+        exact = self.fragments[fragment].exact
         while True:
             record = self._wanted.pop(fragment, record)
             try:
@@ -138,7 +139,9 @@ class Fetcher:
 
     async def opened(self, fragment: int, codec: Codec, version: PackedVersion) -> Float32 | PackedVersion:
         """Decode a version, unless the learner takes it as it is."""
-        size, exact, data = self.fragments[fragment].size, self.fragments[fragment].exact, version.data
+        size = self.fragments[fragment].size
+        exact = self.fragments[fragment].exact
+        data = version.data
         if self.packed and codec == "bf16" and data.nbytes == encoded_bytes(codec, size, exact):
             return version
         return await off_loop(data.nbytes, decode, codec, data, size, exact)
@@ -164,7 +167,8 @@ class Fetcher:
     async def _follow(self, fragment: int, record: FragmentRecord) -> PackedVersion | None:
         """Reconstruct a version from differences. Returns None if that is impossible or saves nothing."""
         held, announced = self.held(fragment)
-        shape, followed = self.fragments[fragment], None
+        shape = self.fragments[fragment]
+        followed = None
         if held is not None and (path := held.path_to(record, announced)):
             get = partial(self._get, codec="int4", size=shape.size, exact=shape.exact)
             followed = await held.advance(shape, record, path, get)

@@ -91,7 +91,9 @@ def final_fragments(
 
 async def _await_merge(incarnation: Incarnation, within_s: float, connection: RunConnection) -> bool:
     """Whether all contributions got an outcome in time. The run removes a departed worker's record once they have."""
-    redis, keys, deadline = connection.redis, connection.keys, time.monotonic() + within_s
+    redis = connection.redis
+    keys = connection.keys
+    deadline = time.monotonic() + within_s
     while (view := await read_view(redis, keys, 0, incarnation.number, incarnation.nonce)) and view.own is not None:
         if not await redis.exists(keys.lease):
             if view.head.stopped:
@@ -106,7 +108,9 @@ async def _await_merge(incarnation: Incarnation, within_s: float, connection: Ru
 async def fetch_fragment(
     fragment: Fragment, connection: RunConnection, leftovers: Leftovers | None = None
 ) -> Float32:
-    size, exact, keys = fragment.size, fragment.exact, connection.keys
+    size = fragment.size
+    exact = fragment.exact
+    keys = connection.keys
     fields = [fragment_field(fragment.index), leaders_field("rest", fragment.index)]
     while True:
         stored: list[Any] = await connection.redis.hmget(keys.state, fields)
@@ -126,7 +130,9 @@ async def fetch_fragment(
 async def _from_halves(
     fragment: Fragment, head: FragmentHead, rest: Claim, connection: RunConnection, leftovers: Leftovers | None
 ) -> Float32:
-    size, exact, blobs = fragment.size, fragment.exact, connection.blobs
+    size = fragment.size
+    exact = fragment.exact
+    blobs = connection.blobs
     held = await leftovers.rounded(fragment, head, connection) if leftovers is not None else None
     rounded = held.data if held is not None else await blobs.get(head.claim, 4 * size)
     if held is not None and held.difference is not None and rest.codec == LACK:

@@ -98,7 +98,9 @@ class InitialUpload:
 
     async def offer(self, incarnation: int, description: Mapping[str, Any], post: Post) -> None:
         """Upload the model and offer it until cancelled. Its layout and references may be large too."""
-        connection, ttl_s, sent = self.connection, self.record.spec.limits.blob_ttl_s, list[messages.Claim]()
+        connection = self.connection
+        ttl_s = self.record.spec.limits.blob_ttl_s
+        sent = list[messages.Claim]()
 
         async def upload(data: bytes) -> messages.Claim:
             put = partial(connection.blobs.put, connection.name, memoryview(data), "msgpack", ttl_s)
@@ -118,7 +120,8 @@ class InitialUpload:
 
     async def _store_fragments(self, sent: list[messages.Claim]) -> list[messages.Claim]:
         """Return a reference to every fragment, and add those that this worker has uploaded to `sent`."""
-        connection, claims = self.connection, dict[int, messages.Claim]()
+        connection = self.connection
+        claims = dict[int, messages.Claim]()
         is_second = connection.name in self.together[1:]
         missing = sorted(self.layout.fragments, key=lambda one: (one.size, one.index), reverse=not is_second)
         while missing:
@@ -134,7 +137,8 @@ class InitialUpload:
         return [claims[fragment.index] for fragment in self.layout.fragments]
 
     async def _store(self, index: int, data: memoryview, codec: Codec) -> messages.Claim:
-        blobs, name = self.connection.blobs, self.connection.name
+        blobs = self.connection.blobs
+        name = self.connection.name
         own = await blobs.claim_by_content(name, data, codec, index)
         for others in (own.model_copy(update={"owner": other}) for other in self.together if other != name):
             if await blobs.has(others):
@@ -167,7 +171,8 @@ class InitialUpload:
             await self._adopt(adopt, identity, versions)
 
     async def _own_model(self, description: Mapping[str, Any]) -> tuple[bytes, list[tuple[memoryview, bytes]]]:
-        keep, codec = partial(self.weights.keep, self.store), self.record.spec.workers.whole
+        keep = partial(self.weights.keep, self.store)
+        codec = self.record.spec.workers.whole
         versions = [await in_daemon_thread(partial(keep, fragment, codec)) for fragment in self.layout.fragments]
         hashing = partial(self.connection.blobs.digests, versions)
         digests = await self.connection.persist(hashing, "read the server's limit", bounded=False)

@@ -33,7 +33,8 @@ class Leftovers:
         held, announced = self.fetcher.held(fragment.index)
         if held is None:
             return None
-        wanted, path = FragmentRecord(head.version, head.claim, held.record.timeline), []
+        wanted = FragmentRecord(head.version, head.claim, held.record.timeline)
+        path = []
         if held.record.theta.digest != head.claim.digest:
             self._later += [m for m in await self.broadcast.read_once(connection) if isinstance(m, Merged)]
             later = [

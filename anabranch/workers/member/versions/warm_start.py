@@ -121,7 +121,8 @@ class WarmStart:
                 break
             log.warning("no warm start from incarnation %d: %s", offer.incarnation, reason)
             self._not_from[offer.incarnation] = None
-        self.over, self.discard_parts = True, not taken
+        self.over = True
+        self.discard_parts = not taken
         self._on_change()
 
     def _note_silence(self) -> None:
@@ -143,7 +144,8 @@ class WarmStart:
                 return f"it has {len(claims)} parts; expected 1 to {len(fragments)}, all owned by the peer"
             async with self._connection.blobs.keeping(claims, TTL_S):
                 for number, claim in enumerate(claims, 1):
-                    first, last = number == 1, number == len(claims)
+                    first = number == 1
+                    last = number == len(claims)
                     self.arrived = Part(await self._fetch(claim, limit_bytes(fragments)), first=first, last=last)
                     self._on_change()
                     if (reason := await self._tried.get()) is not None:
@@ -188,7 +190,8 @@ class WarmStart:
         while True:
             reason = await self._prepare()
             self._busy = False
-            joiners, self._for = sorted(self._for), set()
+            joiners = sorted(self._for)
+            self._for = set()
             claim = self._claim if not reason else None
             for joiner in joiners:
                 await self._post(
