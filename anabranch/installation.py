@@ -38,7 +38,8 @@ def requirements(task: TaskSpec) -> dict[str, str]:
 
 def check_requirements(task: TaskSpec) -> None:
     """Raise one `UsageError` that names all missing packages."""
-    if missing := [package for package in requirements(task) if find_spec(package) is None]:
+    missing = [package for package in requirements(task) if find_spec(package) is None]
+    if missing:
         verb = "is" if len(missing) == 1 else "are"
         raise UsageError(f"{', '.join(missing)} {verb} not installed; run: {install_command(task)}")
 
@@ -49,7 +50,8 @@ def install_command(task: TaskSpec) -> str:
     names = ",".join(dict.fromkeys(filter(None, needed.values())))
     others = "".join(f" {package}" for package, extra in needed.items() if not extra)
     extras = f"[{names}]" if names else ""
-    if source := _own_source():
+    source = _own_source()
+    if source:
         return f"pip install {shlex.quote(f'anabranch{extras} @ {source}')}{others}"
     return f"pip install '.{extras}'{others}  # in a checkout of Anabranch {VERSION}"
 
@@ -57,7 +59,8 @@ def install_command(task: TaskSpec) -> str:
 @cache
 def _own_source() -> str:
     for found in metadata.distributions(name="anabranch"):  # A checkout's egg-info may come first.
-        if record := found.read_text("direct_url.json"):
+        record = found.read_text("direct_url.json")
+        if record:
             return source_of(record)
     return ""
 
@@ -72,8 +75,11 @@ def source_of(record: str) -> str:
             if not _git(checkout, "branch", "--remotes", "--contains", "HEAD", "--list", "origin/*"):
                 return ""  # The commit was never pushed.
             url, commit = _git(checkout, "remote", "get-url", "origin"), _git(checkout, "rev-parse", "HEAD")
-        if remote := _shareable(url):
-            return f"git+{remote}@{commit}" if commit else remote
+        remote = _shareable(url)
+        if remote:
+            if commit:
+                return f"git+{remote}@{commit}"
+            return remote
     return ""
 
 
@@ -82,7 +88,10 @@ def _shareable(url: str) -> str:
     parts = urlsplit(re.sub(r"^(\w+@[\w.-]+):/?", r"ssh://\1/", url))
     if parts.scheme not in ("http", "https", "ssh", "git") or parts.query:  # A query may hold an access token.
         return ""
-    user = f"{parts.username}@" if parts.scheme == "ssh" and parts.username else ""
+    if parts.scheme == "ssh" and parts.username:
+        user = f"{parts.username}@"
+    else:
+        user = ""
     return f"{parts.scheme}://{user}{parts.netloc.rpartition('@')[2]}{parts.path}"
 
 

@@ -113,9 +113,12 @@ def _with(data: dict[str, Any], typed: Sequence[tuple[str, str, str]], file: Tom
 
     def place(key: Sequence[str | int]) -> str:
         names = [".".join(map(str, key[:length])) for length in range(len(key), 0, -1)]
-        if (overridden := next((name for name in names if name in givers), None)) is not None:
+        overridden = next((name for name in names if name in givers), None)
+        if overridden is not None:
             return givers[overridden]
-        return file.place(key) if file is not None and key else ""
+        if file is not None and key:
+            return file.place(key)
+        return ""
 
     return parse_spec(data, place)
 
@@ -123,7 +126,10 @@ def _with(data: dict[str, Any], typed: Sequence[tuple[str, str, str]], file: Tom
 def _keep_text(data: dict[str, Any], typed: Mapping[str, str]) -> None:
     """Keep the run name and string task options verbatim, except for quotes and `none`."""
     task = data.get("task")
-    options = TEXT_OPTIONS.get(task.get("name", "gpt"), ()) if isinstance(task, dict) else ()
+    if isinstance(task, dict):
+        options = TEXT_OPTIONS.get(task.get("name", "gpt"), ())
+    else:
+        options = ()
     for key in ("name", *(f"task.options.{name}" for name in options)):
         if key in typed and not isinstance(parse_value(typed[key]), str | None):
             _assign(data, key, typed[key])

@@ -251,7 +251,9 @@ class WorkersSpec(Section):
     @property
     def whole(self) -> Codec:
         """The codec of a full version, for workers that cannot apply a difference."""
-        return "bf16" if self.broadcast == "int4" else self.broadcast
+        if self.broadcast == "int4":
+            return "bf16"
+        return self.broadcast
 
     @model_validator(mode="before")
     @classmethod
@@ -379,7 +381,8 @@ class RunSpec(Section):
     def _can_be_stored(self) -> Self:
         """Check the limits of the wire format now, so that storing the run cannot fail later."""
         sections = {name: getattr(self, name) for name in type(self).model_fields}
-        if wrong := list(_unstorable("", sections)):
+        wrong = list(_unstorable("", sections))
+        if wrong:
             raise ValueError("; ".join(wrong))
         return self
 
@@ -470,7 +473,9 @@ class RunSpec(Section):
             number = values.with_unit(key.rpartition(".")[2], value)
         is_rate = key.endswith("rate")
         if type(number) in (int, float) and (0 < number <= 1 if is_rate else number >= 0 and number % 1 == 0):
-            return float(number) if is_rate else int(number)
+            if is_rate:
+                return float(number)
+            return int(number)
         raise SpecError(
             f"{key} = {value!r}: expected {'above 0, at most 1' if is_rate else 'a whole number of tokens'}"
         )
@@ -503,7 +508,9 @@ class RunSpec(Section):
     @property
     def oldest_schema(self) -> int:
         """The oldest message schema whose readers know this definition's merge rules."""
-        return 3 if {self.merge.matrix, self.merge.embedding} & {AUTO, "lift"} else 1
+        if {self.merge.matrix, self.merge.embedding} & {AUTO, "lift"}:
+            return 3
+        return 1
 
     @property
     def measures_rates(self) -> bool:
@@ -536,8 +543,13 @@ _SHOWN = 100  # characters of a value in a message
 
 
 def _shown(value: object) -> str:
-    text = repr(value) if not isinstance(value, int) or abs(value) < 10**_SHOWN else "a very large number"
-    return text if len(text) <= _SHOWN else f"{text[:_SHOWN]}…"
+    if not isinstance(value, int) or abs(value) < 10**_SHOWN:
+        text = repr(value)
+    else:
+        text = "a very large number"
+    if len(text) <= _SHOWN:
+        return text
+    return f"{text[:_SHOWN]}…"
 
 
 def _unstorable(key: str, value: object, depth: int = 0) -> Iterator[str]:
@@ -548,11 +560,17 @@ def _unstorable(key: str, value: object, depth: int = 0) -> Iterator[str]:
         value = dict(value)
     if isinstance(value, Mapping):
         within = [(f"{key}.{name}".lstrip("."), item) for name, item in value.items()]
-        allowed = "" if all(_is_text(name) for name in value) else "names in UTF-8"
+        if all(_is_text(name) for name in value):
+            allowed = ""
+        else:
+            allowed = "names in UTF-8"
     elif isinstance(value, list | tuple):
         within = [(f"{key}[{place}]", item) for place, item in enumerate(value)]
     elif isinstance(value, int):
-        allowed = "" if -(2**63) <= value < 2**64 else "an integer of 64 bits"
+        if -(2**63) <= value < 2**64:
+            allowed = ""
+        else:
+            allowed = "an integer of 64 bits"
     elif isinstance(value, float):
         allowed = "" if math.isfinite(value) else "a finite number"
     elif isinstance(value, str):
@@ -593,7 +611,10 @@ def check_mutable(key: str, value: object, schema: int = _NEWEST) -> None:
     near = get_close_matches(key, mutable, 1)
     if node == key and near:
         raise SpecError(f"{key} = {value!r}: unknown key; did you mean {near[0]}?")
-    why = "unknown key" if node == key else "cannot change at run time"
+    if node == key:
+        why = "unknown key"
+    else:
+        why = "cannot change at run time"
     raise SpecError(f"{key} = {value!r}: {why}; allowed: {', '.join(sorted(mutable))}")
 
 
@@ -605,7 +626,8 @@ def parse_stored(data: Mapping[str, Any]) -> RunSpec:
     filled = dict(data)
     for key in FORMER_DEFAULTS.keys() & _SINCE.keys():
         name, field = key.split(".")
-        if isinstance(section := filled.get(name, {}), Mapping):
+        section = filled.get(name, {})
+        if isinstance(section, Mapping):
             filled[name] = {field: FORMER_DEFAULTS[key], **section}
     return parse_spec(filled)
 
@@ -686,7 +708,9 @@ def _toml_lines(data: Mapping[str, Any], path: str = "") -> Iterable[str]:
 
 
 def _toml_key(key: str) -> str:
-    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else _toml_value(key)
+    if re.fullmatch(r"[A-Za-z0-9_-]+", key):
+        return key
+    return _toml_value(key)
 
 
 def _toml_value(value: object) -> str:

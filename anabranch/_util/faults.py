@@ -53,7 +53,8 @@ def armed(point: str, action: Callable[[], None] | None = None, *, passage: int 
 
 def arm_from_environment(environment: Mapping[str, str] = os.environ) -> None:
     """Arm the point in `ANABRANCH_FAIL_AT`. The CLI calls this once."""
-    if text := environment.get(VARIABLE):
+    text = environment.get(VARIABLE)
+    if text:
         point, _, rest = text.partition(":")
         passage, _, action = rest.partition(":")
         actions: dict[str, Callable[[], None]] = {

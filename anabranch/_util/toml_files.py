@@ -31,7 +31,8 @@ class TomlFile:
             raw = path.read_bytes()
         except OSError as error:
             raise SpecError(f"{name}: cannot be read: {error.strerror}") from None
-        if encoding := next((found for mark, found in _MARKS.items() if raw.startswith(mark)), None):
+        encoding = next((found for mark, found in _MARKS.items() if raw.startswith(mark)), None)
+        if encoding:
             raise SpecError(
                 f"{name}: not valid TOML: its encoding is {encoding}, as PowerShell's > writes it; save it as UTF-8"
             )
@@ -50,7 +51,9 @@ class TomlFile:
         """Return the file and line that define the key, or else its nearest parent."""
         lines = (self._line(key[:length]) for length in range(len(key), 0, -1))
         found = next((line for line in lines if line is not None), None)
-        return self.name if found is None else f"{self.name}, line {found}"
+        if found is None:
+            return self.name
+        return f"{self.name}, line {found}"
 
     def _line(self, key: Sequence[str | int]) -> int | None:
         """Find the key's line by parsing ever longer prefixes, with a dummy value on the last line."""
@@ -67,7 +70,9 @@ class TomlFile:
 def _quoted(text: str, message: str) -> str:
     """Quote the offending line in ASCII, which reveals lookalike spaces."""
     found = re.search(r"at line (\d+)", message)
-    return f": {text.splitlines()[int(found[1]) - 1]!a:.80}" if found else ""
+    if not found:
+        return ""
+    return f": {text.splitlines()[int(found[1]) - 1]!a:.80}"
 
 
 def _leads_to(text: str, key: Sequence[str | int]) -> bool:

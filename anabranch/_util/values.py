@@ -79,7 +79,9 @@ def with_unit(key: str, value: object) -> object:
     if read is None or not isinstance(value, str):
         return value
     number = read(value)
-    return int(number) if number.is_integer() else number
+    if number.is_integer():
+        return int(number)
+    return number
 
 
 #: Parsers by key suffix. The first match applies.
@@ -148,10 +150,14 @@ def size_text(value: float) -> str:
 
 def rate_text(bytes_per_s: float) -> str:
     bits = 8 * bytes_per_s
-    return f"{brief(bits / 1e9)} Gbit/s" if bits >= 1e9 else f"{brief(bits / 1e6, 3)} Mbit/s"
+    if bits >= 1e9:
+        return f"{brief(bits / 1e9)} Gbit/s"
+    return f"{brief(bits / 1e6, 3)} Mbit/s"
 
 
 def duration_text(seconds: float) -> str:
     if seconds >= 120:
         return f"{seconds / 60:.0f} min"
-    return f"{brief(seconds)} s" if seconds >= 0.1 else f"{brief(1000 * seconds)} ms"
+    if seconds >= 0.1:
+        return f"{brief(seconds)} s"
+    return f"{brief(1000 * seconds)} ms"

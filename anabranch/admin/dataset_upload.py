@@ -70,7 +70,8 @@ async def _confirm(redis: Redis, otherwise: str) -> None:
 async def _task(redis: Redis, url: RunUrl) -> TaskSpec:
     if url.invitation is not None:
         raise UsageError("an invitation cannot change the shared data: use the run directory or the owner's URL")
-    if (record := await read_run(redis, Keys(url.run))) is None:
+    record = await read_run(redis, Keys(url.run))
+    if record is None:
         raise UsageError(await no_such_run(redis, url.run))
     return record.spec.task
 
@@ -81,7 +82,9 @@ def _places(task: TaskSpec, data: Path | None) -> dict[str, Path]:
     if not named and data is None:
         raise UsageError("task.options.data is not set, so there is nothing to share: name the data with --data")
     places = {key: folder(name) for key, name in named.items() if not (task.name == "hf" and is_on_hub(name))}
-    return places if data is None else {**places, "data": data}
+    if data is None:
+        return places
+    return {**places, "data": data}
 
 
 def _select(task: TaskSpec, key: str, place: Path) -> list[Path]:
@@ -99,8 +102,12 @@ def _select(task: TaskSpec, key: str, place: Path) -> list[Path]:
     ):
         raise UsageError(f"{what}: a dataset repository with configs or splits cannot be shared; {_BY_HAND}")
     else:
-        files = record_files(place) if options.get("chat") else text_files(place, str(options.get("column") or ""))
-    if (size := sum(file.stat().st_size for file in files)) > MOST_BYTES:
+        if options.get("chat"):
+            files = record_files(place)
+        else:
+            files = text_files(place, str(options.get("column") or ""))
+    size = sum(file.stat().st_size for file in files)
+    if size > MOST_BYTES:
         raise UsageError(
             f"{what} has {size_text(size)}, and at most {size_text(MOST_BYTES)} can be shared; {_BY_HAND}"
         )

@@ -37,7 +37,10 @@ async def invite(url: RunUrl, name: str, lasts_s: float | None) -> tuple[Invitat
     Identity(name)  # validates the name
     password = access.new_password()
     async with _servers(url) as (servers, notes):
-        until = await access.clock(servers[0]) + math.ceil(lasts_s) if lasts_s is not None else None
+        if lasts_s is not None:
+            until = await access.clock(servers[0]) + math.ceil(lasts_s)
+        else:
+            until = None
         invitation = Invitation(url.run, name, until)
         for redis in servers:
             await access.delete(redis, [i for i in await access.invited(redis, url.run) if i.name == name])
@@ -50,12 +53,14 @@ async def invite(url: RunUrl, name: str, lasts_s: float | None) -> tuple[Invitat
 async def preparations(url: RunUrl) -> list[str]:
     """Describe what an invited worker needs besides its join command."""
     async with operator(url) as redis:
-        if (record := await read_run(redis, Keys(url.run))) is None:
+        record = await read_run(redis, Keys(url.run))
+        if record is None:
             return []
         task = record.spec.task
         shared = await read_manifest(redis, Keys(url.run), task.options)
     notes = [f"install with Python 3.11 or newer: {install_command(task)}"]
-    if (data := local_data(task)) and "data" not in shared:
+    data = local_data(task)
+    if data and "data" not in shared:
         notes.append(f"the worker needs a copy of {data} (--data), unless you share it with `anabranch share`")
     if task.name == "hf" and (model := task.options.get("model")) and not is_on_hub(str(model)):
         notes.append(f"the worker needs a copy of the model folder {model} (--model)")
@@ -136,7 +141,8 @@ async def _servers(url: RunUrl) -> AsyncIterator[tuple[list[Redis], list[str]]]:
             second = url.beside(record.payloads)
             redis = connect(second, name="anabranch-operator", retries=0)
             stack.push_async_callback(redis.aclose)
-            if (silence := await _silence(redis, second)) is None:
+            silence = await _silence(redis, second)
+            if silence is None:
                 servers.append(redis)
             else:
                 notes.append(f"nothing was changed on the payload server, which is optional for members: {silence}")

@@ -109,7 +109,8 @@ async def obeyed(
                     continue
                 await _check_outcome(redis, action, event)
                 report(event["reason"] if event["kind"] != "checkpoint" else f"checkpoint: {event['reason']}")
-                if not (expected := expected - 1):
+                expected = expected - 1
+                if not expected:
                     return event
             if time.monotonic() - reported_at >= PROGRESS_EVERY_S:
                 reported_at = time.monotonic()
@@ -152,7 +153,8 @@ async def operator(url: RunUrl, *, check: bool = True) -> AsyncIterator[Redis]:
 
 async def _send(redis: Redis, url: RunUrl, action: str, key: str, value: Any, by: str) -> str:
     keys = Keys(url.run)
-    if (record := await read_run(redis, keys)) is None:  # a queued command must not affect a later run
+    record = await read_run(redis, keys)
+    if record is None:  # a queued command must not affect a later run
         raise UsageError(await no_such_run(redis, url.run))
     if action == "set":
         key, value = setting(record.spec, key, value)
@@ -200,7 +202,10 @@ async def status(url: RunUrl) -> dict[str, Any]:
     elif holder is None and shown["phase"] not in findings.OVER:
         findings.first(shown, findings.no_synchronizer())
     events = [event for _, fields in reversed(entries) if (event := read_event(fields)) is not None]
-    spoken = {"release": record.release, "schema": record.schema} if record is not None else {"release": VERSION}
+    if record is not None:
+        spoken = {"release": record.release, "schema": record.schema}
+    else:
+        spoken = {"release": VERSION}
     return {**spoken, **shown, "leader": holder is not None, "ledger": ledger_rows(shown), "events": events}
 
 
@@ -250,7 +255,8 @@ async def tape(url: RunUrl, *, follow: bool = False) -> AsyncIterator[dict[str, 
             found: Any = await redis.xread({keys.tape: after}, count=PAGE, **options)
             for entry, fields in found[0][1] if found else ():
                 after = entry
-                if (event := read_event(fields)) is not None:
+                event = read_event(fields)
+                if event is not None:
                     yield event
             if not found and not follow:
                 return
@@ -303,7 +309,9 @@ async def _shown(redis: Redis, keys: Keys) -> dict[str, Any]:
     """Return the stored status snapshot, or at least a phase."""
     stored = await _stored_status(redis, keys)
     try:
-        return read_status(stored) if stored is not None else {"phase": NOT_BEGUN}
+        if stored is not None:
+            return read_status(stored)
+        return {"phase": NOT_BEGUN}
     except MalformedMessage as error:
         return {"phase": str(error)}
 
@@ -321,7 +329,8 @@ async def remove(url: RunUrl, agree: Callable[[str], None], payloads: str = "") 
     async with AsyncExitStack() as stack:
         redis = await stack.enter_async_context(operator(url))
         servers = await stack.enter_async_context(_primaries(redis))
-        if (held := await _held(servers, url.run)) is None:
+        held = await _held(servers, url.run)
+        if held is None:
             raise UsageError(await no_such_run(redis, url.run))
         record = None
         with suppress(MessageError):  # runs that are damaged or from a later release can be removed too
@@ -334,13 +343,18 @@ async def remove(url: RunUrl, agree: Callable[[str], None], payloads: str = "") 
         checkpoints, _ = await look_back(redis, keys, "", 1, lambda event: event["kind"] == "checkpoint")
         where = checkpoints[0]["reason"] if checkpoints else None
         shown = await _shown(redis, keys)
-        stands = (
-            shown["phase"]
-            if shown["phase"] in (*findings.OVER, NOT_BEGUN)
-            else "not stopped, but has no synchronizer"
-        )
-        size = f"{held.bytes / 1e6:,.1f} MB in " if held.bytes is not None else ""
-        saved = f"its newest checkpoint is {where}" if where else "its event log names no checkpoint"
+        if shown["phase"] in (*findings.OVER, NOT_BEGUN):
+            stands = shown["phase"]
+        else:
+            stands = "not stopped, but has no synchronizer"
+        if held.bytes is not None:
+            size = f"{held.bytes / 1e6:,.1f} MB in "
+        else:
+            size = ""
+        if where:
+            saved = f"its newest checkpoint is {where}"
+        else:
+            saved = "its event log names no checkpoint"
         agree(f"run {url.run}: {stands}, {shown.get('tokens', 0):,} tokens merged, {size}{held.keys:,} keys; {saved}")
         await _remove(url, redis, servers)
     return (
@@ -352,7 +366,9 @@ async def remove(url: RunUrl, agree: Callable[[str], None], payloads: str = "") 
 async def _held(servers: Sequence[Redis], run: str) -> Holding | None:
     """Sum the run's usage over these servers, or return None if it has no keys."""
     found = [held for server in servers if (held := (await holdings(server, run)).get(run)) is not None]
-    return reduce(Holding.with_, found) if found else None
+    if not found:
+        return None
+    return reduce(Holding.with_, found)
 
 
 async def _remove(url: RunUrl, redis: Redis, servers: Sequence[Redis]) -> None:
@@ -394,7 +410,8 @@ async def _second_server(
     stack: AsyncExitStack, url: RunUrl, requested: str, record: RunRecord | None
 ) -> Redis | None:
     """Connect to the payload server. It must be reachable only if it was named explicitly."""
-    if not (address := requested or (record.payloads if record is not None else "")):
+    address = requested or (record.payloads if record is not None else "")
+    if not address:
         return None
     redis = connect(url.beside(address), name="anabranch-operator", retries=0)
     stack.push_async_callback(redis.aclose)

@@ -62,7 +62,8 @@ async def download_checkpoint(url: RunUrl, location: str, folder: Path) -> Path:
         text = b""
         while part := await client.ask(location=location, file=MANIFEST, offset=len(text)):
             text += part
-        if not is_readable(manifest := json.loads(text)):
+        manifest = json.loads(text)
+        if not is_readable(manifest):
             raise too_new(location, manifest)
         entry = manifest["files"][THETA]
         log.info("downloading %s: %s", location, size_text(entry["bytes"]))
@@ -83,7 +84,8 @@ async def _download(client: _Client, location: str, size: int, path: Path) -> st
     with path.open("wb") as file:  # Nothing else runs on this loop.
         while (done := file.tell()) < size:
             waiting.on("the model", part_of([done, size - done], [True, False], waiting.waited_s))
-            if not (part := await client.ask(location=location, file=THETA, offset=done)):
+            part = await client.ask(location=location, file=THETA, offset=done)
+            if not part:
                 break
             digest.update(part)
             file.write(part)
@@ -103,11 +105,13 @@ class _Client:
         """Return the reply. The request is repeated if a connection breaks or the synchronizer is between terms."""
         for _ in range(ATTEMPTS - 1):
             with suppress(*OUTAGE):
-                if (reply := await self._ask_once(details)) is not None:
+                reply = await self._ask_once(details)
+                if reply is not None:
                     return reply
             await self.aclose()  # A new channel keeps a late reply apart from the next one.
             await asyncio.sleep(RETRY_S)
-        if (reply := await self._ask_once(details)) is None:
+        reply = await self._ask_once(details)
+        if reply is None:
             raise CheckpointError(
                 f"no synchronizer of release 0.5.0 or newer leads run {self._keys.run}: start or upgrade it"
             )
@@ -150,7 +154,8 @@ class _Client:
 
 
 async def _next_message(pubsub: PubSub, kind: str) -> Any:
-    if (message := await pubsub.get_message(timeout=MESSAGE_S)) is None:
+    message = await pubsub.get_message(timeout=MESSAGE_S)
+    if message is None:
         raise TimeoutError
     if message["type"] != kind:  # The client library has reconnected, so messages may be missing.
         raise ConnectionResetError("the connection was lost")

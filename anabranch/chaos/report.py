@@ -77,7 +77,9 @@ def summary(calm: Storm, storm: Storm) -> dict[str, Any]:
 
 
 def _quantile(values: Sequence[float], share: float) -> float | None:
-    return values[min(len(values) - 1, int(share * len(values)))] if values else None
+    if not values:
+        return None
+    return values[min(len(values) - 1, int(share * len(values)))]
 
 
 def describe(found: Mapping[str, Any]) -> str:

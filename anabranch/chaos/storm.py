@@ -111,7 +111,8 @@ class Storm:
     # --- processes ----------------------------------------------------------------------------------------
 
     def _start(self, name: str, arguments: Sequence[str], url: RunUrl) -> None:
-        if (before := self.children.get(name)) is not None:
+        before = self.children.get(name)
+        if before is not None:
             end([before])  # it is dead; its watchdog may not be yet
         log = self.directory / f"{name}.log"
         self.children[name] = start(name, arguments, log, {URL_VARIABLE: str(url)})
@@ -125,11 +126,15 @@ class Storm:
         )
 
     def _start_worker(self, number: int) -> None:
-        url = self.url.beside(str(self.lines[number][1])) if number in self.lines else self.url
+        if number in self.lines:
+            url = self.url.beside(str(self.lines[number][1]))
+        else:
+            url = self.url
         self._start(_name(number), ["anabranch.chaos.member", _name(number), str(step_s(number))], url)
 
     def _signal(self, name: str, what: signal.Signals) -> None:
-        if (pid := self.children[name].pid) is not None:
+        pid = self.children[name].pid
+        if pid is not None:
             with suppress(ProcessLookupError):
                 os.kill(pid, what)
 
@@ -216,7 +221,8 @@ class Storm:
         return None
 
     async def _sample(self, *, keep: bool = True) -> None:
-        if (shown := await self._look()) is None:
+        shown = await self._look()
+        if shown is None:
             return
         self.shown = shown
         for death in self.deaths:
@@ -247,4 +253,6 @@ def step_s(number: int) -> float:
 
 def _loss(shown: dict[str, Any]) -> float | None:
     losses = [member["loss"] for member in shown["members"] if member["steps"] > 0]
-    return None if not losses or None in losses else statistics.fmean(losses)
+    if not losses or None in losses:
+        return None
+    return statistics.fmean(losses)

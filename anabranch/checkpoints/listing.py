@@ -32,12 +32,16 @@ class Listed(NamedTuple):
     @property
     def rank(self) -> float | None:
         """The value that chooses the best checkpoint, or None before the evaluation."""
-        return self.loss if self.score is None else self.score
+        if self.score is None:
+            return self.loss
+        return self.score
 
     @property
     def result(self) -> str:
         """Describe the evaluation of an evaluated checkpoint."""
-        return f"score {self.score:.4f} (lower is better)" if self.loss is None else f"held-out loss {self.loss:.4f}"
+        if self.loss is None:
+            return f"score {self.score:.4f} (lower is better)"
+        return f"held-out loss {self.loss:.4f}"
 
 
 def listed(place: Place, directory: str | Path | None = None) -> list[Listed]:
@@ -63,7 +67,9 @@ def listed(place: Place, directory: str | Path | None = None) -> list[Listed]:
 def list_checkpoints(where: str | Path) -> list[Listed]:
     """List a run directory or a folder of checkpoints. Raises `CheckpointError` if it has none."""
     try:
-        if not (found := listed(place := open_place(location_of(where)), where)):
+        place = open_place(location_of(where))
+        found = listed(place, where)
+        if not found:
             reading.check_not_moved(where, place)
             found = listed(open_place(where))
     except OSError as error:
@@ -79,7 +85,8 @@ def best_checkpoint(where: str | Path) -> Listed:
 
 
 def best_of(checkpoints: list[Listed], where: str) -> Listed:
-    if (best := next((one for one in checkpoints if one.best), None)) is None:
+    best = next((one for one in checkpoints if one.best), None)
+    if best is None:
         raise CheckpointError(f"{where}: no checkpoint has a held-out loss; leave out --best to use the newest")
     return best
 
@@ -126,7 +133,8 @@ def _evaluation(place: Place, name: str) -> tuple[float | None, float | None]:
         stored = json.loads(data)
         loss = stored["heldout_loss"]
         score = stored.get("score")
-        if (given := [value for value in (loss, score) if value is not None]) and all(map(math.isfinite, given)):
+        given = [value for value in (loss, score) if value is not None]
+        if given and all(map(math.isfinite, given)):
             return None if loss is None else float(loss), None if score is None else float(score)
     log.warning("%s: %s is ignored, because it has no finite heldout_loss or score", place.location(name), EVALUATION)
     return None, None

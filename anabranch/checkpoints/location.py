@@ -54,13 +54,17 @@ def above(where: str | Path) -> tuple[str | Path, str] | None:
         path = values.folder(where).absolute()
         return path.parent, path.name
     folder, _, name = where.rstrip("/").rpartition("/")
-    return (folder, name) if "://" in folder else None
+    if "://" not in folder:
+        return None
+    return (folder, name)
 
 
 def below(where: str | Path, name: str) -> str | Path:
     if isinstance(where, Path):
         return where / name
-    return f"{where}{name}" if where.endswith("/") else f"{where}/{name}"
+    if where.endswith("/"):
+        return f"{where}{name}"
+    return f"{where}/{name}"
 
 
 def number_of(name: str) -> int:
@@ -270,7 +274,10 @@ class ObjectStore:
     def _check_bucket(self) -> None:
         """Raise OSError for a missing bucket. Clients would create a mistyped one, and the run would start over."""
         bucket = self._root.partition("/")[0]
-        protocols = {self._fs.protocol} if isinstance(self._fs.protocol, str) else set(self._fs.protocol)
+        if isinstance(self._fs.protocol, str):
+            protocols = {self._fs.protocol}
+        else:
+            protocols = set(self._fs.protocol)
         if not bucket or not protocols & _WITH_BUCKETS or self._fs.exists(bucket):
             return
         try:
@@ -302,7 +309,10 @@ def _file_system(where: str) -> tuple[Any, str]:
     except ImportError as error:
         protocol = where.partition("://")[0].rpartition("::")[2]
         package = known_implementations.get(protocol, {}).get("class", "fsspec").partition(".")[0]
-        named = f"the package {package}: `pip install {package}`" if package != "fsspec" else "another package"
+        if package != "fsspec":
+            named = f"the package {package}: `pip install {package}`"
+        else:
+            named = "another package"
         raise UsageError(f"{where}: {protocol}:// needs {named} ({error})") from None
     except Exception as error:  # each client has exceptions of its own
         raise UsageError(

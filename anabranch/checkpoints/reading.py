@@ -74,14 +74,18 @@ def read_checkpoint(where: str | Path, *, momenta: bool = True) -> Restored:
     `momenta` False verifies the momentum but does not keep it.
     """
     try:
-        if (upper := above(where)) is not None:
+        upper = above(where)
+        if upper is not None:
             place, name = open_place(upper[0]), upper[1]
             if name and place.size(name, MANIFEST) is not None:
                 return _read_named(place, name, momenta)
-        if (restored := newest(place := open_place(location_of(where)), momenta=momenta)) is not None:
+        place = open_place(location_of(where))
+        restored = newest(place, momenta=momenta)
+        if restored is not None:
             return newest_left_behind(where, place, restored.manifest["run"], restored, momenta=momenta) or restored
         check_not_moved(where, place)
-        if (restored := newest(open_place(where), momenta=momenta)) is not None:
+        restored = newest(open_place(where), momenta=momenta)
+        if restored is not None:
             return restored
     except OSError as error:
         raise CheckpointError(f"{where}: cannot be read: {error}") from error
@@ -99,7 +103,8 @@ def newest(place: Place, *, momenta: bool = True) -> Restored | None:
     names: list[str] = []
     while set(there := place.names()).difference(names):
         names = there
-        if (restored := _newest_of(place, names, momenta)) is not None:
+        restored = _newest_of(place, names, momenta)
+        if restored is not None:
             return restored
     if names:
         raise CheckpointError(
@@ -134,7 +139,8 @@ def earlier(directory: str | Path, current: Place, run: str | None) -> list[tupl
 
 def check_not_moved(directory: str | Path, empty: Place) -> None:
     """Refuse to fall back on a former location, because the current one may merely be unmounted."""
-    if found := earlier(directory, empty, None):
+    found = earlier(directory, empty, None)
+    if found:
         place, name, _ = max(found, key=lambda item: rank(item[1], item[2]))
         raise CheckpointError(
             f"{directory} writes its checkpoints to {empty.where}, which has none: mount that location, or name an "

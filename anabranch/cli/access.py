@@ -28,7 +28,9 @@ from anabranch.queue.client.url import RunUrl
 def _joining(text: str) -> RunUrl:
     """Return the URL that remote workers use, even if this machine has a more direct one."""
     folder = folder_of(text)
-    return RunUrl.parse(joining_url(folder)) if folder is not None else run_url(text)
+    if folder is not None:
+        return RunUrl.parse(joining_url(folder))
+    return run_url(text)
 
 
 def _note(notes: list[str]) -> None:
@@ -57,7 +59,11 @@ def invite(
 
     where = flag or url
     needs = run_async(preparations(running_url(where)))
-    script = None if (folder := folder_of(where)) is None else Remembered(folder).awaits_script()
+    folder = folder_of(where)
+    if folder is None:
+        script = None
+    else:
+        script = Remembered(folder).awaits_script()
     if script is None:
         script = not run_async(has_task(running_url(where)))
     invitation, password, notes = run_async(make(running_url(where), name, expires_s))

@@ -110,14 +110,19 @@ def running_url(text: str) -> RunUrl:
     folder = folder_of(text)
     if folder is None or not (folder / "data").is_dir() or (listens := _listens(url)):
         return url
-    if (beside := _server_url(folder)) is not None and _listens(beside):
+    beside = _server_url(folder)
+    if beside is not None and _listens(beside):
         return beside  # the TLS proxy is down, or this machine's address has changed
     if listens is False:
         from anabranch.host.run_setup.remembered import Remembered
 
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(max(item.stat().st_mtime for item in folder.iterdir())))
-        again = "anabranch up" if folder == RUN_DIR else f"anabranch up --dir {shlex.quote(str(folder))}"
-        if result := Remembered(folder).result():
+        if folder == RUN_DIR:
+            again = "anabranch up"
+        else:
+            again = f"anabranch up --dir {shlex.quote(str(folder))}"
+        result = Remembered(folder).result()
+        if result:
             raise JobFinished("; ".join([f"run {url.run!r} has finished its job", *result, f"`{again}` serves it"]))
         if is_launch(text):
             raise UsageError(f"the launch {text} stopped at {when}; repeat its command to continue the job")
@@ -128,7 +133,9 @@ def running_url(text: str) -> RunUrl:
 def _server_url(folder: Path) -> RunUrl | None:
     """Return the local URL of the embedded server behind the TLS proxy, if there is one."""
     path = folder / "server-url"
-    return RunUrl.parse(path.read_text(encoding="utf-8")) if path.exists() else None
+    if not path.exists():
+        return None
+    return RunUrl.parse(path.read_text(encoding="utf-8"))
 
 
 def _listens(url: RunUrl) -> bool | None:
@@ -147,7 +154,9 @@ def typed_address(text: str) -> str:
     """Format the run argument for suggested commands: "" for the default run, `URL` if it has a password."""
     if not text or text == os.environ.get(URL_VARIABLE):
         return ""
-    return RunUrl.parse(text).pasteable if "://" in text else shlex.quote(text)
+    if "://" in text:
+        return RunUrl.parse(text).pasteable
+    return shlex.quote(text)
 
 
 def is_launch(text: str) -> bool:
@@ -200,7 +209,9 @@ def stored_url(folder: Path) -> str:
 def joining_url(folder: Path) -> str:
     """Read the URL for other machines, which is the tunnel's if the run is published."""
     published = folder / "tunnel-url"
-    return published.read_text(encoding="utf-8").strip() if published.exists() else stored_url(folder)
+    if published.exists():
+        return published.read_text(encoding="utf-8").strip()
+    return stored_url(folder)
 
 
 def join_line(url: str, *, script: bool) -> str:

@@ -36,11 +36,16 @@ def one_line(error: BaseException) -> str | None:
         return _missing((error.name or "").partition(".")[0])
     if isinstance(error, OSError):
         where = ", ".join(str(path) for path in (error.filename, error.filename2) if path is not None)
-        what = f"{where}: {error.strerror}" if where and error.strerror else str(error) or type(error).__name__
+        if where and error.strerror:
+            what = f"{where}: {error.strerror}"
+        else:
+            what = str(error) or type(error).__name__
         return f"{what}; {_REMEDIES.get(error.errno or 0, '`anabranch --debug …` shows the traceback')}"
     if isinstance(error, RuntimeError) and "no kernel image is available" in str(error):
         return "this build of torch does not support this GPU: install another from pytorch.org, or use --device cpu"
-    return _out_of_memory(error) if sys.modules.get("torch") else None
+    if not sys.modules.get("torch"):
+        return None
+    return _out_of_memory(error)
 
 
 def _out_of_memory(error: BaseException) -> str | None:
@@ -63,6 +68,7 @@ def require(package: str) -> None:
 
 
 def _missing(package: str) -> str | None:
-    if (extra := _EXTRAS.get(package)) is None:
+    extra = _EXTRAS.get(package)
+    if extra is None:
         return None
     return f"{package} is not installed; in the Anabranch checkout, run: pip install '.[{extra}]'"

@@ -199,10 +199,12 @@ def _check(options: Options, where: str, alone: Mapping[str, object], passed: Ma
     if not (options.on or options.per_gpu):
         given = next(name for name, value in vars(options).items() if value)
         raise UsageError(f"{flag(given)} needs --on, which names the machines")
-    if name := next((name for name, value in alone.items() if value), ""):
+    name = next((name for name, value in alone.items() if value), "")
+    if name:
         raise UsageError(f"{name} is for a single worker: leave it out with --on and --per-gpu")
     for group in EXCLUSIVE:
-        if len(flags := [flag(name) for name in group if getattr(options, name)]) > 1:
+        flags = [flag(name) for name in group if getattr(options, name)]
+        if len(flags) > 1:
             raise UsageError(f"{' and '.join(flags)} contradict each other: pass only one of them")
     if options.packages == "installed" and (options.extra or options.dependency_group):
         raise UsageError("`--packages installed` takes no extras or groups: install them here instead")
@@ -247,7 +249,8 @@ def attach(
     if add:
         planning.machines_in([add])
     chosen = (one for one in Record.all_in(Path.cwd()) if number is None or one.path.name == str(number))
-    if (record := next((one for one in chosen if one.is_active(one.plan())), None)) is None:
+    record = next((one for one in chosen if one.is_active(one.plan())), None)
+    if record is None:
         which = "no launch" if number is None else f"no launch {number}"
         raise UsageError(
             f"{Path.cwd()} has {which} that is running or has files to fetch: start one with `launch --on`"
@@ -255,7 +258,10 @@ def attach(
     if record.plan().release != release.digest() and record.archive.exists():
         options = ["--stop"] if stop else [f"--add={add}"]
         release.hand_over(record.archive, ["attach", record.path.name, *options])
-    request = controller.STOP if stop else add and f"{controller.ADD} {add}"
+    if stop:
+        request = controller.STOP
+    else:
+        request = add and f"{controller.ADD} {add}"
     if record.lock():
         _hide_outages()
         raise typer.Exit(asyncio.run(controller.run(record, Screen(), attaches=True, request=request)))

@@ -26,8 +26,12 @@ class GroupedCommand(TyperCommand):
         groups: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": []}
         for parameter in self.get_params(ctx):
             option = isinstance(parameter, TyperOption)
-            group = getattr(parameter, "rich_help_panel", None) or "Options" if option else "Arguments"
-            if (record := parameter.get_help_record(ctx)) is not None:
+            if option:
+                group = getattr(parameter, "rich_help_panel", None) or "Options"
+            else:
+                group = "Arguments"
+            record = parameter.get_help_record(ctx)
+            if record is not None:
                 groups.setdefault(group, []).append(record)
         for title, records in groups.items():
             if records:

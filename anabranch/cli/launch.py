@@ -147,7 +147,10 @@ def launch(
     files that the program writes. It starts its own host unless a run is given. The options for several machines may
     also be kept in anabranch.toml, or under [tool.anabranch] in pyproject.toml.
     """
-    where, command = (words[0], words[1:]) if _names_a_run(words[0]) else (os.environ.get(URL_VARIABLE, ""), words)
+    if _names_a_run(words[0]):
+        where, command = (words[0], words[1:])
+    else:
+        where, command = (os.environ.get(URL_VARIABLE, ""), words)
     if not command:
         raise UsageError("no program was given: write it after --, as in `anabranch launch -- python train.py`")
     if not 0 < duty <= 1:

@@ -127,7 +127,9 @@ class LeadFlags:
 def _sink(text: str) -> str:
     """Expand the ~ in `tensorboard:~/logs`, which shells leave alone."""
     kind, separator, where = text.partition(":")
-    return f"{kind}{separator}{folder(where)}" if where.startswith("~") else text
+    if where.startswith("~"):
+        return f"{kind}{separator}{folder(where)}"
+    return text
 
 
 def leads(**defaults: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:

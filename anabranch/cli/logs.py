@@ -24,7 +24,10 @@ _about: dict[str, str] = {}  # added to every JSON line
 def begin(form: Format, *, debug: bool) -> None:
     """Configure logging. `debug` enables debug messages and tracebacks."""
     handler = logging.StreamHandler(sys.stderr)
-    text = "%(asctime)s %(levelname)-7s %(name)s %(message)s" if debug else "%(asctime)s %(message)s"
+    if debug:
+        text = "%(asctime)s %(levelname)-7s %(name)s %(message)s"
+    else:
+        text = "%(asctime)s %(message)s"
     handler.setFormatter(_JsonLines() if form == "json" else logging.Formatter(text, _TIME))
     handler.name = "text" if form == "text" and not debug else None
     logging.basicConfig(level=logging.DEBUG if debug else logging.INFO, handlers=[handler])

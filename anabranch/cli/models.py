@@ -60,7 +60,10 @@ def checkpoints(
     from anabranch.checkpoints.listing import list_checkpoints
 
     where = located(where or default_folder() or str(RUN_DIR))
-    found = run_async(list_remote(run_url(where))) if _is_run_url(where) else list_checkpoints(where)
+    if _is_run_url(where):
+        found = run_async(list_remote(run_url(where)))
+    else:
+        found = list_checkpoints(where)
     if as_json:
         typer.echo(json.dumps([one._asdict() for one in found]))
         return
@@ -104,7 +107,8 @@ def scrub(directory: Annotated[Path, typer.Argument(help="Run directory.", metav
     from anabranch.host.jobs.scrub import scrub as remove
     from anabranch.host.run_setup.definition import run_in
 
-    if (found := folder_of(str(directory))) is None or (run := run_in(found)) is None:
+    found = folder_of(str(directory))
+    if found is None or (run := run_in(found)) is None:
         raise UsageError(
             f"{without_passwords(str(directory))}: not a run directory; `scrub` runs on the host's machine"
         )
@@ -149,7 +153,9 @@ def _current(where: str, folder: Path, scratch: Path) -> str | Path:
     except AnabranchError as error:
         log.info("%s", error)
         run = run_in(folder)
-        return folder if run is None else run_async(model_source.current_at_rest(folder, run, scratch))
+        if run is None:
+            return folder
+        return run_async(model_source.current_at_rest(folder, run, scratch))
     return run_async(model_source.current(url, located(where), scratch))
 
 

@@ -219,7 +219,8 @@ def checkpoint(
     from anabranch.host.run_setup.remembered import absolute
     from anabranch.host.services.local_socket import ask
 
-    if (folder := folder_of(url)) is None or not to or not wait:
+    folder = folder_of(url)
+    if folder is None or not to or not wait:
         raise UsageError("--to needs a location and the run directory of `up` on this machine, and always waits")
     typer.echo(f"checkpoint: {run_async(ask(folder, absolute(to)))}")
 

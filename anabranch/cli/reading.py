@@ -75,12 +75,17 @@ def _reading(function: Command) -> Command:
 def _path(value: object) -> object:
     if isinstance(value, list | tuple):
         return [_path(item) for item in value]
-    return folder(value) if isinstance(value, Path) else value
+    if isinstance(value, Path):
+        return folder(value)
+    return value
 
 
 def _with_unit(name: str, annotation: Any) -> Any:
     """Add a unit-aware parser to a numeric annotation if `name` has a unit suffix."""
-    kind, *infos = get_args(annotation) if get_origin(annotation) is Annotated else (annotation,)
+    if get_origin(annotation) is Annotated:
+        kind, *infos = get_args(annotation)
+    else:
+        kind, *infos = (annotation,)
     number = next((of for of in (int, float) if of in (kind, *get_args(kind))), None)
     if number is None or not _has_unit(name) or not infos or not isinstance(infos[0], ParameterInfo):
         return annotation

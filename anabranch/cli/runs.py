@@ -120,7 +120,10 @@ def demo(
         from anabranch.commands.demo.adapter import MODEL, fetch
 
         require("peft")
-        model = str(folder(model)) if model is not None and folder(model).is_dir() else model or MODEL
+        if model is not None and folder(model).is_dir():
+            model = str(folder(model))
+        else:
+            model = model or MODEL
         for line in fetch(model):
             typer.echo(line, err=as_json)
     from anabranch.commands.demo.display import DemoDisplay, print_summary
@@ -183,7 +186,8 @@ def up(
     job = JobOptions(model, data, lora, epochs, learning_rate, patience, prompt)
     typed = job.typed(spec, overrides or ())
     settings = job.settings(spec, overrides or (), new=not has_begun(directory), before=Remembered(directory).job())
-    if (run := name or run_in(directory)) is not None:
+    run = name or run_in(directory)
+    if run is not None:
         settings = named(settings, run, "" if name else f"as stored in {directory}; use --name to start another run")
     elif "name" not in settings.model_fields_set and re.fullmatch(ID_PATTERN, directory.name):
         settings = named(settings, directory.name, "")
@@ -293,7 +297,8 @@ async def _share(running: Up, ending: asyncio.Event) -> None:
     from anabranch.admin.dataset_upload import share
 
     await _first_of(ending, running.synchronizer.loaded, running.task, running.supervisor)
-    if (core := running.synchronizer.core) is not None:
+    core = running.synchronizer.core
+    if core is not None:
         for line in await share(running.url, task=core.state.spec.task):
             logging.getLogger("anabranch.run").info("%s", line)
 
@@ -308,7 +313,8 @@ async def _awaits_script(start: _Start, running: Up) -> bool:
     if start.settings is not None and any(key.startswith("task.") for key in start.settings.explicit()):
         script = False
     with suppress(AnabranchError):  # Without a server or disk space, the next start decides again.
-        script = not await has_task(running.url) if script is None else script
+        if script is None:
+            script = not await has_task(running.url)
         if script != before:
             remembered.store_awaits_script(script)
     return bool(script)
@@ -343,8 +349,14 @@ def url_(
     if where or directory is None:
         where = where or os.environ.get(URL_VARIABLE, "")
         directory = folder_of(where)
-    url = joining_url(directory) if directory is not None else str(run_url(where))
-    script = Remembered(directory).awaits_script() if directory is not None else None
+    if directory is not None:
+        url = joining_url(directory)
+    else:
+        url = str(run_url(where))
+    if directory is not None:
+        script = Remembered(directory).awaits_script()
+    else:
+        script = None
     if script is None and not bare:
         with suppress(AnabranchError):  # Without a server, the line is that of earlier releases.
             script = not run_async(has_task(RunUrl.parse(url)))
@@ -366,7 +378,10 @@ def orchestrator(
     print_config: PrintConfig = False,
 ) -> None:
     """Run the synchronizer on your own Redis or Valkey server. Alias: `orchestrator`."""
-    where = run_url(url) if url or not print_config else RunUrl("", "run")
+    if url or not print_config:
+        where = run_url(url)
+    else:
+        where = RunUrl("", "run")
     from anabranch.host.run_setup.definition import named, unless_begun
 
     settings = named(_settings(spec, overrides), where.run, "as given in the URL (?run=NAME)")

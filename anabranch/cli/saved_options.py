@@ -61,7 +61,9 @@ def _find(root: Path) -> tuple[TomlFile, tuple[str, ...], dict[str, Any]] | None
         )
     if found and not isinstance(found[0][2], dict):
         raise UsageError(f"{found[0][0].place(_IN_PYPROJECT)}: expected a table, [tool.anabranch]")
-    return found[0] if found else None
+    if not found:
+        return None
+    return found[0]
 
 
 def _read(path: Path) -> TomlFile:
@@ -73,7 +75,10 @@ def _name(file: TomlFile, prefix: tuple[str, ...], key: str) -> str:
     if name not in vars(Options()):
         known = [one.replace("_", "-") for one in vars(Options())]
         close = difflib.get_close_matches(key, known, 1)
-        remedy = f"did you mean {close[0]}?" if close else f"the options are {', '.join(known)}"
+        if close:
+            remedy = f"did you mean {close[0]}?"
+        else:
+            remedy = f"the options are {', '.join(known)}"
         raise UsageError(f"{file.place([*prefix, key])}: {key} is not an option for several machines; {remedy}")
     return name
 

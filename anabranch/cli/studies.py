@@ -54,7 +54,8 @@ def simulate(
         raise UsageError("specify what to simulate: --workers FLEET.TOML, --chips N, or --table published")
     if table is not None:
         find, show = simulate.TABLES[table]
-        shown = show(result := find(seed))
+        result = find(seed)
+        shown = show(result)
     elif workers is not None and sweeps:
         settings = load_spec(spec, overrides=overrides or ())
         result, shown = simulate.sweep(workers, settings, sweeps, seed, lambda text: typer.echo(text, err=True))
@@ -265,7 +266,8 @@ def train(
             typer.echo(f"{name}: {done.steps:,} steps, {done.contributions:,} contributions so far")
 
     index = Index()
-    if (merged := replay_merges(run, index=index)).difference is not None:
+    merged = replay_merges(run, index=index)
+    if merged.difference is not None:
         raise UsageError(f"the run's merges could not be reproduced: {merged.difference}")
     done = retrain(diaries or run / "diaries", index.worker_weights, index.sent, progress)
     _print_comparison(done, as_json=as_json)

@@ -261,7 +261,8 @@ def _source(url: str | None, file: Path | None, metrics: str, slo_s: float, yiel
 
     if url is not None and file is not None:
         raise UsageError("--serving and --pressure-file cannot be combined: choose one")
-    if (where := url if url is not None else file) is not None:
+    where = url if url is not None else file
+    if where is not None:
         return Source(where, metrics, slo_s, yields)
     if yields:
         raise UsageError("--yield requires --serving or --pressure-file")

@@ -25,7 +25,9 @@ class Child:
     def pid(self) -> int | None:
         """Pid of the process itself, not of its watchdog; None until the watchdog has started it."""
         line, _, rest = self.log.read_bytes()[:20].partition(b"\n")
-        return int(line) if rest or line.isdigit() else None
+        if rest or line.isdigit():
+            return int(line)
+        return None
 
     def wait(self, timeout_s: float) -> bool:
         try:

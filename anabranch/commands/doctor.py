@@ -90,16 +90,25 @@ async def examine(
         if size is None:
             yield Check("memory", None, "memory use depends on the model size", "pass --parameters 1e9")
         else:
-            extra_slots = record.extra_slots if record is not None else spread_slots(url.run, primaries_of(redis))
+            if record is not None:
+                extra_slots = record.extra_slots
+            else:
+                extra_slots = spread_slots(url.run, primaries_of(redis))
             nodes = 1 + len(extra_slots)
             tightest = await _tightest(redis) if extra_slots else info
             yield _memory(tightest, spec, size, fleet, step_s, nodes)
             yield _replica(info, await _may_be_behind(redis), memory_needed(spec, size, fleet, step_s) // nodes)
             yield _merging(spec, size, fleet, int(info.get("total_system_memory", 0)) if embedded else 0)
-            senders = 0 if embedded or (record is not None and record.payloads) else fleet
+            if embedded or (record is not None and record.payloads):
+                senders = 0
+            else:
+                senders = fleet
             yield _writes(info, spec, size, senders, step_s, embedded)
             yield _traffic(spec, size, step_s)
-        owner = url.invitation.name if url.invitation is not None else "doctor"
+        if url.invitation is not None:
+            owner = url.invitation.name
+        else:
+            owner = "doctor"
         yield await _bandwidth(redis, Keys(url.run), spec, size, owner)
     if folder is not None:
         yield _disk(folder, spec, size, step_s)
@@ -122,7 +131,10 @@ def _version(info: dict[str, Any], *, ours: bool = False) -> Check:
     """Check the version. For an embedded server (`ours`), also show its executable."""
     if not info:
         return Check("server", None, "version unknown (INFO is not permitted)", "use Redis 7.0+ or Valkey")
-    name = f"Valkey {info['valkey_version']}" if "valkey_version" in info else f"Redis {info['redis_version']}"
+    if "valkey_version" in info:
+        name = f"Valkey {info['valkey_version']}"
+    else:
+        name = f"Redis {info['redis_version']}"
     if ours and "executable" in info:
         name += f", {info['executable']}"
     too_old = unfit({**info, "maxmemory_policy": "noeviction"})
@@ -198,7 +210,8 @@ async def _cluster(redis: Redis, info: dict[str, Any]) -> Check:
 
 async def _access(redis: Redis, url: RunUrl) -> Check:
     """Report the privileges that this URL grants."""
-    if (invitation := url.invitation) is not None:
+    invitation = url.invitation
+    if invitation is not None:
         return Check(
             "access",
             True,
@@ -311,7 +324,10 @@ def _memory(
     needed = memory_needed(spec, size, workers, step_s)
     limit = int(info.get("maxmemory", 0))
     message = f"{size:,} parameters and {workers} worker{'s' * (workers != 1)} need up to {size_text(needed)}"
-    coarse = "" if spec.workers.codec in COARSE else 'a smaller workers.codec ("int4"), or '
+    if spec.workers.codec in COARSE:
+        coarse = ""
+    else:
+        coarse = 'a smaller workers.codec ("int4"), or '
     smaller = f"use {coarse}--payloads for contributions"
     if nodes > 1:
         needed = -(-needed // nodes)
@@ -319,7 +335,10 @@ def _memory(
         smaller = f"use {coarse}more primaries: a run spreads over those that exist at its start"
     if not limit:
         total = int(info.get("total_system_memory", 0))
-        room = f"; the server has no limit, its machine {size_text(total)}" if total else "; the server has no limit"
+        if total:
+            room = f"; the server has no limit, its machine {size_text(total)}"
+        else:
+            room = "; the server has no limit"
         fits = not total or needed < HEADROOM * total
         return Check("memory", fits, message + room, "" if fits else smaller)
     fits = needed <= HEADROOM * limit
@@ -341,7 +360,9 @@ async def _may_be_behind(redis: Redis) -> int | None:
         return None
     limits = [int(words[words.index("replica") + place]) for place in (1, 2)]  # the hard and the soft limit
     least = int(config.get("repl-backlog-size", ["0"])[0])  # the server ignores a lower limit
-    return max(min(filter(None, limits)), least) if any(limits) else 0
+    if not any(limits):
+        return 0
+    return max(min(filter(None, limits)), least)
 
 
 def _replica(info: dict[str, Any], allowed: int | None, needed: int) -> Check:
@@ -349,7 +370,12 @@ def _replica(info: dict[str, Any], allowed: int | None, needed: int) -> Check:
     a link twice as fast as the run writes, that is about half the data size."""
     behind = max(needed // 2, LEAST_BEHIND)
     attached = int(info.get("connected_slaves", 0))
-    has = f"{attached} attached" if attached else "none is attached" if info else "replica count unknown"
+    if attached:
+        has = f"{attached} attached"
+    elif info:
+        has = "none is attached"
+    else:
+        has = "replica count unknown"
     setting = f'client-output-buffer-limit "replica {-(-behind // 2**20)}mb 0 0"'
     if allowed is None:
         return Check(
@@ -383,7 +409,10 @@ def _writes(
 ) -> Check:
     """Estimate disk writes. `senders` workers upload to this server, and `embedded` is the folder of `up`."""
     options = Remembered(embedded) if embedded else None
-    budget, pinned = (options.write_budget_gb() * GB, options.pinned()) if options else (0.0, frozenset())
+    if options:
+        budget, pinned = (options.write_budget_gb() * GB, options.pinned())
+    else:
+        budget, pinned = (0.0, frozenset())
     every_s = interval_s(spec, size, budget, pinned | spec.pinned(stored=True))
     saved = sizing.checkpoint_writes(spec, size, every_s)
     cycle = sizing.version_bytes(spec, size) + senders * encoded_bytes(spec.workers.codec, size)
@@ -432,7 +461,8 @@ def _disk(folder: Path, spec: RunSpec, size: int | None, step_s: float | None) -
     elsewhere = ""
     fits = True
     parts = folder_needed(spec, size, step_s, options.size_limits())
-    if "://" in (location := options.text("checkpoints")):
+    location = options.text("checkpoints")
+    if "://" in location:
         elsewhere = f"; checkpoints take up to {size_text(parts.pop('checkpoints'))} in the object store"
     elif location and _existing(there := Path(location)).stat().st_dev != _existing(folder).stat().st_dev:
         wanted = parts.pop("checkpoints")
@@ -468,7 +498,8 @@ def _taken(folder: Path) -> int:
 def parse_count(text: str) -> int:
     """A number of parameters, as 1e9 or 7B."""
     try:
-        if 1 <= (count := values.count(text)) <= 1e13:
+        count = values.count(text)
+        if 1 <= count <= 1e13:
             return round(count)
     except ValueError:
         pass

@@ -36,7 +36,10 @@ _TAIL_BYTES = 1 << 20
 
 def announce_best(found: Listed) -> str:
     """Log the result of the best checkpoint, and return its location."""
-    result = ("score", found.score) if found.loss is None else ("held-out loss", found.loss)
+    if found.loss is None:
+        result = ("score", found.score)
+    else:
+        result = ("held-out loss", found.loss)
     log.info("the best checkpoint has a %s of %.4f, at %s tokens", *result, f"{found.tokens:,}")
     return found.location
 
@@ -82,7 +85,8 @@ async def current(url: RunUrl, directory: str, scratch: Path) -> str | Path:
 
 async def current_at_rest(folder: Path, run: str, scratch: Path) -> str | Path:
     """Like `current` while `up` is not running. If it ended without a checkpoint, its server is started briefly."""
-    if (merged := _last_merge(folder)) is None or _saved(str(folder)) >= merged:
+    merged = _last_merge(folder)
+    if merged is None or _saved(str(folder)) >= merged:
         return folder
     log.warning("the run merged %s tokens, more than any checkpoint has: opening the server's data", f"{merged[1]:,}")
     try:
@@ -91,7 +95,9 @@ async def current_at_rest(folder: Path, run: str, scratch: Path) -> str | Path:
     except (AnabranchError, OSError) as error:
         raise CheckpointError(f"{error}; to export an older model, name one of `anabranch checkpoints`") from None
     # After a power failure, the server's data can be older than the checkpoints.
-    return downloaded if _saved(str(scratch)) > _saved(str(folder)) else folder
+    if _saved(str(scratch)) > _saved(str(folder)):
+        return downloaded
+    return folder
 
 
 def _saved(directory: str) -> Progress:
@@ -108,7 +114,8 @@ def _last_merge(folder: Path) -> Progress | None:
         file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
         for line in reversed(file.readlines()):
             with suppress(ValueError, LookupError, TypeError, AttributeError):  # The line may be cut off.
-                if (event := json.loads(line))["kind"] == "merged":
+                event = json.loads(line)
+                if event["kind"] == "merged":
                     return number_of(event["timeline"]), int(event["tokens"])
     return None
 
@@ -124,7 +131,8 @@ async def _from_server(url: RunUrl, scratch: Path) -> Path:
     waiting = Waiting()
     async with AsyncExitStack() as stack:
         redis = await stack.enter_async_context(operator(url))
-        if (record := await read_run(redis, keys)) is None:
+        record = await read_run(redis, keys)
+        if record is None:
             raise UsageError(await no_such_run(redis, url.run))
         layout = record.layout
         if layout is None or (view := await read_view(redis, keys, len(layout.fragments), 0)) is None:

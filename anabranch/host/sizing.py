@@ -27,7 +27,10 @@ def memory_needed(spec: RunSpec, size: int, workers: int, step_s: float | None =
     version = sum(encoded_bytes(codec, size) for codec in workers_get)
     being_replaced = min(1.0, (1 + rounds.in_flight) / rounds.fragments)
     pinned = "limits.superseded_ttl_s" in spec.pinned(stored=True)
-    superseded = spec.limits.superseded_ttl_s / (rounds.inner_steps * step_s) if step_s and pinned else 1.0
+    if step_s and pinned:
+        superseded = spec.limits.superseded_ttl_s / (rounds.inner_steps * step_s)
+    else:
+        superseded = 1.0
     return round(
         checkpoint_bytes(spec, size) * (1 + being_replaced)
         + superseded * version
@@ -60,7 +63,9 @@ def folder_needed(
 
 def checkpoint_writes(spec: RunSpec, size: int, every_s: float | None) -> float:
     """Return the bytes per day that checkpoints write."""
-    return checkpoint_bytes(spec, size) * DAY_S / every_s if every_s else 0.0
+    if not every_s:
+        return 0.0
+    return checkpoint_bytes(spec, size) * DAY_S / every_s
 
 
 def rewrite_factor(spec: RunSpec, size: int) -> float:

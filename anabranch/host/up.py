@@ -87,7 +87,10 @@ async def bring_up(
         is_mapped = options.page is not None and is_mapped_port(options.page.public_url)
         encrypted = before.encrypts("0.0.0.0" if is_mapped else host, tls)  # Others reach a mapped port too.
         budget_gb = before.write_budget_gb(options.write_budget_gb)
-        pinned = before.pinned() if spec is None or spec.only_adjusts else spec.pinned()
+        if spec is None or spec.only_adjusts:
+            pinned = before.pinned()
+        else:
+            pinned = spec.pinned()
         options = replace(options, write_budget_gb=budget_gb, pinned=pinned)
         before.store("write-budget-gb", budget_gb)
         before.store("pinned", " ".join(sorted(pinned)))
@@ -161,7 +164,10 @@ async def _servers(
     place = ServerOptions(directory.path / "data", host, ports[0], password=directory.secret("password"))
 
     async def start(options: ServerOptions) -> EmbeddedServer:
-        there = replace(options, host=LOOPBACK, port=None) if encrypted else options
+        if encrypted:
+            there = replace(options, host=LOOPBACK, port=None)
+        else:
+            there = options
         return await stack.enter_async_context(EmbeddedServer(there))
 
     servers = [await start(place)]
@@ -169,7 +175,8 @@ async def _servers(
         ports.append(directory.stored_port("payloads-port"))
         folder = directory.path / "payloads"
         folder.mkdir(exist_ok=True)
-        if (users := place.directory / access.USERS_FILE).exists():  # invitations apply to both servers
+        users = place.directory / access.USERS_FILE
+        if users.exists():  # invitations apply to both servers
             shutil.copy(users, folder)
         servers.append(await start(replace(place, directory=folder, port=ports[1], appendfsync="off")))
         options = replace(options, payloads=str(servers[1].port))
@@ -179,7 +186,10 @@ async def _servers(
         front = await stack.enter_async_context(
             Front(directory.path, host, list(zip(ports, behind, strict=True))).running()
         )
-    reached = front.ports if front is not None else [server.port for server in servers]
+    if front is not None:
+        reached = front.ports
+    else:
+        reached = [server.port for server in servers]
     for name, number in zip(("port", "payloads-port"), reached, strict=False):
         directory.write(name, str(number))
     if len(reached) > 1:

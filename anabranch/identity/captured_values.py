@@ -72,7 +72,8 @@ class Place(NamedTuple):
 
 def attributes(value: object) -> dict[str, Any]:
     with suppress(AttributeError):
-        if isinstance(found := object.__getattribute__(value, "__dict__"), dict):
+        found = object.__getattribute__(value, "__dict__")
+        if isinstance(found, dict):
             return found
     return {}
 
@@ -142,9 +143,13 @@ class Held:
         for place, values in self._values.items():
             texts[place.key] += values if len(set(values)) > 1 else values[:1]  # Several modules may import it.
             is_plain = all(_CHOICE.fullmatch(value) or _is_number(value) for value in values)
-            grades[place.key] = "!" if place.name and place.name in self._names and is_plain else "?"
+            if place.name and place.name in self._names and is_plain:
+                grades[place.key] = "!"
+            else:
+                grades[place.key] = "?"
         for place, tensors in self._tensors.items():
-            texts[key := f"{place.key} (tensors)"].append(f"{sum(tensors):.4g}")
+            key = f"{place.key} (tensors)"
+            texts[key].append(f"{sum(tensors):.4g}")
             grades[key] = "~"
         return {key: grades[key] + short_digest("\0".join(values)) for key, values in texts.items()}
 
@@ -196,7 +201,10 @@ class Held:
         elif issubclass(kind, ModuleType):
             self._visit_module(value)
         elif issubclass(kind, self._tables):
-            rows = value.with_format("arrow")[:: max(1, len(value) // 16)].to_pydict() if len(value) else {}
+            if len(value):
+                rows = value.with_format("arrow")[:: max(1, len(value) // 16)].to_pydict()
+            else:
+                rows = {}
             self._waiting.append(
                 (place._replace(name=""), (len(value), list(rows.values()), value.format["format_kwargs"]))
             )
@@ -245,7 +253,10 @@ class Held:
         if callable(value) and not found:  # A compiled function, such as `torch.abs`, has only its name.
             self._values[place].append(str(getattr(value, "__name__", "")))
         is_bundle = bool(place.name) and kind.__module__ in ("argparse", "types")
-        depth = 0 if is_own or is_bundle or issubclass(kind, torch.nn.Module) else place.depth + 1
+        if is_own or is_bundle or issubclass(kind, torch.nn.Module):
+            depth = 0
+        else:
+            depth = place.depth + 1
         if depth <= 1:
             self.mutable.append(found)
         of_library = Place(f"a setting of {kind.__name__}", depth=depth)
@@ -280,7 +291,8 @@ class Held:
         if module is sys:
             self._unnamed.append((Place("sys.argv", "argv"), " ".join(["argv:", *map(portable, sys.argv[1:])])))
         elif (file := file_of(module)) and is_project(file):
-            self.mutable.append(variables := attributes(module))
+            variables = attributes(module)
+            self.mutable.append(variables)
             self._unnamed += [(Place(name, name), part) for name, part in variables.items() if name[:2] != "__"]
 
     def _visit_function(self, place: Place, function: FunctionType) -> None:
@@ -303,14 +315,22 @@ class Held:
     def _visit_code(self, code: CodeType, start: int, outer: dict[str, Any], inner: Mapping[str, Any]) -> None:
         self.mutable.append(outer)
         for instruction in _instructions(code, start):
-            names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+            if isinstance(instruction.argval, tuple):
+                names = instruction.argval
+            else:
+                names = (instruction.argval,)
             for name in (name for name in names if isinstance(name, str) and "LOAD" in instruction.opname):
                 self._names.add(name)
                 is_global = instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME")
                 if instruction.opname == "LOAD_CONST":
                     scope: Mapping[str, Any] = os.environ if name.isidentifier() and name[:10] != "ANABRANCH_" else {}
                 else:
-                    scope = outer if is_global else inner if re.search("FAST|DEREF", instruction.opname) else {}
+                    if is_global:
+                        scope = outer
+                    elif re.search("FAST|DEREF", instruction.opname):
+                        scope = inner
+                    else:
+                        scope = {}
                 if name in scope and name[:2] != "__" and (mark := hash((id(scope), name))) not in self._seen:
                     self._seen[mark] = scope
                     self._waiting.append((Place(name, name), scope[name]))
@@ -337,7 +357,9 @@ def is_own_class(kind: type) -> bool:
 @cache
 def _is_own_module(name: str) -> bool:
     file = file_of(sys.modules.get(name))
-    return is_project(file) if file else name == "__main__"
+    if file:
+        return is_project(file)
+    return name == "__main__"
 
 
 def slots(value: object, kind: type) -> Iterator[tuple[str, Any]]:
@@ -355,11 +377,17 @@ def _is_number(text: str) -> bool:
 def _weight(value: Any) -> float:
     """Reduce a tensor to a number that depends on its values and their order."""
     if isinstance(value, np.ndarray):
-        numbers = value.flat[:: value.size // 4096 + 1] if value.dtype.kind in "fiub" else np.zeros(0)
+        if value.dtype.kind in "fiub":
+            numbers = value.flat[:: value.size // 4096 + 1]
+        else:
+            numbers = np.zeros(0)
     elif (
         type(value) is torch.Tensor and value.numel() <= 4096 and value.layout == torch.strided and not value.is_meta
     ):
-        numbers = np.real(value.detach().flatten().tolist()) if not value.is_quantized else np.zeros(0)
+        if not value.is_quantized:
+            numbers = np.real(value.detach().flatten().tolist())
+        else:
+            numbers = np.zeros(0)
     else:
         numbers = sample(value) if is_readable(value) else np.zeros(0)
     numbers = np.nan_to_num(numbers.astype(float), posinf=0, neginf=0)

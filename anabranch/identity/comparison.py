@@ -64,7 +64,10 @@ def decisive(found: Sequence[Difference]) -> list[Difference]:
 
 def named(found: Sequence[Difference]) -> str:
     found = decisive(found) or found
-    more = f"; and {len(found) - NAMED} more" if len(found) > NAMED else ""
+    if len(found) > NAMED:
+        more = f"; and {len(found) - NAMED} more"
+    else:
+        more = ""
     return "; ".join(one.text for one in found[:NAMED]) + more
 
 
@@ -92,7 +95,9 @@ def remedy(found: Sequence[Difference]) -> str:
 def short_name(name: str) -> str:
     """Return the name by which `launch --ignore` excuses a setting or variable, or the digest of that name."""
     alias = ALIAS.fullmatch(name)
-    return alias[2] if alias else plain_name(name.removesuffix(" (tensors)").rpartition("'s ")[2])
+    if alias:
+        return alias[2]
+    return plain_name(name.removesuffix(" (tensors)").rpartition("'s ")[2])
 
 
 def other_inputs(ours: Outline, theirs: Outline) -> dict[str, tuple[Input | None, Input | None]]:
@@ -141,8 +146,12 @@ class _Comparison:
 
     def _of_stage(self) -> Iterator[Difference]:
         """A machine that skips the folds whose results exist comes to the same training as another stage."""
-        if (after := self._ours.after) != self._theirs.after:
-            text = f"next stage after job {after}" if after else "first stage, unlike JOB"
+        after = self._ours.after
+        if after != self._theirs.after:
+            if after:
+                text = f"next stage after job {after}"
+            else:
+                text = "first stage, unlike JOB"
             is_same = self._has_same_values and not (self.found or self._resumes or (after and self._is_unseeded))
             yield Difference("doubt" if is_same else "experiment", "stage", f"it is the script's {text}")
 
@@ -155,7 +164,8 @@ class _Comparison:
                 "doubt" if self._resumes else "experiment", "model", f"the model has other tensors: {counts}"
             )
             return
-        if is_quantized := ours.quantized != theirs.quantized:
+        is_quantized = ours.quantized != theirs.quantized
+        if is_quantized:
             yield Difference("doubt", "model", "the base model is quantized either here or in JOB")
         frozen = {name: is_quantized or are_two_draws(a, b) for name, a, b in unequal(ours.frozen, theirs.frozen)}
         for name in sorted(frozen, key=frozen.__getitem__)[:1]:  # Joining shares a small random layer, or refuses it.
@@ -207,7 +217,10 @@ class _Comparison:
         )
         examples = ours.steps * ours.batch, theirs.steps * theirs.batch
         rounding = max(ours.batch, theirs.batch) / (ours.examples or math.inf)
-        tolerance = 0.0 if is_alike else max(LENGTH_TOLERANCE, min(rounding, 0.2))
+        if is_alike:
+            tolerance = 0.0
+        else:
+            tolerance = max(LENGTH_TOLERANCE, min(rounding, 0.2))
         if ours.steps != theirs.steps and not math.isclose(*examples, rel_tol=tolerance):
             yield Difference(kind, "size", _contrast("the length", f"{ours.steps:,} steps", f"{theirs.steps:,}"))
         if ours.batch != theirs.batch and ours.batch * theirs.devices != theirs.batch * ours.devices:
@@ -285,11 +298,16 @@ class _Comparison:
         given = [one for one in (here, there) if one is not None]
         roles = {one.role for one in given}
         first = given[0]
-        sets = set(here.sets) & set(there.sets) if here and there else set()
+        if here and there:
+            sets = set(here.sets) & set(there.sets)
+        else:
+            sets = set()
         if self._ignored & {short_name(first.name), first.file}:
             return "ignored"
         if here and there and here.content and there.content:
-            return "value" if _are_other_files(here, there) and not self._resumes else "path"
+            if _are_other_files(here, there) and not self._resumes:
+                return "value"
+            return "path"
         if roles == {"path"} and (len(given) == 2 or self._resumes or "local" in first.sets):
             return "path"
         if ("machine" in roles and roles <= {"machine", "path"}) or sets - {"output"}:
@@ -300,7 +318,9 @@ class _Comparison:
         is_probed = self._has_same_loss or (self._resumes and bool(self._ours.losses))
         if roles == {"word"} and len(given) == 2 and is_probed:
             return "label"
-        return "place" if "path" in roles or (sets and not first.shown) else "value"
+        if "path" in roles or (sets and not first.shown):
+            return "place"
+        return "value"
 
     def _of_inputs(self) -> Iterator[Difference]:
         ours = self._ours
@@ -314,16 +334,23 @@ class _Comparison:
         }
         held = self._other_values(excused)
         self._has_same_values = not held
-        grades = "!" if self._is_other_platform or self._is_unseeded else "!~"
+        if self._is_other_platform or self._is_unseeded:
+            grades = "!"
+        else:
+            grades = "!~"
         telling = {name: grade for name, grade in held.items() if grade in grades}
         # A value can also have seeded the weights, chosen examples that were not read, or imported a patch.
         is_unproven = (
             self._is_unseeded or bool(ours.unchecked or theirs.unchecked) or ours.code.keys() != theirs.code.keys()
         )
-        if is_one_launch := ours.group == theirs.group != "":  # Its workers are told apart only on evidence.
+        is_one_launch = ours.group == theirs.group != ""
+        if is_one_launch:  # Its workers are told apart only on evidence.
             is_unproven = self._is_unseeded and (ours.draw == theirs.draw or ours.seeds_its_model)
         for name, pair in inputs.items():
-            text = f"{name} is not given here, unlike in JOB" if pair[0] is None else _contrast(name, "", "")
+            if pair[0] is None:
+                text = f"{name} is not given here, unlike in JOB"
+            else:
+                text = _contrast(name, "", "")
             is_open = {"value": held or (is_unproven and not self._is_site), "place": telling}.get(roles[name])
             if is_open:
                 yield Difference("experiment", "input", text)
@@ -355,7 +382,10 @@ class _Comparison:
             is_ignored = short_name(name) in self._ignored
             is_own_data = self._is_site and OF_THE_DATASET in name
             if here[1:] != there[1:] and (here[1:], there[1:]) not in excused and not is_ignored and not is_own_data:
-                found[name] = (here or there)[0] if len({*here[:1], *there[:1]}) == 1 else "?"
+                if len({*here[:1], *there[:1]}) == 1:
+                    found[name] = (here or there)[0]
+                else:
+                    found[name] = "?"
         return {name: grade for name, grade in found.items() if grade == "!" or not self._is_site}
 
 

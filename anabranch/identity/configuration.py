@@ -76,4 +76,6 @@ def group_settings(optimizers: Sequence[Any]) -> dict[str, str]:
 def _shown(value: Any) -> str:
     if isinstance(value, list | tuple):
         return ", ".join(map(_shown, value))
-    return f"{float(value):.4g}" if isinstance(value, int | float | torch.Tensor) else str(value)
+    if isinstance(value, int | float | torch.Tensor):
+        return f"{float(value):.4g}"
+    return str(value)

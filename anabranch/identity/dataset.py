@@ -57,7 +57,8 @@ class Summary:
     def add(self, name: str, content: Content, again: Content | None = None) -> bool:
         """Keep what a second reading has confirmed, and return whether that is everything."""
         again = again or content
-        if is_stable := content.digest() == again.digest():
+        is_stable = content.digest() == again.digest()
+        if is_stable:
             self.digests[name] = content.digest()
         sketches = content.sketches()
         others = again.sketches()
@@ -170,9 +171,15 @@ def summary_of(dataset: Any, held: Held, arrays: Mapping[str, Any], *, is_drawn:
     is_safe = is_stored or can_be_undone(held)
     try:
         with undone(held) if is_safe and not is_stored else nullcontext():
-            if (table := _table(dataset, until - READ_S / 4)) is not None:
+            table = _table(dataset, until - READ_S / 4)
+            if table is not None:
                 summary.add("the table", table)
-            most = FEWEST if is_drawn or not is_safe else len(dataset) if table is None else SAMPLED
+            if is_drawn or not is_safe:
+                most = FEWEST
+            elif table is None:
+                most = len(dataset)
+            else:
+                most = SAMPLED
             summary.is_complete = _read_examples(dataset, held, summary, most, until) or table is not None
             with same_draws(held):
                 if is_safe and not is_drawn and time.monotonic() < until:
@@ -209,7 +216,8 @@ def _add_first_format(dataset: Any, summary: Summary) -> None:
 
     first = read(FEWEST)
     second = read(FEWEST)
-    if (values := float_summary(first)) == float_summary(second):
+    values = float_summary(first)
+    if values == float_summary(second):
         summary.values = values
     if list(map(exact_values, first)) == list(map(exact_values, second)):
         summary.digests["content"] = digest(list(map(exact_values, read(64))))

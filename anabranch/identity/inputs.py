@@ -57,7 +57,8 @@ def arguments(words: Sequence[str]) -> dict[str, str]:
             found.setdefault(assignment[1], []).append(assignment[2])
             option = ""
         elif word.startswith("-") and not _NUMBER.fullmatch(word):
-            found.setdefault(option := word, [])
+            option = word
+            found.setdefault(option, [])
         elif option and not (found[option] and is_local(option)):  # An excused option must not hide what follows.
             found[option].append(word)
         else:
@@ -100,7 +101,10 @@ def _settings_files() -> Iterator[tuple[str, dict[str, str]]]:
     read = [(path, content) for path, content in list(files_seen().read.items()) if is_project(path)]
     names: list[str] = []
     for path, content in read[:MOST_FILES]:
-        name = f"the file of argument {by_argument[path]}" if path in by_argument else Path(path).name
+        if path in by_argument:
+            name = f"the file of argument {by_argument[path]}"
+        else:
+            name = Path(path).name
         names.append(name)
         name += f" ({names.count(name)})" * (names.count(name) > 1)
         yield name[-100:], _settings(Path(path).suffix, content)

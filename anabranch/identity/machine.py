@@ -94,9 +94,14 @@ def portable(value: Any) -> str:
         return f"{value:.9g}"
     if isinstance(value, os.PathLike) or is_path(text := str(value)):
         return PATH
-    return HARDWARE if text == _HOST or _HARDWARE.fullmatch(text) else text
+    if text == _HOST or _HARDWARE.fullmatch(text):
+        return HARDWARE
+    return text
 
 
 def short_digest(content: str | bytes) -> str:
-    data = content.encode(errors="backslashreplace") if isinstance(content, str) else content
+    if isinstance(content, str):
+        data = content.encode(errors="backslashreplace")
+    else:
+        data = content
     return hashlib.sha256(data).hexdigest()[:10]

@@ -109,7 +109,10 @@ def _weights(model: torch.nn.Module, precision: str) -> dict[str, Any]:
     named = {plain_name(name): p for name, p in unwrapped(model).named_parameters()}
     trained = {name: p for name, p in named.items() if p.requires_grad}
     device = next(iter(trained.values()), torch.empty(0)).device
-    hardware = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
+    if device.type == "cuda":
+        hardware = torch.cuda.get_device_name(device)
+    else:
+        hardware = device.type
     decoder = getattr(sys.modules.get("PIL"), "__version__", "")
     software = platform.machine(), torch.backends.cpu.get_cpu_capability(), torch.__version__, np.__version__, decoder
     readable = {name: p for name, p in trained.items() if is_readable(p)}
@@ -139,7 +142,10 @@ def _behavior(
     digests = held.digests() | {f"the dataset's {key}": one for key, one in of_data.digests().items()}
     layers = [type(one).__name__ for one in model.modules() if type(one).__module__.startswith("torch.nn.modules")]
     digests["the model's layers"] = f"!{short_digest(str(layers))}"
-    unchecked = [] if held.is_complete and of_data.is_complete else ["all of the script's objects"]
+    if held.is_complete and of_data.is_complete:
+        unchecked = []
+    else:
+        unchecked = ["all of the script's objects"]
     if is_stream(loader):
         summary = Summary()
         probed = f"a stream in batches of {loader.batch_size}"
@@ -164,7 +170,8 @@ def _behavior(
         return loader.collate_fn(examples if loader.batch_sampler is not None else examples[0])
 
     loss = None
-    are_alike = (launch := launched()) is not None and launch.are_alike  # The probe takes seconds, and tells nothing.
+    launch = launched()
+    are_alike = launch is not None and launch.are_alike  # The probe takes seconds, and tells nothing.
     if script.loss is not None and rank_and_size()[1] == 1 and not are_alike:  # A loss may need all ranks.
         loss = probed_loss(model, script.loss, batch, held.including(of_data))
     return {
@@ -193,23 +200,33 @@ def _bounded(texts: Mapping[str, str]) -> dict[str, str]:
 
 def _bounded_inputs(inputs: Mapping[str, Input]) -> dict[str, Input]:
     entries = [(_text(name), one) for name, one in inputs.items()]
-    if rest := [(name, one.digest) for name, one in entries[MOST_ENTRIES:] if one.role == "value"]:
+    rest = [(name, one.digest) for name, one in entries[MOST_ENTRIES:] if one.role == "value"]
+    if rest:
         entries.insert(MOST_ENTRIES, ("a further setting", Input(name="further", digest=short_digest(str(rest)))))
     return dict(entries[: MOST_ENTRIES + 1])
 
 
 def _text(value: str) -> str:
     text = value.encode(errors="backslashreplace").decode()
-    return text if len(text) <= _TEXT else f"{text[:_TEXT]}… #{short_digest(text)}"
+    if len(text) <= _TEXT:
+        return text
+    return f"{text[:_TEXT]}… #{short_digest(text)}"
 
 
 def _details(description: Mapping[str, Any]) -> dict[str, str]:
     details = {}
-    if name := description.get("name"):
-        details["model"] = name if name.count("/") == 1 and not name.startswith(("/", ".")) else Path(name).name
+    name = description.get("name")
+    if name:
+        if name.count("/") == 1 and not name.startswith(("/", ".")):
+            details["model"] = name
+        else:
+            details["model"] = Path(name).name
     with suppress(AttributeError, OSError, TypeError):  # A notebook has no file.
         file = Path(sys.modules["__main__"].__file__)  # type: ignore[arg-type]
-        details["script"] = file.parent.name if file.name == "__main__.py" else file.name
+        if file.name == "__main__.py":
+            details["script"] = file.parent.name
+        else:
+            details["script"] = file.name
         lines = [line for line in file.read_bytes().splitlines() if not line.startswith(b"#!")]
         details["source"] = hashlib.sha256(b"\n".join(lines)).hexdigest()
     return details

@@ -46,7 +46,9 @@ class Script:
         if self.is_seeded:
             return self.seed
         # The host learns this value, and must not learn the seed that torch has drawn for a site.
-        return 0 if self.own_data or is_stream(plain_loader(self.loader)) else self.seed
+        if self.own_data or is_stream(plain_loader(self.loader)):
+            return 0
+        return self.seed
 
     @property
     def epoch_batches(self) -> int:

@@ -92,7 +92,9 @@ class Source:
 def script_file() -> str:
     """Return "" for a notebook, and for a command such as `trl`, for which each installer writes another wrapper."""
     main = file_of(sys.modules["__main__"])
-    return main if os.path.dirname(main) != sysconfig.get_path("scripts") and os.path.isfile(main) else ""
+    if os.path.dirname(main) != sysconfig.get_path("scripts") and os.path.isfile(main):
+        return main
+    return ""
 
 
 @cache
@@ -101,7 +103,8 @@ def digest_of(script: str) -> str:
 
 
 def parsed_files() -> list[str]:
-    large = _large_packages(files := _imported())
+    files = _imported()
+    large = _large_packages(files)
     return [file for name, file in files.items() if name.partition(".")[0] not in large]
 
 
@@ -136,14 +139,20 @@ def _parsed(file: str) -> ast.AST | None:
 
 def _imported_later(tree: ast.AST, name: str, file: Path) -> Iterator[tuple[str, str]]:
     """Yield the neighboring modules that this one names, since a function may import them during training."""
-    package = name.split(".") if file.name == "__init__.py" else name.split(".")[:-1]
+    if file.name == "__init__.py":
+        package = name.split(".")
+    else:
+        package = name.split(".")[:-1]
     root = file.absolute().parents[min(len(package), len(file.absolute().parents) - 1)]
     for node in ast.walk(tree):
         names = []
         if isinstance(node, ast.Import):
             names = [one.name.split(".") for one in node.names]
         elif isinstance(node, ast.ImportFrom):
-            base = package[: len(package) + 1 - node.level] if node.level else []
+            if node.level:
+                base = package[: len(package) + 1 - node.level]
+            else:
+                base = []
             base += node.module.split(".") if node.module else []
             names = [base, *([*base, one.name] for one in node.names)]
         for parts in filter(None, names):

@@ -85,7 +85,10 @@ class Admission:
     def _look(self, controls: Controls) -> tuple[JobStatus | None, int]:
         """Return the run's job, and the step of the run's initial weights, at which a new job would begin."""
         self.facts = JobFacts(controls)
-        start = self._script.start if controls.initial_step is None else controls.initial_step
+        if controls.initial_step is None:
+            start = self._script.start
+        else:
+            start = controls.initial_step
         if (
             controls.client.job is None
             and start + AHEAD_STEPS < self._script.start
@@ -101,7 +104,8 @@ class Admission:
 
     def _groups(self, existing: JobStatus | None, setting: str) -> Groups | None:
         """Return the script's groups, if the job counts prompts. Before release 0.11, every job counted rows."""
-        if (groups := self._script.groups) is None:
+        groups = self._script.groups
+        if groups is None:
             return None
         schema = self._session._on_rank_0(_schema)  # An older run may have workers that would read prompts as rows.
         counts_prompts = schema >= GROUPS_SCHEMA and (groups.is_known or setting == "divide")
@@ -119,7 +123,7 @@ class Admission:
     def _source(self, existing: JobStatus | None) -> Source:
         script = self._script
         plain = plain_loader(self._script.loader)
-        (rank, ranks) = rank_and_size()
+        rank, ranks = rank_and_size()
         own_seed = self._session.data_seed if script.own_data else None
         if self._choice.stream is not None:
             return self._choice.stream
@@ -179,7 +183,10 @@ class Admission:
                 "the first worker's stream and batch size (per device, times the devices), or --own-data"
             ) from None
         if status is not None and status.stage == "training":
-            steps = status.recipe.steps if self.reuse == 1 else self._script.steps
+            if self.reuse == 1:
+                steps = status.recipe.steps
+            else:
+                steps = self._script.steps
             show(
                 splitting.describe(
                     status.recipe.model_copy(update={"steps": steps}),
@@ -201,7 +208,10 @@ class Admission:
         try:
             return link.admission()
         except DatasetMismatch as error:  # An earlier release's job has a digest of its data, which this names.
-            earlier = self.source.order.fingerprint() if isinstance(self.source, DatasetSource) else ""
+            if isinstance(self.source, DatasetSource):
+                earlier = self.source.order.fingerprint()
+            else:
+                earlier = ""
             if not earlier or f"({earlier[:12]})" not in str(error):
                 raise DatasetMismatch(re.sub(r" \((fingerprint )?0+\)", "", str(error))) from None
         link.ask_again(earlier)
@@ -249,9 +259,14 @@ def _batch_size(loader: Any) -> int | None:
 
 
 def _schema(controls: Controls) -> int:
-    return 0 if (incarnation := controls.client.current) is None else incarnation.record.schema
+    incarnation = controls.client.current
+    if incarnation is None:
+        return 0
+    return incarnation.record.schema
 
 
 def _settings(controls: Controls) -> RunSpec:
     incarnation = controls.client.current
-    return RunSpec() if incarnation is None else incarnation.settings
+    if incarnation is None:
+        return RunSpec()
+    return incarnation.settings

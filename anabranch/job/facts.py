@@ -38,12 +38,14 @@ class JobFacts:
 
     @property
     def are_shared(self) -> bool:
-        return (incarnation := self._client.current) is not None and incarnation.record.schema >= SCHEMA
+        incarnation = self._client.current
+        return incarnation is not None and incarnation.record.schema >= SCHEMA
 
     @property
     def has_company(self) -> bool:
         """Whether another worker may still propose a fact."""
-        workers = () if (job := self._client.job) is None or not self.are_shared else job.incarnations
+        job = self._client.job
+        workers = () if job is None or not self.are_shared else job.incarnations
         return any(one != self._client.incarnation for one in workers)
 
     def known(self, key: str) -> Any:
@@ -53,7 +55,9 @@ class JobFacts:
             self._read_pages()
         self._read_stopped_job()
         value = self._client.facts.get(key)
-        return None if value is None else messages.unpack(value)
+        if value is None:
+            return None
+        return messages.unpack(value)
 
     def propose(self, key: str, value: Any, *, comparable_only: bool = False, transient: bool = False) -> None:
         """Propose a value without waiting for the answer. The run soon forgets a `transient` one."""
@@ -76,7 +80,8 @@ class JobFacts:
     def forget_evaluations(self, before: int) -> None:
         """Drop the transient facts of the evaluations before this step."""
         for key in list(self._client.facts):
-            if (found := _TRANSIENT.match(key)) and int(found[1]) < before:
+            found = _TRANSIENT.match(key)
+            if found and int(found[1]) < before:
                 del self._client.facts[key]
 
     def series(self, name: str) -> list[Any]:
@@ -128,7 +133,8 @@ class JobFacts:
             self._client.facts.update(self.attachments.stored_facts())
 
     def _send(self, make: Callable[..., messages.Message]) -> None:
-        if (incarnation := self._client.current) is not None and self.are_shared and self._client.stopped is None:
+        incarnation = self._client.current
+        if incarnation is not None and self.are_shared and self._client.stopped is None:
             message = make(incarnation=incarnation.number)
             self._controls.background.call_soon(partial(incarnation.send_result, message))
 

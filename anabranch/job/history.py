@@ -30,7 +30,8 @@ class History:
         self.joined, self._marks[job] = job, _mark(outline)
         self._note(f"joined {job}")
         keep_draw(is_used_up=False)
-        if own_folder := _own_folder():
+        own_folder = _own_folder()
+        if own_folder:
             marks.note_join(own_folder)
 
     def note_finish(self) -> None:
@@ -38,7 +39,8 @@ class History:
             self.finished = self.joined
             self._note(f"finished {self.joined}")
             keep_draw(is_used_up=True)
-            if own_folder := _own_folder():
+            own_folder = _own_folder()
+            if own_folder:
                 marks.add(own_folder, marks.TRAINED)
 
     def of_launch(self) -> tuple[list[int], list[int]]:
@@ -52,7 +54,8 @@ class History:
 
     def _note(self, line: str) -> None:
         self._lines.append(line)
-        if file := _file():
+        file = _file()
+        if file:
             with file.open("a") as opened:
                 opened.write(f"{line}\n")
 
@@ -63,10 +66,17 @@ def _mark(outline: Outline) -> int:
 
 def _own_folder() -> str:
     options = launched()
-    return "" if options is None else options.own_folder
+    if options is None:
+        return ""
+    return options.own_folder
 
 
 def _file() -> Path | None:
     options = launched()
-    file = Path(f"{options.started}.jobs") if options is not None and options.started else None
-    return file if file is not None and file.parent.is_dir() else None
+    if options is not None and options.started:
+        file = Path(f"{options.started}.jobs")
+    else:
+        file = None
+    if file is not None and file.parent.is_dir():
+        return file
+    return None

@@ -93,7 +93,8 @@ class JobLink:
             self._clock.discard()
         self._end_step()
         while not self._controls.stopped():
-            if (latest := self._controls.client.current) and latest.has_model:  # A head start has its own spares.
+            latest = self._controls.client.current
+            if latest and latest.has_model:  # A head start has its own spares.
                 self._spares.update(planner.status, latest.number)
             if not planner.is_training:
                 self._reserved.clear()
@@ -139,7 +140,8 @@ class JobLink:
 
     @property
     def is_trained(self) -> bool:
-        return (status := self.planner.status) is not None and status.stage == "trained"
+        status = self.planner.status
+        return status is not None and status.stage == "trained"
 
     # --- evaluation and the end ---------------------------------------------------------------------------
 
@@ -179,7 +181,8 @@ class JobLink:
 
     def report(self, what: str, **fields: Any) -> None:
         client = self._controls.client
-        if (incarnation := client.current) is not None and client.stopped is None:
+        incarnation = client.current
+        if incarnation is not None and client.stopped is None:
             message = messages.JobReport.model_validate({"incarnation": incarnation.number, "what": what, **fields})
             self._controls.background.call_soon(partial(incarnation.send_result, message))
 
@@ -230,7 +233,8 @@ class JobLink:
         deadline = time.monotonic() + RESULT_S
         ask_at = 0.0
         while (status := self.planner.status) is None or not (status.best or status.no_best):
-            if (stopped := self._controls.stopped()) or time.monotonic() > deadline:
+            stopped = self._controls.stopped()
+            if stopped or time.monotonic() > deadline:
                 return stopped or "the run does not answer"
             if time.monotonic() >= ask_at:
                 self.report("best")

@@ -26,6 +26,7 @@ def shareable(metrics: Mapping[str, Any], needed: str | None = None, parts: int 
             continue
     kept = set()
     for name in sorted(sizes, key=lambda name: (name != needed, sizes[name])):
-        if (room := room - sizes[name]) >= 0:
+        room = room - sizes[name]
+        if room >= 0:
             kept.add(name)
     return {name: value for name, value in values.items() if name in kept}

@@ -56,7 +56,8 @@ def _install() -> None:
     usual = sys.excepthook
 
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        if remedy := _latest[0].remedy(error):
+        remedy = _latest[0].remedy(error)
+        if remedy:
             error.add_note(remedy)
         usual(kind, error, trace)
 

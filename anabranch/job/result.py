@@ -36,7 +36,10 @@ class Result:
 
     def load_best(self) -> str:
         """Returns "", or why the run's best checkpoint cannot be loaded."""
-        missing = "the run has stopped" if self._link is None else self._link.load_best()
+        if self._link is None:
+            missing = "the run has stopped"
+        else:
+            missing = self._link.load_best()
         self._loaded = self._loaded if missing else self._checksum()
         return missing
 
@@ -57,7 +60,8 @@ class Result:
         self.load_final()
 
     def _await_better(self, key: str, missed: float) -> Any:
-        if not (average := self._facts.awaited(key, AVERAGE_S * missed)) and missed > MISSED:
+        average = self._facts.awaited(key, AVERAGE_S * missed)
+        if not average and missed > MISSED:
             log.warning("the averaged weights lack %.0f %% of the job, which other workers trained", 100 * missed)
         return average
 

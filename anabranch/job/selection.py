@@ -80,7 +80,8 @@ def join_job(
     # The default group may be NCCL's, which times out and uses a GPU that the script may not have chosen.
     ranks = Ranks(None) if rank_and_size()[1] > 1 else None
     answer: tuple[RunUrl, str] | AnabranchError | None = None
-    if (launch := launched()) is not None and launch.dry_run:
+    launch = launched()
+    if launch is not None and launch.dry_run:
         _show_and_end(launch, script, model, optimizer, options.get("processor"))
     try:
         if is_rank_0():
@@ -88,7 +89,8 @@ def join_job(
             answer = asking.ask(outline_of(script, model, optimizers_of(optimizer), _first_batches(script, choice)))
     except AnabranchError as error:  # The other ranks must hear of it.
         answer = error
-    if isinstance(answer := answer if ranks is None else ranks.broadcast_object(answer), AnabranchError):
+    answer = answer if ranks is None else ranks.broadcast_object(answer)
+    if isinstance(answer, AnabranchError):
         raise answer
     assert answer is not None
     # The collectives of further ranks could time out while an evaluation waits for the upload.
@@ -167,7 +169,8 @@ class _Asking:
         thread = threading.Thread(target=choose, name="anabranch ask the host", daemon=True)
         thread.start()
         try:
-            if isinstance(answer := chosen.get(), BaseException):
+            answer = chosen.get()
+            if isinstance(answer, BaseException):
                 raise answer
             return answer
         finally:
@@ -176,7 +179,7 @@ class _Asking:
 
     def _request(self, outline: Outline) -> Request:
         choice = self._choice
-        (joined, finished) = self._history.of_launch()
+        joined, finished = self._history.of_launch()
         job = 0 if finished or self._history.joined else self._launch.job
         allows = choice.is_forced
         choice.is_forced |= bool(job)
@@ -260,5 +263,6 @@ class _Asking:
             if problem != self._said and time.monotonic() - began > QUIET_S:
                 show(f"waiting: {problem}")
                 self._said = problem
-            await asyncio.sleep(poll_s := min(1.3 * poll_s, LAST_POLL_S))
+            poll_s = min(1.3 * poll_s, LAST_POLL_S)
+            await asyncio.sleep(poll_s)
         raise MemberRefused("the script has stopped waiting for its job")

@@ -19,7 +19,10 @@ class SpareNotice:
         if was_spare and not is_spare:
             show("this worker is no longer a spare, and trains again")
         elif is_spare != was_spare or len(spares) > count:
-            role = "is a spare: it takes over after a failure, and gets the final model" if is_spare else "trains"
+            if is_spare:
+                role = "is a spare: it takes over after a failure, and gets the final model"
+            else:
+                role = "trains"
             show(
                 f"the links are too slow for {len(status.gains)} workers to beat the fastest one, so the job uses "
                 f"{len(status.gains) - len(spares)}. This worker {role}. To train on all of them: anabranch set URL "

@@ -34,9 +34,18 @@ class Splitting:
 
     def describe(self, recipe: Recipe, unit: str, others: int) -> str:
         """Return the start-up message: the job, and how much further machines would help."""
-        count = f"one {unit}" if recipe.batch == 1 else f"{recipe.batch:,} {unit}{'es' * unit.endswith('h') or 's'}"
-        batch = f"with a batch of {recipe.batch:,}" if unit == "example" else f"of {count}"
-        company = f", together with {others} other worker{'s' * (others != 1)}" if others else ""
+        if recipe.batch == 1:
+            count = f"one {unit}"
+        else:
+            count = f"{recipe.batch:,} {unit}{'es' * unit.endswith('h') or 's'}"
+        if unit == "example":
+            batch = f"with a batch of {recipe.batch:,}"
+        else:
+            batch = f"of {count}"
+        if others:
+            company = f", together with {others} other worker{'s' * (others != 1)}"
+        else:
+            company = ""
         useful = recipe.batch // self.least
         why = f" ({self.why})" if self.why else ""
         if useful > 1:
@@ -54,7 +63,10 @@ class Splitting:
 def by_groups(groups: Groups, setting: str) -> Splitting:
     """Divide a step's generations always, and their prompts unless `job.micro_batch` keeps them together."""
     prompts = groups.batch // groups.per_step
-    grain, why = (prompts, 'job.micro_batch is "keep"') if setting == "keep" else (groups.grain, groups.why)
+    if setting == "keep":
+        grain, why = (prompts, 'job.micro_batch is "keep"')
+    else:
+        grain, why = (groups.grain, groups.why)
     return Splitting(grain, groups.batch, grain, prompts, why)
 
 
@@ -73,15 +85,24 @@ def choose(
     if whole_steps:
         return Splitting(batch, batch, batch, batch, "the script needs whole steps")
     if micro <= ranks:
-        why = "" if source.unit == "example" else "the script forms its own micro-batches, which stay whole"
+        if source.unit == "example":
+            why = ""
+        else:
+            why = "the script forms its own micro-batches, which stay whole"
         return Splitting(micro, batch, micro, micro, why)
     if setting == "keep":
         return Splitting(micro, batch, micro, micro, 'job.micro_batch is "keep"')
     if setting == "divide":
         return Splitting(ranks, batch, ranks, micro)
     normalizes = any(isinstance(module, _BatchNorm) for module in model.modules())
-    least = min(micro, BATCH_NORM_LEAST * ranks) if normalizes else ranks
-    why = f"BatchNorm needs {least} examples at a time" if normalizes else ""
+    if normalizes:
+        least = min(micro, BATCH_NORM_LEAST * ranks)
+    else:
+        least = ranks
+    if normalizes:
+        why = f"BatchNorm needs {least} examples at a time"
+    else:
+        why = ""
     if least == micro:
         return Splitting(micro, batch, micro, micro, why)
     obstacle = _obstacle(divisible, least // ranks)
@@ -100,7 +121,11 @@ def _obstacle(divisible: bool | Callable[[], bool] | LossChecks, least: int) -> 
     by_setting = advice.format('job.micro_batch = "divide"')
     if isinstance(divisible, LossChecks):
         reason, is_proven = divisible.first_checks(least)
-        return f"{reason}; {by_setting}" if reason and not is_proven else reason
+        if reason and not is_proven:
+            return f"{reason}; {by_setting}"
+        return reason
     if callable(divisible):
         return "" if divisible() else by_setting
-    return "" if divisible else advice.format("divisible=True")
+    if divisible:
+        return ""
+    return advice.format("divisible=True")

@@ -18,7 +18,10 @@ class TaskJob:
         """`batch` is the global batch. A worker with a `fixed` step size keeps it, and still counts its work."""
         self._session = session
         self._shards = shards
-        sizes = StepSizes(1, batch, 1, 1) if fixed is None else StepSizes(fixed, fixed, fixed, fixed)
+        if fixed is None:
+            sizes = StepSizes(1, batch, 1, 1)
+        else:
+            sizes = StepSizes(fixed, fixed, fixed, fixed)
         link = partial(JobLink, items=len(shards), fingerprint=shards.fingerprint, own_data=False)
         self._link = session._on_rank_0(lambda controls: link(controls, Recipe(steps=0, batch=batch), sizes))
 

@@ -63,7 +63,8 @@ def check_joined(
 
 def check_order(facts: JobFacts, order: BatchOrder, seed: int) -> None:
     """Warn if a sampler with state of its own begins with another order than the first worker's."""
-    if not (described := order.held_order(seed)):
+    described = order.held_order(seed)
+    if not described:
         return
     key = script_key()
     ours = sealed_description(key, described)
@@ -83,7 +84,8 @@ def _descriptions(facts: JobFacts, data: Mapping[str, Any]) -> tuple[Mapping[str
     # The ranks of a worker may each read a shard of a stream.
     ranks = f" on {rank_and_size()[1]} ranks" * ("stream" in data)
     key = script_key()
-    if (unsealed := facts.known(f"data{ranks}")) is not None:  # An earlier release has stored it.
+    unsealed = facts.known(f"data{ranks}")
+    if unsealed is not None:  # An earlier release has stored it.
         return data, unsealed
     if facts.agree("key", key.id) != key.id:
         log.warning(
@@ -110,7 +112,10 @@ def judge(found: list[Difference], *, strict: bool, forced: bool, finished: bool
     """A loop over `anabranch.Job` is not `strict`: it cannot start another job, and its workers may differ."""
     problem = f"this script differs from the job's: {named(found)}"
     aspects = {one.aspect for one in found}
-    way = "The job is already finished, so this script would not train" if finished else "A job is one experiment"
+    if finished:
+        way = "The job is already finished, so this script would not train"
+    else:
+        way = "A job is one experiment"
     advice = f"{way}: start a new run (`anabranch up --dir NEW`)"
     advice += ", or the next job with `anabranch launch --again`" * strict
     if "data" in aspects:
@@ -123,7 +128,8 @@ def judge(found: list[Difference], *, strict: bool, forced: bool, finished: bool
 
 def _agree(facts: JobFacts, outline: Outline) -> Outline | None:
     """Return the first worker's outline, or None if the job had none. It may not fit into one fact."""
-    if (keys := facts.known("outline")) is None:
+    keys = facts.known("outline")
+    if keys is None:
         data = zlib.compress(outline.model_dump_json().encode())
         parts = {
             f"outline {short_digest(data)} at {at}": data[at : at + _PART_BYTES]
@@ -131,7 +137,8 @@ def _agree(facts: JobFacts, outline: Outline) -> Outline | None:
         }
         for key, part in parts.items():
             facts.agree(key, part)
-        if (keys := facts.agree("outline", list(parts))) == list(parts):
+        keys = facts.agree("outline", list(parts))
+        if keys == list(parts):
             return None
     try:
         data = b"".join(facts.agree(key, b"") for key in keys)

@@ -103,7 +103,10 @@ class JobWorker:
         first = max(self.point(self.step), self._recipe.start * self._reuse)
         self.first_step = self._own_step(self.agree("first step", first))
         self.optimizer_step = OptimizerStep(session._optimizers)
-        noises = [] if self._link is None else [scaling.noise for scaling in self._link.scalings]
+        if self._link is None:
+            noises = []
+        else:
+            noises = [scaling.noise for scaling in self._link.scalings]
         self.optimizer_step.install(stack, scales_clipping=admission.scales_clipping, noises=noises)
         self._memory = MemoryGuard(self, session._model, session.name, stack)
         if admission.status is not None and admission.status.stage == "trained":
@@ -174,7 +177,8 @@ class JobWorker:
         def read(controls: Controls) -> float:
             if self._link is not None:
                 return self._link.planner.done
-            return 0.0 if (status := controls.client.job) is None else status.done
+            status = controls.client.job
+            return 0.0 if status is None else status.done
 
         self._advance(self._lead(read))
 
@@ -254,7 +258,9 @@ class JobWorker:
         micro-batches that `take` will give it, or 0 if none will come."""
         is_reserved = self._reserve_now()
         self._most_missed = max(self._most_missed, self.step - step)
-        return self._source.count() if is_reserved else 0
+        if not is_reserved:
+            return 0
+        return self._source.count()
 
     def _reserve_now(self) -> bool:
         # The script's hooks or a stall may have taken long. Ranks must not decide by their own clocks.
@@ -353,7 +359,9 @@ class JobWorker:
         self._timed = False
         if is_out_of_memory(error):
             self._suspects.holds_memory = False
-            return batches if self._placement is not None and self._placement.give_way() else []
+            if self._placement is not None and self._placement.give_way():
+                return batches
+            return []
         if not self._suspects.new_shape or not isinstance(self._source, DatasetSource):
             return []
         show(
@@ -457,7 +465,9 @@ class JobWorker:
 
     def delegate(self, key: str) -> int | None:
         """Return the other worker that makes this evaluation, while this one trains on."""
-        return None if self._over else self._with_division(lambda division: division.delegate(key))
+        if self._over:
+            return None
+        return self._with_division(lambda division: division.delegate(key))
 
     def may_deliver(self, evaluator: int, *, waits: bool) -> bool:
         return bool(self._with_division(lambda division: division.may_deliver(evaluator, waits=waits)))

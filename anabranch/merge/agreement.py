@@ -59,7 +59,8 @@ class RecentDirection:
         with np.errstate(all="ignore"):
             for start, stop in self._spans:
                 part = taken[start:stop]
-                if (norm := math.sqrt(_dot(part, part))) > 0:
+                norm = math.sqrt(_dot(part, part))
+                if norm > 0:
                     part *= np.float32(math.sqrt(part.size) / norm)
             norm = math.sqrt(_dot(taken, taken))
         if not 0 < norm < math.inf:
@@ -75,7 +76,9 @@ class RecentDirection:
         cosine = _dot(sample, self._recent) / norm
         last = self._last.get(sender)
         repeats = last is not None and _dot(sample, last) > SAME
-        return 0.0 if repeats and abs(cosine) < STRAIGHT else cosine
+        if repeats and abs(cosine) < STRAIGHT:
+            return 0.0
+        return cosine
 
     def merged(self, parts: Sequence[tuple[str, Float32 | None, float]]) -> None:
         """Update the direction from a merge's senders, samples and weights."""
@@ -88,9 +91,13 @@ class RecentDirection:
                 self._last[sender] = sample
         for sender in list(self._last)[:-SENDERS]:
             del self._last[sender]
-        if (norm := math.sqrt(_dot(total, total))) > NOTHING:
+        norm = math.sqrt(_dot(total, total))
+        if norm > NOTHING:
             step = total / np.float32(norm)
-            self._recent = step if self._recent is None else self._recent + np.float32(RECENT) * (step - self._recent)
+            if self._recent is None:
+                self._recent = step
+            else:
+                self._recent = self._recent + np.float32(RECENT) * (step - self._recent)
 
 
 def _dot(one: Float32, other: Float32) -> float:

@@ -108,7 +108,9 @@ class MergeRules:
     def rule(self, tensor: TensorSpec) -> Rule:
         if tensor.size < RADIAL_FROM or tensor.is_buffer:
             return "average"
-        return self.embedding if tensor.kind == "embedding" or tensor.name in self.embeddings else self.matrix
+        if tensor.kind == "embedding" or tensor.name in self.embeddings:
+            return self.embedding
+        return self.matrix
 
 
 Finish = Callable[[int, Float32], object]
@@ -169,7 +171,10 @@ def merge_fragment(
     total = sum(weights[number] / largest for number in taking)
     shares = tuple(weights[number] / largest / total for number in taking)
     taken = tuple(deltas[number] for number in taking)
-    known = None if norms is None else [norms[number] for number in taking]
+    if norms is None:
+        known = None
+    else:
+        known = [norms[number] for number in taking]
     free = tuple(not (bounded and bounded[number]) for number in taking)
     free = free if any(free) else (True,) * len(free)
     return _Merge(fragment, taken, shares, free, rules, known, theta, finish, map_blocks, out).run()
@@ -207,7 +212,9 @@ def median(lengths: Sequence[float], weights: Sequence[float]) -> float:
         if left < -even:
             return length
         if left <= even:
-            return (length + min(moving[place + 1][0], LONGEST * length)) / 2 if place + 1 < len(moving) else length
+            if place + 1 < len(moving):
+                return (length + min(moving[place + 1][0], LONGEST * length)) / 2
+            return length
     return 0.0
 
 
@@ -319,7 +326,10 @@ class _Merge:
 
     def _plans(self) -> list[_Plan]:
         needed = list(range(len(self.rules)))
-        norms = self._measured(needed) if self.norms is None else dict(enumerate(zip(*self.norms, strict=True)))
+        if self.norms is None:
+            norms = self._measured(needed)
+        else:
+            norms = dict(enumerate(zip(*self.norms, strict=True)))
         return [
             self._radial_plan(norms[position]) if is_radial else self._average_plan(norms[position])
             for position, is_radial in enumerate(self.is_radial)
@@ -338,7 +348,10 @@ class _Merge:
     def _average_plan(self, norms: tuple[float, ...]) -> _Plan:
         """Weight by the shares, scaling down deltas whose norm exceeds the limit."""
         lengths = self._clipped_norms(norms)
-        most = math.inf if self.norms_are_means else LONGEST * median(lengths, self.shares)
+        if self.norms_are_means:
+            most = math.inf
+        else:
+            most = LONGEST * median(lengths, self.shares)
         factors = [min(length, most) / norm if norm else 1.0 for length, norm in zip(lengths, norms, strict=True)]
         return _Plan(tuple(share * factor for share, factor in zip(self.shares, factors, strict=True)))
 
@@ -404,8 +417,10 @@ class _Merge:
         growing = dict[tuple[int, ...], list[int]]()
         for position, tensor in enumerate(self.fragment.tensors):
             if self._is_stacked(position):
-                if (stack := growing.get(tensor.shape)) is None or len(stack) * tensor.size >= STACK:
-                    stacks.append(stack := [])
+                stack = growing.get(tensor.shape)
+                if stack is None or len(stack) * tensor.size >= STACK:
+                    stack = []
+                    stacks.append(stack)
                     growing[tensor.shape] = stack
                 stack.append(position)
             elif self.rules[position] in SPECTRAL:

@@ -70,7 +70,9 @@ class Fragment:
     @cached_property
     def weights(self) -> int:
         """Elements before the first buffer: models have theirs at the end."""
-        return self.buffers[0][1] if self.buffers else self.size
+        if self.buffers:
+            return self.buffers[0][1]
+        return self.size
 
     @property
     def exact(self) -> int:
@@ -179,7 +181,8 @@ def _check_plan(tensors: Sequence[TensorSpec], fragments: int) -> None:
     name, times = Counter(tensor.name for tensor in tensors).most_common(1)[0]
     if times > 1:
         raise SpecError(f"tensor {name!r}: appears {times} times; names must be unique: list shared weights once")
-    if (late := _weights_after_buffers(tensors)) is not None:
+    late = _weights_after_buffers(tensors)
+    if late is not None:
         raise SpecError(f"tensor {late.name!r}: comes after a buffer; buffers must be the last ones")
     for tensor in tensors:
         if any(dim < 1 for dim in tensor.shape):

@@ -55,7 +55,8 @@ def transform(
 
     All arrays are flat, and `theta` holds the weights. The tensor begins at `start` in the updates of `terms`.
     """
-    if (shape := matrix_shape(tensor)) is None:
+    shape = matrix_shape(tensor)
+    if shape is None:
         return
     for index, matrix in enumerate(update.reshape(shape)):
         trained = _trained_rows(matrix, None if theta is None else theta.reshape(shape)[index])

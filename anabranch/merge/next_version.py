@@ -62,11 +62,15 @@ def next_version(
             theta = _rounded(step, fragment) if last else step.theta
             return VersionData(theta, momentum, step.worker_weights, step.difference)
         advanced = advance()  # The difference overflowed, and has overwritten Θ.
-    return advanced if isinstance(advanced, str) else VersionData(*advanced)
+    if isinstance(advanced, str):
+        return advanced
+    return VersionData(*advanced)
 
 
 def _rounded(step: QuantizedStep, fragment: Fragment) -> Float32:
     rest = implied_rest(step.worker_weights, step.difference, fragment.size, fragment.exact)
     theta = complete(step.worker_weights, rest, fragment.size, fragment.exact)
     theta.flags.writeable = False
-    return theta if np.isfinite(theta).all() else step.theta
+    if np.isfinite(theta).all():
+        return theta
+    return step.theta

@@ -66,7 +66,9 @@ Update = Float32 | PackedUpdate
 
 def briefly(update: Update, start: int, stop: int) -> Float32:
     """Return a range that is valid until this thread's next call. Its memory is reused, and so stays in the cache."""
-    return update.briefly(start, stop) if isinstance(update, PackedUpdate) else update[start:stop]
+    if isinstance(update, PackedUpdate):
+        return update.briefly(start, stop)
+    return update[start:stop]
 
 
 def add_multiple(update: Update, total: Float32, start: int, coefficient: np.float32) -> None:

@@ -50,7 +50,9 @@ class BufferHistory:
             if answers:  # They are newer, and an average with the pushed values would hold them back.
                 fresh = np.array([deltas[one][tail] for one in answers], np.float64)
                 return np.asarray(np.average(fresh, 0, [weights[one] for one in answers]), np.float32)
-            return _towards(now, self._values[base], deltas[at][tail]) if base in self._values else np.zeros_like(now)
+            if base in self._values:
+                return _towards(now, self._values[base], deltas[at][tail])
+            return np.zeros_like(now)
 
         return {at: _with_tail(deltas[at], change(at, base)) for at, base in enumerate(pushed_on) if base is not None}
 

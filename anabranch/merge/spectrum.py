@@ -44,10 +44,14 @@ def flatten(matrix: Float32) -> None:
 
     Zero rows and columns stay zero; a matrix of zeros, or of numbers that float32 cannot square, stays as it is.
     """
-    if (scaled := _near_one(matrix)) is None:
+    scaled = _near_one(matrix)
+    if scaled is None:
         return
     near_one, norm = scaled
-    matrix[:] = _orthogonal(near_one) if matrix.shape[0] <= matrix.shape[1] else _orthogonal(near_one.T).T
+    if matrix.shape[0] <= matrix.shape[1]:
+        matrix[:] = _orthogonal(near_one)
+    else:
+        matrix[:] = _orthogonal(near_one.T).T
     matrix *= np.float32(norm / np.linalg.norm(matrix))
 
 
@@ -62,7 +66,8 @@ def lift(matrix: Float32, terms: Terms = ()) -> None:
     if matrix.shape[0] > matrix.shape[1]:
         matrix = matrix.T
         terms = ((coefficient, update.T) for coefficient, update in terms)
-    if (scaled := _near_one(matrix)) is None:
+    scaled = _near_one(matrix)
+    if scaled is None:
         return
     near_one = scaled[0]
     squares, vectors = np.linalg.eigh(near_one @ near_one.T)  # in ascending order
@@ -99,7 +104,9 @@ def _near_one(matrix: Float32) -> tuple[Float32, np.float32] | None:
     one_thread()
     with np.errstate(over="ignore", under="ignore"):
         norm = np.float32(np.linalg.norm(matrix))
-    return (matrix * np.float32(2.0 ** -math.frexp(norm)[1]), norm) if LEAST_NORM < norm < MOST_NORM else None
+    if LEAST_NORM < norm < MOST_NORM:
+        return (matrix * np.float32(2.0 ** -math.frexp(norm)[1]), norm)
+    return None
 
 
 def _orthogonal(x: Float32) -> Float32:

@@ -66,7 +66,8 @@ def lift_stack(
     changes = (vectors * gains[:, None, :]) @ vectors.mT
     for number in np.flatnonzero(usable):
         target = merged[spans[number]].reshape(shape)
-        before = target[untrained := np.flatnonzero(~trained[number])]
+        untrained = np.flatnonzero(~trained[number])
+        before = target[untrained]
         np.matmul(*((stack[number], changes[number]) if is_tall else (changes[number], stack[number])), out=target)
         target[untrained] = before
     return [bool(one) for one in usable]

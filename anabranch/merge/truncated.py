@@ -67,7 +67,8 @@ def _apply(exact: Spectral, rule: Callable[[_Strongest, Terms], _Gains], matrix:
     one_thread()
     with np.errstate(over="ignore", under="ignore"):
         row_squares = np.einsum("ij,ij->i", matrix, matrix)
-    if not LEAST_NORM < (norm := math.sqrt(row_squares.sum(dtype=np.float64))) < MOST_NORM:
+    norm = math.sqrt(row_squares.sum(dtype=np.float64))
+    if not LEAST_NORM < norm < MOST_NORM:
         return
     largest_rows = matrix[np.argsort(row_squares, kind="stable")[-RANK:]] / norm
     basis = np.linalg.qr(matrix @ largest_rows.T)[0]  # [rows, RANK]

@@ -123,7 +123,9 @@ def worker_copy(
     theta: Float32, worker_weights: memoryview | None, exact: int = 0, *, map_blocks: MapBlocks = map
 ) -> memoryview:
     """Return the workers' copy of a version: `worker_weights`, or else Θ rounded to bfloat16."""
-    return worker_weights if worker_weights is not None else split(theta, exact, map_blocks=map_blocks)[0]
+    if worker_weights is not None:
+        return worker_weights
+    return split(theta, exact, map_blocks=map_blocks)[0]
 
 
 def differ(

@@ -67,7 +67,8 @@ class BackgroundWork:
         except PartsUnread as error:
             self.events.put_nowait(MergeFinished(order.round, None, str(error), error.parts))
             return
-        if (version := self.global_model.prepared.get(order.round)) is not None:
+        version = self.global_model.prepared.get(order.round)
+        if version is not None:
             await persist_in_other_slots(self.context, self.global_model, version)
         if order.round not in self.state.rounds:  # a new timeline began meanwhile
             self.global_model.prepared.pop(order.round, None)

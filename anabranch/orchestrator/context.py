@@ -90,7 +90,8 @@ class Context:
 
     def second_server(self) -> Payloads | None:
         """Return the store for contributions, if they use a separate server."""
-        if (redis := self.open_second("payloads")) is None:
+        redis = self.open_second("payloads")
+        if redis is None:
             return None
         return Payloads(RedisBlobs(self.redis, self.keys), (redis, RedisBlobs(redis, self.keys)), self.outages)
 

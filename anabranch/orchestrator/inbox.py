@@ -83,7 +83,8 @@ class InboxReader:
         """Read a member's streams from their start. `members`: names that are registered and keep their place."""
         if name in self._names:
             return
-        if len(others := self._names - members) >= self._most:
+        others = self._names - members
+        if len(others) >= self._most:
             for silent in others:  # announced itself and never registered; an honest one does so again
                 self.forget(silent)
         self._names.add(name)
@@ -177,7 +178,8 @@ class Inbox:
                 continue
             fail_at("after read")
             self._take(entries)
-            if (many := self.inboxes.count) > MANY:  # Listing thousands of streams costs more than their entries.
+            many = self.inboxes.count
+            if many > MANY:  # Listing thousands of streams costs more than their entries.
                 await asyncio.sleep(REST_S * many)
 
     async def _drop_damaged(self, error: CommandRefused) -> None:
@@ -225,7 +227,8 @@ class Inbox:
         """Poll the server's memory use and repeat the preflight check, because its settings can change."""
         context = self.context
         while info := await context.persist(partial(look, context.redis), "check the server"):
-            if (reason := unfit(info)) is not None:
+            reason = unfit(info)
+            if reason is not None:
                 raise ServerUnfit(reason)
             context.outages.note("clients", crowded(info))
             context.replicas.look(info, context.clock.now)

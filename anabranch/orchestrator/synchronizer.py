@@ -154,11 +154,15 @@ class Synchronizer:
 
     @property
     def core(self) -> Core | None:
-        return self.term.core if self.term is not None else None
+        if self.term is not None:
+            return self.term.core
+        return None
 
     @property
     def global_model(self) -> GlobalModel | None:
-        return self.term.global_model if self.term is not None else None
+        if self.term is not None:
+            return self.term.global_model
+        return None
 
     @property
     def has_stored(self) -> bool:
@@ -183,7 +187,7 @@ class Synchronizer:
         """
         await self._run()
         while self._succession is not None and not self._is_over:
-            (make_room, has_begun) = self._succession
+            make_room, has_begun = self._succession
             self._succession = None
             self.term = self._memory = None
             self._ending.clear()
@@ -199,7 +203,8 @@ class Synchronizer:
 
     async def begin_next_run(self, make_room: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """End the term, let `make_room` replace the run and its files, and lead what the server has then."""
-        self._succession = make_room, (has_begun := asyncio.Event())
+        has_begun = asyncio.Event()
+        self._succession = make_room, has_begun
         self._ending.set()
         await has_begun.wait()
 
@@ -276,7 +281,9 @@ class Synchronizer:
 
     def last_copy(self) -> Snapshot | None:
         """Return the run as it was when this process last led it, unless mergers held some of its tensors."""
-        return Snapshot.of(self._memory) if self._memory is not None and not any(self._memory.claims) else None
+        if self._memory is not None and not any(self._memory.claims):
+            return Snapshot.of(self._memory)
+        return None
 
     async def _one_term(self) -> None:
         """From standing by to the end of leading; returns when `end` was called."""

@@ -160,12 +160,17 @@ class Term:
     def _single_use_snapshot(self) -> Snapshot | None:
         if self.core.state.initialized:
             self._events.put_nowait(Snapshotted(self.core.state.tokens))
-        return snapshot.single_use() if (snapshot := self.snapshot()) is not None else None
+        snapshot = self.snapshot()
+        if snapshot is None:
+            return None
+        return snapshot.single_use()
 
     def memory(self) -> Restored | None:
         """Return this process's copy of the run in the form of a loaded checkpoint."""
         snapshot = self.snapshot()
-        return snapshot.restored(MEMORY) if snapshot is not None else None
+        if snapshot is None:
+            return None
+        return snapshot.restored(MEMORY)
 
     def _bring(self) -> Callable[[int, Version], Version]:
         """Return a function with which a checkpoint thread fetches remote tensors."""
@@ -180,7 +185,9 @@ class Term:
 
     def parameters(self) -> int:
         layout = self.global_model.layout
-        return sum(fragment.size for fragment in layout.fragments) if layout is not None else 0
+        if layout is None:
+            return 0
+        return sum(fragment.size for fragment in layout.fragments)
 
     def _members(self) -> set[str]:
         return {member.name for member in self.core.state.members.values()}
@@ -229,7 +236,10 @@ class Term:
         """All events that wait. If a timer is due, the streams are read to their end first."""
         next_at = self._timers.next_at
         now = self._clock.now
-        wait_s = BLOCK_S if next_at is None else max(0.0, min(BLOCK_S, next_at - now))
+        if next_at is None:
+            wait_s = BLOCK_S
+        else:
+            wait_s = max(0.0, min(BLOCK_S, next_at - now))
         if self._events.empty() and wait_s > 0:
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
@@ -249,7 +259,8 @@ class Term:
         self, *, everything: bool = False, begun: Transaction | None = None, unlogged: Sequence[TapeEvent] = ()
     ) -> None:
         """Store the next batch and apply its effects. `begun` and `unlogged` are passed to `BatchWriter.describe`."""
-        if (batch := self.core.take(everything=everything)) is None:
+        batch = self.core.take(everything=everything)
+        if batch is None:
             return
         now = self._clock.now
         for instruction in batch.instructions:

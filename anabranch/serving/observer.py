@@ -35,7 +35,9 @@ class Disks:
         stalled_us = next((int(word[6:]) for word in words if word.startswith("total=")), 0)  # the first: "some"
         at, before = self._last or (now, stalled_us)
         self._last = now, stalled_us
-        return min(1.0, (stalled_us - before) / 1e6 / (now - at)) if now > at else 0.0
+        if now > at:
+            return min(1.0, (stalled_us - before) / 1e6 / (now - at))
+        return 0.0
 
 
 class Lines:

@@ -25,7 +25,10 @@ class Pressure:
         readings = self._readings
         if readings and reading.requests < readings[-1][1].requests:  # the server was started again
             readings.clear()
-        seen_at, before = readings[-1] if readings else (now, reading)
+        if readings:
+            seen_at, before = readings[-1]
+        else:
+            seen_at, before = (now, reading)
         readings.append((now, reading))
         while now - readings[0][0] > RECENT_S:
             readings.popleft()
@@ -54,4 +57,6 @@ def _between(before: Reading, now: Reading, passed_s: float) -> float:
 
 def _weighed(busy: float, late: float) -> float:
     """Weigh the load: the more answers were late, the more it counts. Without requests there is nothing to hurt."""
-    return busy ** (1.0 - min(1.0, max(0.0, late))) if busy > 0 else 0.0
+    if busy > 0:
+        return float(busy ** (1.0 - min(1.0, max(0.0, late))))
+    return 0.0

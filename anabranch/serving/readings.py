@@ -158,4 +158,6 @@ def _in_time(buckets: Iterable[Sample], objective_s: float) -> float | None:
         end = float(sample.labels["le"])
         by_end[end] = by_end.get(end, 0.0) + sample.value
     ends = [end for end in by_end if end >= objective_s]
-    return by_end[min(ends)] if ends else None
+    if not ends:
+        return None
+    return by_end[min(ends)]

@@ -104,7 +104,9 @@ def _lasts_s(histories: Sequence[Sequence[Look]]) -> float:
     """How long a synchronization takes on average; 2 s if there was none."""
     looks = list(itertools.chain.from_iterable(histories))
     began = sum(look.began for look in looks)
-    return sum(look.passed_s for look in looks if look.synchronizing) / began if began else 2.0
+    if not began:
+        return 2.0
+    return sum(look.passed_s for look in looks if look.synchronizing) / began
 
 
 def _slope(histories: Sequence[Sequence[Look]]) -> float:
@@ -121,7 +123,9 @@ def _slope(histories: Sequence[Sequence[Look]]) -> float:
             late, requests = bands.get(int(10 * look.pressure), [0, 0])
             above += look.pressure * (look.late - look.requests * late / max(1, requests))
             weight += look.pressure**2 * look.requests
-    return min(1.0, above / weight) if above > 0 else 1.0
+    if above > 0:
+        return min(1.0, above / weight)
+    return 1.0
 
 
 def _cost(look: Look, slope: float) -> float:

@@ -69,7 +69,8 @@ class Engine:
         mark = len(self.log)
         for event in events:
             self.core.step(event, self.now)
-        if (batch := self.core.take()) is not None:
+        batch = self.core.take()
+        if batch is not None:
             self._carry_out(batch)
         return self.log[mark:]
 

@@ -75,4 +75,6 @@ def _row(way: str, learners: int, shares: Shares, fleet: Fleet) -> dict[str, Any
 def _codec(fleet: Fleet) -> Codec:
     """Return the most precise codec for which the link is sufficient."""
     needed = bandwidth_gbit("decoupled", UTILIZATION, fleet.step_s, 2, fleet.parameters)
-    return "bf16" if needed <= fleet.link_gbit else "int4"
+    if needed <= fleet.link_gbit:
+        return "bf16"
+    return "int4"

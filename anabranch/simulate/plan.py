@@ -144,7 +144,9 @@ class Worth:
                 self._seen[member.name].append(inner_steps.update_value(member, world.state))
 
     def of(self, name: str) -> float:
-        return statistics.fmean(self._seen[name]) if name in self._seen else 1.0
+        if name not in self._seen:
+            return 1.0
+        return statistics.fmean(self._seen[name])
 
 
 def _machines(plan: Plan, spec: RunSpec, fastest: float, steps: int) -> Iterator[Machine]:
@@ -171,7 +173,9 @@ def _name(place: int, index: int) -> str:
 
 def _seconds(size: int, rate: str) -> float:
     speed = bytes_per_s(rate)
-    return size / speed if speed else 0.0
+    if not speed:
+        return 0.0
+    return size / speed
 
 
 def _row(place: int, kind: Kind, world: World, scale: float) -> dict[str, Any]:

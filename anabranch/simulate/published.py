@@ -50,7 +50,9 @@ def goodput_table(failures: Failures | None = None, seed: int = 0) -> dict[str, 
     alone = dict(zip(sizes, elastic(sizes, failures, seed=seed), strict=True))
 
     def of(learners: int, chips: int) -> Shares:
-        return together(alone[chips / learners], learners) if learners else rigid(chips, failures)
+        if learners:
+            return together(alone[chips / learners], learners)
+        return rigid(chips, failures)
 
     cells = [
         GoodputCell(
@@ -145,7 +147,9 @@ def _error(ours: float, published: float, way: str, percent: int) -> float | Non
     """Relative; None where the published value tells nothing."""
     if way == "data-parallel" and percent == 99:
         return None  # that column does not scale from row to row: 195 and 49 for steps of 1 and 5 s, 391 and 49
-    return 0.0 if float(f"{ours:.{_decimals(published)}f}") == published else ours / published - 1
+    if float(f"{ours:.{_decimals(published)}f}") == published:
+        return 0.0
+    return ours / published - 1
 
 
 def _decimals(published: float) -> int:

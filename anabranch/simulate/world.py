@@ -396,7 +396,8 @@ class World:
 
     def merged_of(self, worker: Worker) -> float:
         """Tokens of one worker that were merged, parameter-weighted."""
-        if (member := self.state.members.get(worker.incarnation)) is not None:
+        member = self.state.members.get(worker.incarnation)
+        if member is not None:
             return weighted(member.account.applied, self.state.sizes)
         return self._merged[worker.incarnation]
 

@@ -27,7 +27,10 @@ def write_rows(path: Path, rows: Sequence[dict[str, Any]], columns: Sequence[str
             import pyarrow.parquet as pq
         except ImportError:
             raise UsageError(f"{path}: Parquet needs pyarrow: pip install pyarrow; .csv does not") from None
-        table = pa.Table.from_pylist(list(rows)) if rows else pa.table({name: [] for name in names})
+        if rows:
+            table = pa.Table.from_pylist(list(rows))
+        else:
+            table = pa.table({name: [] for name in names})
         pq.write_table(table, path)
     else:
         raise UsageError(f"{path}: a table is written as .csv or .parquet")
@@ -35,7 +38,9 @@ def write_rows(path: Path, rows: Sequence[dict[str, Any]], columns: Sequence[str
 
 def _inert(value: object) -> object:
     """A member's name or label is not a formula (owasp.org/www-community/attacks/CSV_Injection)."""
-    return f"'{value}" if isinstance(value, str) and value.startswith(FORMULA) else value
+    if isinstance(value, str) and value.startswith(FORMULA):
+        return f"'{value}"
+    return value
 
 
 #: Common event fields. All others go into the `details` column as JSON.

@@ -19,14 +19,16 @@ def print_status(console: Console, shown: dict[str, Any]) -> None:
         print_line(console, standing)
     if "members" not in shown:
         return
-    if (data := shown.get("data")) is not None:
+    data = shown.get("data")
+    if data is not None:
         epochs = f" of {data['epochs']}" if data["epochs"] else ""
         console.print(
             f"data: epoch {data['epoch']}{epochs}, {data['handed_out']} of {data['ranges']} ranges handed out, "
             f"{data['leased']} leased, {data['waiting']} to be redone, {data['done']} done",
             highlight=False,
         )
-    if here := [member for member in shown["members"] if not member["gone"]]:
+    here = [member for member in shown["members"] if not member["gone"]]
+    if here:
         console.print(members_table(here, console.width))
     for line in [*network_lines(shown["members"]), *serving_lines(shown["members"]), *gone_lines(shown)]:
         print_line(console, line)
@@ -53,11 +55,13 @@ def _standing(shown: dict[str, Any]) -> Text:
         f"\ntokens merged {quantity(shown['tokens'])} ({quantity(pace.get('merged_per_s'))}/s), "
         f"held-out loss {loss_text(heldout)}, rounds: {rounds}"
     )
-    if (steps := pace.get("sync_interval_steps")) is not None:
+    steps = pace.get("sync_interval_steps")
+    if steps is not None:
         settings = shown["settings"]
         chosen = ", automatic" if settings["adaptive"] else ""
         text.append(f"\nsync interval {steps:,.0f} steps (H = {settings['inner_steps']:,}{chosen})")
-    if (done := shown.get("progress")) is not None:
+    done = shown.get("progress")
+    if done is not None:
         text.append(f"\n{_progress_line(done, shown.get('job') or {}, pace.get('left_s'))}")
     for item in shown["open"]:
         text.append(f"\n  round {item['round']} of fragment {item['fragment']}: {item['waits_for'] or item['phase']}")

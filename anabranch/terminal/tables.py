@@ -71,14 +71,15 @@ def serving_lines(members: list[dict[str, Any]]) -> list[str]:
     """Describe the sync state and late requests of workers that also serve inference."""
     lines = []
     for member in members:
-        if (load := member.get("serving")) is None:
+        load = member.get("serving")
+        if load is None:
             continue
-        late = (
-            f", {load['late'] / load['requests']:.1%} of {load['requests']:,} requests late"
-            if load["requests"]
-            else ""
-        )
-        if meanwhile := load["requests_meanwhile"]:
+        if load["requests"]:
+            late = f", {load['late'] / load['requests']:.1%} of {load['requests']:,} requests late"
+        else:
+            late = ""
+        meanwhile = load["requests_meanwhile"]
+        if meanwhile:
             late += f", {load['late_meanwhile'] / meanwhile:.1%} while synchronizing"
         lines.append(f"{member['name']} {load['says']}{late}")
     return lines
@@ -111,7 +112,10 @@ def runs_table(rows: list[dict[str, Any]]) -> Table:
     for row in rows:
         known = row["leader"] or row["phase"] in (*OVER, LEFT_OVER)
         phase = row["phase"] if known else "no synchronizer leads this run"
-        held = f"{quantity(row['bytes'])}B" if row["bytes"] is not None else "–"
+        if row["bytes"] is not None:
+            held = f"{quantity(row['bytes'])}B"
+        else:
+            held = "–"
         figures = quantity(row["tokens"]), quantity(row["parameters"]), held
         table.add_row(row["run"], phase, str(row["live"]), *figures)
     return table

@@ -34,11 +34,15 @@ def quantity(value: float | None) -> str:
 
 
 def loss_text(value: float | None) -> str:
-    return "–" if value is None else f"{value:.3f}"
+    if value is None:
+        return "–"
+    return f"{value:.3f}"
 
 
 def share_text(value: float | None) -> str:
-    return "–" if value is None else f"{value:.0%}"
+    if value is None:
+        return "–"
+    return f"{value:.0%}"
 
 
 def sentence(finding: dict[str, str]) -> str:
@@ -73,8 +77,13 @@ class RecentLoss:
         training = [one for one in shown.get("members", ()) if not one["gone"] and one["name"] not in spares]
         latest = {(one["name"], one["steps"]): one["loss"] for one in training if one["loss"] is not None}
         kept = {key: one for key, one in self._reports.items() if key in latest or now - one[0] < SUMMARY_EVERY_S}
-        self._reports = ({key: (now, loss) for key, loss in latest.items()} | kept) if latest else {}
-        return fmean(loss for _, loss in self._reports.values()) if latest else None
+        if latest:
+            self._reports = {key: (now, loss) for key, loss in latest.items()} | kept
+        else:
+            self._reports = {}
+        if not latest:
+            return None
+        return fmean(loss for _, loss in self._reports.values())
 
 
 def progress_line(shown: dict[str, Any], loss: float | None) -> str:
@@ -111,7 +120,9 @@ class _Narrator:
             before = self._obstacle
             self._obstacle = _without_numbers(finding["says"])
             has_event = finding["says"] == FINISHED and self._progress_at > -math.inf
-            return "" if has_event or before == self._obstacle else sentence(finding)
+            if has_event or before == self._obstacle:
+                return ""
+            return sentence(finding)
         self._obstacle = ""
         if not (shown.get("tokens") or shown.get("progress")) or now - self._progress_at < SUMMARY_EVERY_S:
             return ""
@@ -146,7 +157,10 @@ async def report(current_status: Callable[[], dict[str, Any]]) -> None:
             about = _without_numbers(finding["says"])
             if now - seen.get(about, -math.inf) > NEWS_AFTER_S:
                 is_told = finding["says"] == phase or finding.get("kind") == "vanished workers"
-                level = logging.INFO if finding["tone"] == "quiet" else logging.WARNING
+                if finding["tone"] == "quiet":
+                    level = logging.INFO
+                else:
+                    level = logging.WARNING
                 log.log(level, "%s", sentence(finding), extra={"plain": ""} if is_told else {})
             seen[about] = now
         await asyncio.sleep(LOOK_S)

@@ -85,7 +85,10 @@ def reseed_loader(loader: object, data_seed: int) -> bool:
     _reseed_generator(loader, data_seed)  # seeds the loader's subprocesses
     if isinstance(loader.dataset, IterableDataset):
         return any(_reseed_stream(stream, data_seed) for stream in _nested(loader.dataset, "dataset"))
-    outer = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    if loader.batch_sampler is None:
+        outer = loader.sampler
+    else:
+        outer = loader.batch_sampler
     changes = _depends_on_seed(outer, loader.dataset)
     _reseed_samplers(outer, data_seed)
     return changes
@@ -216,6 +219,7 @@ def _nested(outer: object, *attributes: str) -> Iterator[Any]:
     """An object and everything that it wraps under these attribute names."""
     yield outer
     for name in attributes:
-        if (inner := getattr(outer, "__dict__", {}).get(name)) is not None:
+        inner = getattr(outer, "__dict__", {}).get(name)
+        if inner is not None:
             for part in inner if name == "ex_iterables" else [inner]:
                 yield from _nested(part, *attributes)

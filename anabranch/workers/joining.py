@@ -90,7 +90,8 @@ def join(
         timeout_s=timeout_s, on_adopt=on_adopt, serving=serving, also_sync=also_sync, processor=processor,
         allow_differences=allow_differences, step=step,
     )  # fmt: skip
-    if (launch := launched()) is not None and launch.draw:  # Otherwise all workers would draw the same batches.
+    launch = launched()
+    if launch is not None and launch.draw:  # Otherwise all workers would draw the same batches.
         reseed_unseeded(session.data_seed)
     return session
 
@@ -111,7 +112,8 @@ def start_session(
 ) -> Participation:
     """Do `join`. The other `options` are those of `Session`, including its internal ones."""
     note_start()
-    if (launch := launched()) is not None and launch.own_folder:
+    launch = launched()
+    if launch is not None and launch.own_folder:
         marks.note_first_join(launch.own_folder)
     device = next((str(parameter.device) for parameter in model.parameters()), "")
     if dist.is_available() and dist.is_initialized() and (ranks := dist.get_world_size()) > 1:

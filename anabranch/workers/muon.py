@@ -50,7 +50,10 @@ def orthogonal(matrices: torch.Tensor) -> torch.Tensor:
     if matrices.device.type != "cpu":
         work = matrices.bfloat16()
     else:
-        work = matrices if matrices.dtype == torch.float64 else matrices.float()
+        if matrices.dtype == torch.float64:
+            work = matrices
+        else:
+            work = matrices.float()
     tall = work.shape[1] > work.shape[2]
     if tall:
         work = work.mT
@@ -180,7 +183,10 @@ class Muon(torch.optim.Optimizer):
                 loss = closure()
         work = [(group, [p for p in group["params"] if _is_due(p)]) for group in self.param_groups]
         for group, parameters in work:
-            step = self._step_matrices if group["matrices"] else self._step_others
+            if group["matrices"]:
+                step = self._step_matrices
+            else:
+                step = self._step_others
             for same in _alike(parameters, shapes=group["matrices"]):
                 step(group, same)
         return loss
@@ -189,7 +195,8 @@ class Muon(torch.optim.Optimizer):
         """Load saved state, keeping it float32 for half-precision parameters. Raises `UsageError` for the state of
         another optimizer class."""
         for group in state_dict["param_groups"]:
-            if missing := _SETTINGS - group.keys():  # torch adds others to `defaults`
+            missing = _SETTINGS - group.keys()
+            if missing:  # torch adds others to `defaults`
                 raise UsageError(
                     f"this optimizer state has no {', '.join(sorted(missing))} in its parameter groups, so it is "
                     "not from anabranch.Muon; start with a fresh optimizer instead"
@@ -197,7 +204,8 @@ class Muon(torch.optim.Optimizer):
         super().load_state_dict(state_dict)
         for ours, saved in zip(self.param_groups, state_dict["param_groups"], strict=True):
             for parameter, number in zip(ours["params"], saved["params"], strict=True):
-                if (dtype := _kept(parameter)) != parameter.dtype:
+                dtype = _kept(parameter)
+                if dtype != parameter.dtype:
                     for key, value in state_dict["state"].get(number, {}).items():
                         if key != "step":
                             self.state[parameter][key] = value.to(parameter.device, dtype, copy=True)
@@ -246,14 +254,17 @@ class Muon(torch.optim.Optimizer):
     def _averages(self, parameters: list[torch.nn.Parameter], key: str) -> list[torch.Tensor]:
         """Return a state tensor of each parameter, initialized to zeros."""
         for parameter in parameters:
-            if key not in (state := self.state[parameter]):
+            state = self.state[parameter]
+            if key not in state:
                 state[key] = torch.zeros_like(parameter, dtype=_kept(parameter))
         return [local(self.state[parameter][key]) for parameter in parameters]
 
 
 def _kept(parameter: torch.Tensor) -> torch.dtype:
     """The dtype in which a parameter's averages are kept."""
-    return parameter.dtype if parameter.dtype == torch.float64 else torch.float32
+    if parameter.dtype == torch.float64:
+        return parameter.dtype
+    return torch.float32
 
 
 def _gradients(parameters: list[torch.nn.Parameter], dtype: torch.dtype) -> list[torch.Tensor]:
@@ -263,7 +274,8 @@ def _gradients(parameters: list[torch.nn.Parameter], dtype: torch.dtype) -> list
 def _write(values: list[torch.Tensor], parameters: list[torch.nn.Parameter]) -> None:
     """Copy back the values that do not alias their parameters."""
     for value, parameter in zip(values, parameters, strict=True):
-        if value is not (there := local(parameter)):
+        there = local(parameter)
+        if value is not there:
             there.copy_(value)
 
 
@@ -279,7 +291,8 @@ def _alike(parameters: list[torch.nn.Parameter], *, shapes: bool) -> Iterator[li
 
 def _is_due(parameter: torch.nn.Parameter) -> bool:
     """Whether the parameter has a gradient. Raises `UsageError` for an unsupported one."""
-    if (gradient := parameter.grad) is None or parameter.numel() == 0:
+    gradient = parameter.grad
+    if gradient is None or parameter.numel() == 0:
         return False
     for odd, what, remedy in (
         (gradient.layout != torch.strided, "sparse", "make the embedding with sparse=False"),

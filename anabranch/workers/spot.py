@@ -44,7 +44,9 @@ def _get(address: str, headers: Mapping[str, str], method: str = "GET", timeout_
 def _amazon(address: str) -> str | None:
     token = _get(f"{address}/latest/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
     reply = _get(f"{address}/latest/meta-data/spot/instance-action", {"X-aws-ec2-metadata-token": token})
-    return f"{json.loads(reply)['action']} at {json.loads(reply)['time']}" if reply else None
+    if not reply:
+        return None
+    return f"{json.loads(reply)['action']} at {json.loads(reply)['time']}"
 
 
 def _azure(address: str) -> str | None:
@@ -66,7 +68,9 @@ def _enable_azure_events(address: str) -> None:
 
 def _google(address: str) -> str | None:
     reply = _get(f"{address}/computeMetadata/v1/instance/preempted", {"Metadata-Flavor": "Google"})
-    return "preempted" if reply.strip() == "TRUE" else None
+    if reply.strip() == "TRUE":
+        return "preempted"
+    return None
 
 
 CLOUDS: dict[str, tuple[str, Callable[[str], str | None]]] = {

@@ -103,7 +103,8 @@ def print_summary(console: Console, summary: dict[str, Any], directory: str) -> 
     if answers:
         for title, words in (("asked", "question"), ("before", "before"), ("after", "after")):
             line = " ".join(answers[words].split())
-            line = line if len(line) <= _MOST_SHOWN else f"{line[:_MOST_SHOWN]} …"
+            if not (len(line) <= _MOST_SHOWN):
+                line = f"{line[:_MOST_SHOWN]} …"
             console.print(f"{title + ':':<8}{line}", highlight=False)
     console.print(ledger_table(summary["workers"], console.width))
     console.print(f"rounds: {how}")

@@ -78,7 +78,9 @@ def duty_of(index: int) -> float:
 
 def worker_name(index: int) -> str:
     name = _NAMES[index % 3]
-    return name if index < 3 else f"{name}-{index // 3 + 1}"
+    if index < 3:
+        return name
+    return f"{name}-{index // 3 + 1}"
 
 
 class Demo:

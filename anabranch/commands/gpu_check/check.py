@@ -110,7 +110,8 @@ def _attempt(name: str, bench: Bench) -> Outcome:
     try:
         return CHECKS[name](bench)
     except Exception as error:
-        if isinstance(cause := leaf(error), AnabranchError):
+        cause = leaf(error)
+        if isinstance(cause, AnabranchError):
             return Outcome(faults=[str(cause)])
         log.exception("the check %s has raised an error", name)
         return Outcome(faults=[f"{type(cause).__name__}: {cause}"])

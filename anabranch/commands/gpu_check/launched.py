@@ -26,7 +26,9 @@ def size(quick: bool) -> str:
 
 def steps(bench: Bench) -> int:
     fitting = int(TRAINING_S / bench.probe["step_s"])
-    return FEWEST_STEPS if bench.quick else min(MOST_STEPS, max(FEWEST_STEPS, fitting))
+    if bench.quick:
+        return FEWEST_STEPS
+    return min(MOST_STEPS, max(FEWEST_STEPS, fitting))
 
 
 def compare(kind: str, bench: Bench) -> Outcome:
@@ -42,7 +44,8 @@ def compare(kind: str, bench: Bench) -> Outcome:
 def only_visible(device: str) -> tuple[str, dict[str, str]]:
     """Hide the other GPUs, since the Trainer uses all that it sees. Returns the new name, and the variable."""
     kind, _, index = device.partition(":")
-    if (variable := {"cuda": "CUDA_VISIBLE_DEVICES", "xpu": "ZE_AFFINITY_MASK"}.get(kind)) is None:
+    variable = {"cuda": "CUDA_VISIBLE_DEVICES", "xpu": "ZE_AFFINITY_MASK"}.get(kind)
+    if variable is None:
         return device, {}
     visible = os.environ.get(variable)
     return f"{kind}:0", {variable: visible.split(",")[int(index)] if visible else index}

@@ -49,7 +49,10 @@ class LiveRun:
         self.bench = bench
         self._folder = folder
         # The least number of merges, the least time of training, and the time over which a speed is measured.
-        self.rounds, self.train_s, self._window_s = (4, 1.0, 1.5) if bench.quick else (24, 15.0, 8.0)
+        if bench.quick:
+            self.rounds, self.train_s, self._window_s = (4, 1.0, 1.5)
+        else:
+            self.rounds, self.train_s, self._window_s = (24, 15.0, 8.0)
         self.losses: dict[str, list[float]] = defaultdict(list)
         self.started: list[children.Child] = []
         self._working: dict[str, children.Child] = {}
@@ -199,7 +202,9 @@ def island(bench: Bench) -> Outcome:
         figures = {"fits": True, "device": _workers(training)["island"]["device"], **_training(status, losses)}
         return Outcome(figures, list(_faults(status, losses)))
 
-    return Outcome({"fits": False}) if kind == "cuda" and bench.probe["gpus"] < RANKS else run(scenario, bench)
+    if kind == "cuda" and bench.probe["gpus"] < RANKS:
+        return Outcome({"fits": False})
+    return run(scenario, bench)
 
 
 def _workers(status: Figures) -> dict[str, Figures]:

@@ -70,7 +70,8 @@ class Runs:
     def _wait(self, started: list[children.Child], is_done: Callable[[], bool]) -> None:
         while not is_done():
             for child in started:
-                if status := child.process.poll():
+                status = child.process.poll()
+                if status:
                     raise failure(child, f"ended with status {status}")
             if time.monotonic() > self.deadline:
                 raise failure(started[0], "did not finish in time")

@@ -86,7 +86,11 @@ def as_island(kind: str, size: str, steps: int) -> None:
 
     warnings.filterwarnings("ignore", ".*returned a view tensor")  # The model changes no output in place.
     rank = int(os.environ["LOCAL_RANK"])
-    make_current(device := torch.device("cuda", rank) if kind == "cuda" else torch.device("cpu"))
+    if kind == "cuda":
+        device = torch.device("cuda", rank)
+    else:
+        device = torch.device("cpu")
+    make_current(device)
     torch.distributed.init_process_group("nccl" if kind == "cuda" else "gloo")
     mesh = torch.distributed.device_mesh.init_device_mesh(kind, (torch.distributed.get_world_size(),))
     torch.manual_seed(rank)  # The run has to make the ranks' parameters agree.
@@ -97,7 +101,8 @@ def as_island(kind: str, size: str, steps: int) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), 0.4 / width)
     with anabranch.join(os.environ[URL_VARIABLE], model, optimizer, name="island") as session:
         for batch in session.batches(cycle(DataLoader(examples(steps * BATCH, length), BATCH // 4))):
-            (loss := model(**{name: values.to(device) for name, values in batch.items()})["loss"]).backward()
+            loss = model(**{name: values.to(device) for name, values in batch.items()})["loss"]
+            loss.backward()
             optimizer.step()
             optimizer.zero_grad()
             session.step(tokens=batch["labels"].numel(), loss=loss.detach())
@@ -105,7 +110,10 @@ def as_island(kind: str, size: str, steps: int) -> None:
 
 
 def _description(device: torch.device) -> dict[str, Any]:
-    memory = torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else None
+    if device.type == "cuda":
+        memory = torch.cuda.get_device_properties(device).total_memory
+    else:
+        memory = None
     return {
         "device": str(device),
         "name": describe(device),
@@ -118,14 +126,16 @@ def _description(device: torch.device) -> dict[str, Any]:
 
 def _step_s(model: Model, batch: dict[str, torch.Tensor]) -> float:
     began = time.monotonic()
-    (loss := model(**batch)["loss"]).backward()
+    loss = model(**batch)["loss"]
+    loss.backward()
     loss.item()
     return time.monotonic() - began
 
 
 def main(kind: str, wish: str, size: str, steps: int) -> dict[str, Any]:
     try:
-        make_current(device := choose_device(wish))
+        device = choose_device(wish)
+        make_current(device)
     except UsageError as error:
         return {"refusal": str(error)}
     torch.manual_seed(0)

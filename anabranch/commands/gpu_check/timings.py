@@ -176,7 +176,10 @@ class Float32Path:
         self._learner.offer(NewVersion(fragment, version, version.to_bytes(32), theta))
         seconds = self._boundary()
         found = self._store.initial(fragment)
-        is_right = np.allclose(found, expected, rtol=1e-5, atol=1e-6) if carried else np.array_equal(found, expected)
+        if carried:
+            is_right = np.allclose(found, expected, rtol=1e-5, atol=1e-6)
+        else:
+            is_right = np.array_equal(found, expected)
         if self._ledger.version(fragment) != version or not is_right:
             raise AnabranchError(f"fragment {fragment} differs from the version that it should have adopted")
         self._bases[fragment] = theta
@@ -215,7 +218,10 @@ def codecs(timer: Timer, size: str) -> Figures:
         def decoded() -> torch.Tensor:
             return torch.from_numpy(np.require(decode(codec, data, len(flat)), requirements=["W"])).to(timer.device)
 
-        absolute = SMALLEST_FP16 if codec == "fp16" else GROUP_ERRORS.get(codec, 0.0) * float(flat.abs().max())
+        if codec == "fp16":
+            absolute = SMALLEST_FP16
+        else:
+            absolute = GROUP_ERRORS.get(codec, 0.0) * float(flat.abs().max())
         if not torch.allclose(decoded(), flat, rtol=0.0 if codec == "fp32" else ROUNDING, atol=absolute):
             raise AnabranchError(f"{codec}: the decoded tensor differs from the encoded one")
         encoding = speed(lambda: encode(codec, flat.cpu().numpy()))
@@ -227,7 +233,10 @@ def codecs(timer: Timer, size: str) -> Figures:
             "decode_of_copy": ratio(decoding, up),
         }
 
-    pinned = torch.empty(len(flat), pin_memory=True) if flat.is_cuda else None
+    if flat.is_cuda:
+        pinned = torch.empty(len(flat), pin_memory=True)
+    else:
+        pinned = None
     return {
         "elements": len(flat),
         "copy_to_host_gb_per_s": round(down, 2),
@@ -239,7 +248,8 @@ def codecs(timer: Timer, size: str) -> Figures:
 
 
 def main(check: str, wish: str, size: str) -> Figures:
-    make_current(device := torch.device(wish))
+    device = torch.device(wish)
+    make_current(device)
     torch.manual_seed(0)
     return {"stall": stall, "codecs": codecs}[check](Timer(device, 3 if size == "tiny" else 15), size)
 

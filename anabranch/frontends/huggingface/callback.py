@@ -93,7 +93,10 @@ class AnabranchCallback(Membership, TrainerCallback):  # type: ignore[misc]  # t
         trainer = _trainer_of(state)
         loader = kwargs.get("train_dataloader")
         # SetFit shows the callbacks a wrapper of the model that it trains.
-        model = kwargs["model"] if trainer is None or isinstance(kwargs["model"], torch.nn.Module) else trainer.model
+        if trainer is None or isinstance(kwargs["model"], torch.nn.Module):
+            model = kwargs["model"]
+        else:
+            model = trainer.model
         own_loss = trainer is None or type(trainer).compute_loss is not Trainer.compute_loss
         with nullcontext() if own_loss or trainer.compute_loss_func else predicted_problem_type(model, loader):
             collator = getattr(trainer, "data_collator", None)
@@ -203,7 +206,8 @@ def _trainer_of(state: TrainerState) -> Any:
     """Find the Trainer that calls a hook, since it passes callbacks neither itself nor its batches."""
     frame = inspect.currentframe()
     while frame is not None:
-        if isinstance(trainer := frame.f_locals.get("self"), Trainer) and trainer.state is state:
+        trainer = frame.f_locals.get("self")
+        if isinstance(trainer, Trainer) and trainer.state is state:
             return trainer
         frame = frame.f_back
     return None
@@ -266,7 +270,10 @@ class _Counter:
         self._called = False
         loss = step(model, inputs, *more, **named)
         if self._keeps_graphs and isinstance(loss, torch.Tensor) and loss.numel() == 1:
-            self._step_loss = loss.detach() if self._step_loss is None else self._step_loss + loss.detach()
+            if self._step_loss is None:
+                self._step_loss = loss.detach()
+            else:
+                self._step_loss = self._step_loss + loss.detach()
         if not self._called and not self._is_counted:
             try:
                 self._add(batch)
@@ -287,7 +294,10 @@ class _Counter:
         """Tokens since the last call, and their mean loss (nats per token; None if the model returned none)."""
         tokens = whole("tokens", self._tokens, 0)
         total = self._loss
-        summed = self._step_loss if self._step_loss is None or factor == 1 else factor * self._step_loss
+        if self._step_loss is None or factor == 1:
+            summed = self._step_loss
+        else:
+            summed = factor * self._step_loss
         loss = summed if total is None or not tokens else total / tokens
         self._tokens = 0
         self._loss = None

@@ -82,7 +82,8 @@ def _save_model(save: partial[None], trainer: Any) -> None:
 def resuming(train: partial[Any], trainer: Any, stack: ExitStack) -> partial[Any]:
     """Keep other workers from writing or deleting the checkpoint that `train` resumes from, until `stack` closes."""
     folder = Path(trainer.args.output_dir)
-    if not (checkpoint := train.keywords.get("resume_from_checkpoint", train.args[1:2] and train.args[1])):
+    checkpoint = train.keywords.get("resume_from_checkpoint", train.args[1:2] and train.args[1])
+    if not checkpoint:
         return train
     if (folder / LOCK).exists():
         stack.enter_context(_locked(folder))
@@ -100,7 +101,8 @@ def _complete(folder: Path) -> dict[int, int]:
     """Return the time at which each complete checkpoint was written, by step."""
     found = {}
     for file in folder.glob(f"checkpoint-*/{_COMPLETE}"):
-        if step := re.fullmatch(r"checkpoint-(\d+)", file.parent.name):
+        step = re.fullmatch(r"checkpoint-(\d+)", file.parent.name)
+        if step:
             try:
                 found[int(step[1])] = file.stat().st_mtime_ns
             except FileNotFoundError:  # Another worker is deleting it.
@@ -147,7 +149,10 @@ class Checkpoints:
         return any(one >= step and self._before.get(one) != at for one, at in written)
 
     def _best_folder(self) -> str | None:
-        own = None if self._best is None else str(self._folder / f"checkpoint-{self._best}")
+        if self._best is None:
+            own = None
+        else:
+            own = str(self._folder / f"checkpoint-{self._best}")
         return self._resumed.get(self._best) or own
 
     def hide_best(self) -> None:

@@ -111,7 +111,8 @@ class Evaluations:
             self._own = [(event, dict(values)) for event, values in own]
             ours = [(event, shareable(self._needed(values), self._metric, len(own))) for event, values in own]
             if own_data and not self._metric:  # Nothing depends on the result, so each site keeps its own.
-                worker.propose(key, results := ours)
+                results = ours
+                worker.propose(key, results)
             else:
                 results = worker.agree(key, ours, comparable_only=True)
         elif own_data and self._own is not None:  # The job's result lacks most metrics, which callbacks may read.
@@ -137,7 +138,8 @@ class Evaluations:
         while self._delegated:
             key, evaluator, step, epoch = self._delegated[0]
             may_come = self._worker.may_deliver(evaluator, waits=waits)
-            if (results := self._worker.known(key)) is not None:
+            results = self._worker.known(key)
+            if results is not None:
                 with ExitStack() as stack:
                     replace(stack, self._trainer.state, "global_step", step)
                     replace(stack, self._trainer.state, "epoch", epoch)
@@ -200,7 +202,10 @@ class Evaluations:
     def _rank(self, step: int, metrics: Mapping[str, Any]) -> None:
         sign = -1 if self._trainer.args.greater_is_better else 1
         best = self._trainer.state.best_metric
-        score = sign * metrics[self._metric] if self._metric in metrics else None
+        if self._metric in metrics:
+            score = sign * metrics[self._metric]
+        else:
+            score = None
         if self._saves_after_every_evaluation() or score is None or best is None or score < sign * best:
             losses = (
                 metrics[name] for name in ("eval_loss", self._metric) if name in metrics and name.endswith("loss")

@@ -18,6 +18,9 @@ def rate_factors(groups: Sequence[Mapping[str, Any]], nominal: float) -> list[fl
     rates = [float(group.get("initial_lr", group["lr"]) or 0) for group in groups]  # A scheduler has changed `lr`.
     if len(set(rates)) <= 1:
         return [1.0] * len(rates)
-    reference = nominal if nominal and any(math.isclose(rate, nominal) for rate in rates) else max(rates)
+    if nominal and any(math.isclose(rate, nominal) for rate in rates):
+        reference = nominal
+    else:
+        reference = max(rates)
     log.info("learning_rate= replaces the rate %g, and the other parameter groups keep their ratios to it", reference)
     return [rate / reference for rate in rates]

@@ -39,11 +39,13 @@ def _evaluation_loop(loop: partial[Any], trainer: Any) -> Any:
     call = signature(loop.func).bind(*loop.args, **loop.keywords)
     loader = call.arguments["dataloader"]
     loss_only = call.arguments.get("prediction_loss_only")
-    loss_only = args.prediction_loss_only if loss_only is None else loss_only
+    if loss_only is None:
+        loss_only = args.prediction_loss_only
     if not is_a(loader, "accelerate.data_loader.DataLoaderShard"):
         return loop()
     step = _Step(trainer, loader, call.arguments.get("ignore_keys"), loss_only=loss_only)
-    if (found := division.results(loader.base_dataloader, step)) is None:
+    found = division.results(loader.base_dataloader, step)
+    if found is None:
         return loop()
     call.arguments["dataloader"] = _Results(trainer, loader, step, *found)
     with ExitStack() as stack:
@@ -68,7 +70,8 @@ class _Step:
     def __call__(self, number: int, batch: Any) -> Any:
         trainer = self._trainer
         utils = import_module("accelerate.utils")
-        batch = batch if self._device is None else utils.send_to_device(batch, self._device)
+        if self._device is not None:
+            batch = utils.send_to_device(batch, self._device)
         size = import_module("transformers.trainer_pt_utils").find_batch_size(batch)
         logs: dict[str, Any] = {name: defaultdict(partial(defaultdict, list)) for name in _logs_of(trainer)}
         with ExitStack() as stack:

@@ -39,7 +39,9 @@ def _problem_type(classes: int, loader: Any) -> str | None:
     try:
         with restored_globals():  # Augmentation draws random numbers.
             labels = loader.collate_fn([loader.dataset[0]])["labels"]
-        return "multi_label_classification" if labels.is_floating_point() else "single_label_classification"
+        if labels.is_floating_point():
+            return "multi_label_classification"
+        return "single_label_classification"
     except Exception as error:  # A stream has no first item, and collators vary.
         log.info("the labels cannot be read before training (%r): set problem_type for a multi-label export", error)
         return None

@@ -131,7 +131,8 @@ class _SharedLoop:
                 try:
                     control = emit()
                 except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
-                    if (hook := f"{type(callback).__name__}.{event}") not in self._failed:
+                    hook = f"{type(callback).__name__}.{event}"
+                    if hook not in self._failed:
                         log.warning("%s is passed over for steps that other workers have trained: %r", hook, error)
                     self._failed.add(hook)
         return control
@@ -177,7 +178,10 @@ class _SharedLoop:
         self._normalizes_itself = groups is None and (
             script.whole_steps or getattr(self._fetch, "__module__", "") != "transformers.trainer"
         )
-        self._generations = None if groups is None else Generations(trainer, groups, stack)
+        if groups is None:
+            self._generations = None
+        else:
+            self._generations = Generations(trainer, groups, stack)
         wrap(stack, trainer, "get_batch_samples", self._get_batch_samples)
         wrap(stack, trainer, "training_step", self._training_step)
         wrap(stack, trainer.accelerator, "clip_grad_norm_", self._clip_grad_norm)
@@ -228,7 +232,10 @@ class _SharedLoop:
         keyword arguments. With a whole step's divisors, one factor is right for all of them.
         """
         self._batches, items = self._fetch(self._on_device(batches), len(batches), self._trainer.args.device)
-        self._factor = 1.0 if self._normalizes_itself else max(1.0, self._count / len(batches))
+        if self._normalizes_itself:
+            self._factor = 1.0
+        else:
+            self._factor = max(1.0, self._count / len(batches))
         if items is None or self._factor == 1:
             return items
         return items * (int(self._factor) if self._factor.is_integer() else self._factor)
@@ -248,7 +255,8 @@ class _SharedLoop:
 
         The script's callbacks expect that a batch has run before any `on_step_end`, and this costs no extra batch.
         """
-        if batches := self._worker.peek():
+        batches = self._worker.peek()
+        if batches:
             # A loss may remove the labels from its batch, which the Trainer counts again later.
             losses = self._accumulate([copy.copy(batch) for batch in batches])
             gradients = [(one, one.grad) for one in self._trainer.model.parameters() if one.grad is not None]
@@ -261,7 +269,9 @@ class _SharedLoop:
         """The Trainer averages the returned losses over all steps, so a skipped step repeats the last own loss."""
         self._is_padding = isinstance(inputs, _Padding)
         if self._is_padding:
-            return torch.zeros_like(self._loss) if self._batches else self._last_loss / self._padding
+            if self._batches:
+                return torch.zeros_like(self._loss)
+            return self._last_loss / self._padding
         self._trainer.current_gradient_accumulation_steps = round(self._factor * len(self._batches))
         if self._early and self._early.losses:
             loss = self._early.resume()
@@ -272,7 +282,9 @@ class _SharedLoop:
                 loss = loss * self._factor
                 self._worker.optimizer_step.scale_gradients(self._factor if is_last else 1)
         self._loss = self._loss + loss
-        return loss * (1 + self._unknown_losses) if self._unknown_losses else loss
+        if self._unknown_losses:
+            return loss * (1 + self._unknown_losses)
+        return loss
 
     def _train(self, step: Callable[..., Any], inputs: Any, more: tuple[Any, ...]) -> Any:
         """Train a micro-batch. If the job's shape or memory makes it fail, compute the step's gradient again."""
@@ -280,7 +292,8 @@ class _SharedLoop:
         try:
             return step(inputs, *more)
         except Exception as error:
-            if not (batches := self._worker.recover(error, self._batches)):
+            batches = self._worker.recover(error, self._batches)
+            if not batches:
                 raise
         done = self._done
         self._trainer.model_wrapped.zero_grad()
@@ -299,10 +312,14 @@ class _SharedLoop:
         return emit()
 
     def _on_substep_end(self, emit: Emit) -> Any:
-        return self._trainer.control if self._is_padding else emit()
+        if self._is_padding:
+            return self._trainer.control
+        return emit()
 
     def _on_pre_optimizer_step(self, emit: Emit) -> Any:
-        return emit() if self._batches else self._trainer.control
+        if self._batches:
+            return emit()
+        return self._trainer.control
 
     def _on_optimizer_step(self, emit: Emit) -> Any:
         trainer = self._trainer
@@ -417,7 +434,10 @@ class _SharedLoop:
         self._train_until(self._step)
 
     def _on_save(self, emit: Emit) -> Any:
-        control = emit() if self._checkpoints.has_saved else self._trainer.control
+        if self._checkpoints.has_saved:
+            control = emit()
+        else:
+            control = self._trainer.control
         self._stop_if_asked(control)
         if control.should_training_stop:
             self._checkpoints.hide_best()
@@ -461,7 +481,8 @@ def _check(args: Any) -> None:
     refuse_deepspeed(args)  # before it takes minutes to start
     parallel = getattr(args, "parallelism_config", None)
     for name in ("tp_size", "cp_size", "sp_size"):
-        if (size := getattr(parallel, name, None) or 1) > 1:
+        size = getattr(parallel, name, None) or 1
+        if size > 1:
             raise UsageError(
                 f"parallelism_config.{name} = {size}: a shared job gives every rank other examples, so it must be 1"
             )

@@ -106,7 +106,9 @@ def _repeating_sampler(trainer: Any, loader: Any, uses: int) -> Any:
         return None
     rows = args.per_device_train_batch_size * args.steps_per_generation * rank_and_size()[1]
     found = sampler.mini_repeat_count, sampler.repeat_count, sampler.batch_size * sampler.mini_repeat_count
-    return sampler if found == (args.num_generations, uses, rows) else None
+    if found == (args.num_generations, uses, rows):
+        return sampler
+    return None
 
 
 def _rows(collate: Callable[[list[Any]], Any], generations: int, rank: int, ranks: int, prompts: list[Any]) -> Any:
@@ -207,6 +209,11 @@ class Generations:
         missing = self._whole - rows
         while earlier and sum(count for count, _ in earlier) - earlier[0][0] >= missing:
             earlier.popleft()
-        others = sum(one for _, one in earlier) / sum(count for count, _ in earlier) if earlier else tokens / rows
+        if earlier:
+            others = sum(one for _, one in earlier) / sum(count for count, _ in earlier)
+        else:
+            others = tokens / rows
         earlier.append((rows, tokens))
-        return (tokens + others * missing) * rows / self._whole if missing else tokens
+        if missing:
+            return (tokens + others * missing) * rows / self._whole
+        return tokens

@@ -88,7 +88,10 @@ class AnabranchCallback(Membership, Callback):
         self._steps = trainer.global_step
         owners = pl_module, trainer.datamodule
         processors = [getattr(owner, name, None) for name in ("processor", "tokenizer") for owner in owners]
-        script = script_of(trainer, self.own_data) if self.share_job else None
+        if self.share_job:
+            script = script_of(trainer, self.own_data)
+        else:
+            script = None
         if self._join(model, trainer.optimizers, processors, script, also_sync=later).stopped and script is None:
             self._stop(trainer)
         # This callback must leave the run before another one copies a moving average into the model.
@@ -113,7 +116,10 @@ class AnabranchCallback(Membership, Callback):
 
     def begin_batch(self, batch: Any) -> None:
         """Take note of a job's batch before it moves to the device."""
-        self._counted = int(self._count(batch)) if self.tokens is None and is_countable_on_host(batch) else None
+        if self.tokens is None and is_countable_on_host(batch):
+            self._counted = int(self._count(batch))
+        else:
+            self._counted = None
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         self._steps = trainer.global_step  # A shared job moves this counter between steps.
@@ -132,7 +138,10 @@ class AnabranchCallback(Membership, Callback):
         tokens = whole("tokens", self._seen, 0)
         self._seen = 0
         self._steps = trainer.global_step
-        loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+        if isinstance(outputs, Mapping):
+            loss = outputs.get("loss")
+        else:
+            loss = outputs
         if isinstance(loss, torch.Tensor):
             loss = loss * trainer.accumulate_grad_batches  # Lightning has divided it by that
         examples = 1 if self.loop is None else self.loop.worker.rank_items  # if the batches show no tokens
@@ -182,14 +191,17 @@ def _unfrozen_later(trainer: Any, module: Any, also_sync: AlsoSync | None) -> li
 
 def _model_of(module: torch.nn.Module, later: Sequence[torch.nn.Parameter] = ()) -> torch.nn.Module:
     """Return the only trained child if the rest of the module does not belong in the run, or else the module."""
-    if (name := trained_child(module)) is None:
+    name = trained_child(module)
+    if name is None:
         return module
     child = module.get_submodule(name)
     inside = {id(tensor) for tensor in (*child.parameters(), *child.buffers())}
     statistics = [buffer for name, buffer in module.named_buffers() if is_running(name)]
     # An export needs the names of a transformers model, and whatever is frozen beside one is a teacher or a loss.
     needed = later if hasattr(child, "save_pretrained") else (*module.parameters(), *statistics)
-    return child if all(id(tensor) in inside for tensor in needed) else module
+    if all(id(tensor) in inside for tensor in needed):
+        return child
+    return module
 
 
 def _by_name(model: torch.nn.Module, *, may_fail: bool = True) -> Callable[[Any], Count]:

@@ -32,7 +32,8 @@ def check_trainer(trainer: Any) -> None:
     for name, why in _REFUSED_CALLBACKS.items():
         if callbacks_of_kind(trainer, name):
             raise UsageError(f"the callback {name} {why}")
-    if (seconds := getattr(trainer, "_val_check_time_interval", None)) is not None:
+    seconds = getattr(trainer, "_val_check_time_interval", None)
+    if seconds is not None:
         raise UsageError(
             f"val_check_interval is a time, {seconds:g} s: all workers must validate at the same steps, so "
             "give it in batches or as a share of an epoch"

@@ -35,7 +35,8 @@ _plateaus: WeakKeyDictionary[Any, Callable[[Any], float | None]] = WeakKeyDictio
 
 
 def _step_on_plateau(step: partial[None], scheduler: Any) -> None:
-    if (agree := _plateaus.get(scheduler)) is None:
+    agree = _plateaus.get(scheduler)
+    if agree is None:
         step()
     elif (value := agree(step.keywords.get("metrics", step.args[1:2] and step.args[1]))) is not None:
         step.func(scheduler, value)
@@ -84,7 +85,10 @@ class Monitors:
         worker = self._worker
         loop = self._loop
         step = self._step()
-        within = 0 if step > self.index else loop.batch_progress.current.ready % worker.script.accumulation
+        if step > self.index:
+            within = 0
+        else:
+            within = loop.batch_progress.current.ready % worker.script.accumulation
         self._key = f"evaluation at {worker.point(step)}" + f" + {within} batches" * bool(within)
         is_known = self.is_for_job and worker.known(self._key) is not None
         is_needed = not self._is_before_the_job and (not is_known or (worker.script.own_data and self.has_trained))
@@ -106,7 +110,8 @@ class Monitors:
         """Whether the checkpoint callback considers this validation, if it monitors one at all."""
         if not self._savers or not (saver := self._savers[0]).monitor:
             return True
-        if steps := saver._every_n_train_steps:
+        steps = saver._every_n_train_steps
+        if steps:
             return bool(self._trainer.global_step % steps == 0)
         return bool(saver.every_n_epochs) and (self._trainer.current_epoch + 1) % saver.every_n_epochs == 0
 
@@ -126,7 +131,8 @@ class Monitors:
         if is_site and not self._monitored:  # Nothing depends on the result, so each site keeps its own.
             worker.propose(self._key, metrics)
         else:
-            self._replace_metrics(metrics := worker.agree(self._key, metrics, comparable_only=True))
+            metrics = worker.agree(self._key, metrics, comparable_only=True)
+            self._replace_metrics(metrics)
         if self._is_ranked():
             score = metrics.get(monitor) if monitor in validated else None
             self._ranks_saver |= score is not None

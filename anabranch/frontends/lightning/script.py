@@ -33,7 +33,9 @@ def steps_done(trainer: Any) -> int:
 
 def optimizer_steps(trainer: Any) -> int:
     """Return by how much `global_step` is expected to rise in a step of the job."""
-    return 1 if trainer.lightning_module.automatic_optimization else len(trainer.optimizers)
+    if trainer.lightning_module.automatic_optimization:
+        return 1
+    return len(trainer.optimizers)
 
 
 def _epochs(trainer: Any) -> int:
@@ -71,7 +73,10 @@ def script_of(trainer: Any, own_data: bool) -> Script:
     own_data = with_launch_options(own_data=own_data)["own_data"]
     # The first worker's seed orders the job's data, so scripts with different seeds get different orders.
     generator = getattr(trainer.fit_loop._combined_loader.flattened[0], "generator", None)
-    seed = generator.initial_seed() if isinstance(generator, torch.Generator) else torch.initial_seed()
+    if isinstance(generator, torch.Generator):
+        seed = generator.initial_seed()
+    else:
+        seed = torch.initial_seed()
     is_seeded = seed < 2**32  # Torch draws 64 bits for a process that sets none.
     shared_seed = seed if is_seeded else 0
     loader, epochs, epoch_batches = _training_data(trainer, None if own_data else shared_seed)
@@ -117,4 +122,6 @@ def _loss(trainer: Any, batch: Any) -> Any:
         replace(stack, trainer, "_loggers", [])
         batch = trainer.strategy.batch_to_device(module._on_before_batch_transfer(plugin.convert_input(batch)))
         result = module.training_step(*trainer.fit_loop.epoch_loop._build_kwargs({}, batch, 0).values())
-    return result["loss"] if isinstance(result, Mapping) else result
+    if isinstance(result, Mapping):
+        return result["loss"]
+    return result

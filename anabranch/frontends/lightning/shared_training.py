@@ -87,7 +87,10 @@ class SharedLoop:
             loop.on_iteration_done()
         total = self._loop.batch_progress.total
         accumulated = self._loop.batch_progress.current.ready
-        unfinished = accumulated % self.worker.script.accumulation if place.index else 0
+        if place.index:
+            unfinished = accumulated % self.worker.script.accumulation
+        else:
+            unfinished = 0
         total.ready = total.started = total.processed = total.completed = total.ready - unfinished
         self._loop._batches_that_stepped = self._step
         self._monitors.catch_up_plateaus()
@@ -112,7 +115,8 @@ class SharedLoop:
         self._set_batch(place.index * worker.script.accumulation)
         try:
             while not self._stops():
-                self._pass_step(place := worker.place(self._step), fetcher)
+                place = worker.place(self._step)
+                self._pass_step(place, fetcher)
                 if place.is_last:
                     break
         except StopIteration:  # `on_train_batch_start` has returned -1.
@@ -156,7 +160,9 @@ class SharedLoop:
         remaining = [timer.time_remaining() for timer in callbacks_of_kind(self._trainer, "Timer")]
         if self.worker.on_rank_0(lambda: any(seconds is not None and seconds <= 0 for seconds in remaining)):
             return "this machine has reached its max_time"
-        return "a signal" if self.worker.is_signalled else None
+        if self.worker.is_signalled:
+            return "a signal"
+        return None
 
     # --- a step -------------------------------------------------------------------------------------------
 
@@ -325,7 +331,10 @@ class SharedLoop:
             if counters is not None:
                 self._load_counters(counters)
             # Lightning clears the gradients where the batch index is a multiple of the accumulation.
-            index = loop.batch_progress.current.ready if counters is not None else 0
+            if counters is not None:
+                index = loop.batch_progress.current.ready
+            else:
+                index = 0
             self._set_batch(index - index % len(batches))
             replace(stack, trainer, "accumulate_grad_batches", len(batches))
             replace(stack, loop, "update_lr_schedulers", lambda *_, **__: None)
@@ -350,7 +359,8 @@ class SharedLoop:
     def _end(self, original: Callable[[], None]) -> None:
         worker = self.worker
         if not worker.finished:
-            if reason := self._own_reason_to_stop():
+            reason = self._own_reason_to_stop()
+            if reason:
                 self._leave(reason)
             worker.stop(self._step, "the script's last epoch has ended")
         self._leave_if_necessary()

@@ -43,9 +43,8 @@ def divide_validation(trainer: Any, division: Division, stack: ExitStack) -> Non
     loaders = list(loop._combined_loader.flattened)
     for index, limit in enumerate(loop.max_batches):
         step = _Step(trainer, index, package, loaders)
-        if (
-            found := division.results(loaders[index], step, None if limit == float("inf") else int(limit))
-        ) is not None:
+        found = division.results(loaders[index], step, None if limit == float("inf") else int(limit))
+        if found is not None:
             loaders[index] = _Placeholder(step, *found)
     wrap(stack, loop, "reset", partial(_reset, loop, type(loop._combined_loader)(loaders, "sequential")))
     wrap(stack, loop, "_evaluation_step", partial(_evaluation_step, trainer))
@@ -177,7 +176,10 @@ def _on_copied_states(metric: torch.nn.Module) -> Iterator[None]:
     for member in members:
         if is_a(member, _METRIC):
             for name, state in member.metric_state.items():
-                vars(member)[name] = state.clone() if isinstance(state, torch.Tensor) else list(state)
+                if isinstance(state, torch.Tensor):
+                    vars(member)[name] = state.clone()
+                else:
+                    vars(member)[name] = list(state)
     try:
         yield
     finally:

@@ -21,11 +21,15 @@ def _gradient_state(optimizers: Sequence[Any]) -> Any:
 
 
 def accelerate_steps(optimizers: Sequence[Any]) -> int:
-    return 1 if (state := _gradient_state(optimizers)) is None else int(state.num_steps)
+    state = _gradient_state(optimizers)
+    if state is None:
+        return 1
+    return int(state.num_steps)
 
 
 def check_accelerate(optimizers: Sequence[Any], accumulation: int) -> None:
-    if (steps := accelerate_steps(optimizers)) == 1:
+    steps = accelerate_steps(optimizers)
+    if steps == 1:
         return
     if steps != accumulation:
         raise UsageError(f"accumulation = {accumulation}, but the Accelerator accumulates {steps}: omit the argument")
@@ -40,7 +44,8 @@ class AccelerateLoader:
     remainder = -1
 
     def __init__(self, optimizers: Sequence[Any], stack: ExitStack) -> None:
-        if (state := _gradient_state(optimizers)) is not None:
+        state = _gradient_state(optimizers)
+        if state is not None:
             state._add_dataloader(self)
             stack.callback(state._remove_dataloader, self)
 

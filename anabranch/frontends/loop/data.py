@@ -60,7 +60,8 @@ class LoopData:
             return batches
         wrapper = copy.copy(self._wrapper)
         wrapper.loader = batches
-        if len(wrapped := list(iter(wrapper))) != len(batches):
+        wrapped = list(iter(wrapper))
+        if len(wrapped) != len(batches):
             raise UsageError(
                 f"{type(wrapper).__name__} does not yield one batch for each batch of its loader, so workers cannot "
                 "divide its examples: pass a plain DataLoader"

@@ -32,7 +32,7 @@ class HeldIterator:
     def watch(self, frame: FrameType, created_at: tuple[str, int]) -> None:
         """`frame` asks for the first item of an iterator that was created in this file and line."""
         loop = _for_statement(frame)
-        (file, line) = created_at
+        file, line = created_at
         header = range(loop.lineno, (loop.iter.end_lineno or 0) + 1) if loop else [frame.f_lineno]
         if file == frame.f_code.co_filename and line in header:
             return

@@ -121,13 +121,18 @@ class LaunchedLoop(Loop):
             self._worker.report(self.step, loss, score)
 
     def agree(self, value: T) -> T:
-        return cast("T", self._decisions.agree("agree", value)) if self._is_open else value
+        if self._is_open:
+            return cast("T", self._decisions.agree("agree", value))
+        return value
 
     @property
     def is_writer(self) -> bool:
-        if (launch := launched()) is not None and launch.own_folder:
+        launch = launched()
+        if launch is not None and launch.own_folder:
             return writes_for_its_machine(launch)
-        return self._decisions.is_writer(self._session.name) if self._is_open else self._writes_last
+        if self._is_open:
+            return self._decisions.is_writer(self._session.name)
+        return self._writes_last
 
     # --- the outer loop -----------------------------------------------------------------------------------
 
@@ -139,7 +144,8 @@ class LaunchedLoop(Loop):
 
     def _note_loop(self) -> None:
         """The caller of `epochs` or `steps` has the loop's variables, even if it is a generator."""
-        if (caller := consumer(inspect.currentframe(), skips_generators=False)) is not consumer(caller):
+        caller = consumer(inspect.currentframe(), skips_generators=False)
+        if caller is not consumer(caller):
             self._variables.generator = caller
 
     def _outer(self, numbers: Iterator[int]) -> Iterator[int]:
@@ -272,20 +278,21 @@ class LaunchedLoop(Loop):
         """Take note of what the script has done since the epoch began."""
         plan = self._plan
         self._worker.begin_epoch()
-        if (length := length_of(plan.data)) != plan.epoch_batches:
+        length = length_of(plan.data)
+        if length != plan.epoch_batches:
             refuse(
                 f"the loader had {plan.epoch_batches:,} batches when the job began, and has {length:,} now. A job's "
                 "epochs have one length: keep it, or call share once for each length, as a stage of its own"
             )
         self._check_between_epochs()
-        found = self._variables.find(frame := consumer(inspect.currentframe()))
+        frame = consumer(inspect.currentframe())
+        found = self._variables.find(frame)
         self._records.look(self.step, {path: one for path, one in found.items() if path[0] != "inner"})
         self._schedules.find(found, self._selector.passed)
-        others = (
-            partners(self._iterator())
-            if self._may_zip and any("zip" in one.f_code.co_names for one in (frame, self._variables.frame))
-            else []
-        )
+        if self._may_zip and any("zip" in one.f_code.co_names for one in (frame, self._variables.frame)):
+            others = partners(self._iterator())
+        else:
+            others = []
         self._may_zip = bool(others)
         for other in others:
             make_endless(other, found.values(), plan.epoch_batches)
@@ -343,7 +350,10 @@ class LaunchedLoop(Loop):
             worker.suspect_shared_folder()
         # A rehearsal needs a step's first index too, at which a script may set its rate.
         count = step.micro_batches if step.is_probe else min(2, size)
-        batches = [worker.sample() for _ in range(count)] if step.is_rehearsal else worker.take()
+        if step.is_rehearsal:
+            batches = [worker.sample() for _ in range(count)]
+        else:
+            batches = worker.take()
         self._averages.begin(step)
         self._monitor.begin(step, self._data.finish(batches), range(index, index + size), ends_epoch=ends_epoch)
 
@@ -409,7 +419,10 @@ class LaunchedLoop(Loop):
         model = self._plan.model
         # Early stopping often loads the best weights before it breaks.
         has_loaded = worker.on_rank_0(self._monitor.weights.differ)
-        restore = preserved([*model.parameters(), *model.buffers()]) if has_loaded else None
+        if has_loaded:
+            restore = preserved([*model.parameters(), *model.buffers()])
+        else:
+            restore = None
         self._monitor.count()
         worker.stop(self.step, "the script has left its loop")
         if worker.finished:

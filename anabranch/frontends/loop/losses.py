@@ -50,6 +50,11 @@ class Losses:
 
     def total(self) -> torch.Tensor | None:
         """Return the step's loss, without waiting for its device."""
-        if len(losses := self._losses) <= 1 and self._factor == 1:
-            return losses[0] if losses else None
-        return torch.stack([one.to(losses[0]).view(()) for one in losses]).sum() * self._factor if losses else None
+        losses = self._losses
+        if len(losses) <= 1 and self._factor == 1:
+            if not losses:
+                return None
+            return losses[0]
+        if not losses:
+            return None
+        return torch.stack([one.to(losses[0]).view(()) for one in losses]).sum() * self._factor

@@ -54,7 +54,8 @@ class Normalization:
                 self._plant()
                 yield replace(step, advances=False, is_rehearsal=True, micro_batches=count, probe_factor=factor)
             self._clear()
-            if (answer := self._worker.on_rank_0(self._conclude)) is not None:
+            answer = self._worker.on_rank_0(self._conclude)
+            if answer is not None:
                 self._answer = self._worker.agree(FACT, answer)
         self._filled += self.treatment == "fill"
         if self._filled == PATIENCE and self.treatment == "fill":
@@ -86,9 +87,13 @@ class Normalization:
     def _conclude(self) -> str | None:
         if len(self._seen) < 2:
             return None
-        (single, was_cleared, _) = self._seen[1]
-        (double, is_cleared, has_set_rates) = self._seen[2]
+        single, was_cleared, _ = self._seen[1]
+        double, is_cleared, has_set_rates = self._seen[2]
         if has_set_rates or is_cleared != was_cleared:
             return "fill"
         ratio = double / LARGER / (single or float("nan"))
-        return "scale" if DOUBLED[0] < ratio < DOUBLED[1] else "keep" if CONSTANT[0] < ratio < CONSTANT[1] else None
+        if DOUBLED[0] < ratio < DOUBLED[1]:
+            return "scale"
+        if CONSTANT[0] < ratio < CONSTANT[1]:
+            return "keep"
+        return None

@@ -34,19 +34,26 @@ def sample(tensor: torch.Tensor) -> torch.Tensor:
 def view(tensor: torch.Tensor) -> torch.Tensor:
     values = (local(tensor) if is_sharded(tensor) else tensor).detach()
     # Flattening would copy a whole tensor that is not contiguous.
-    flat = values.view(-1) if values.is_contiguous() else values[(0,) * (values.ndim - 1)]
+    if values.is_contiguous():
+        flat = values.view(-1)
+    else:
+        flat = values[(0,) * (values.ndim - 1)]
     return flat[:: flat.numel() // VALUES | 1]
 
 
 def on_host(samples: Sequence[torch.Tensor]) -> torch.Tensor:
     """Join samples into finite numbers, so that a diverged tensor equals itself."""
     parts = [one.to(samples[0].device, torch.float32) for one in samples]
-    return torch.cat(parts).cpu().nan_to_num(1e9, 1e9, -1e9) if parts else torch.zeros(0)
+    if parts:
+        return torch.cat(parts).cpu().nan_to_num(1e9, 1e9, -1e9)
+    return torch.zeros(0)
 
 
 def distance(before: torch.Tensor, now: torch.Tensor) -> float:
     """Return the relative change between two results of `on_host`."""
-    return float((now - before).norm() / (before.norm() + 1e-12)) if before.shape == now.shape else 1.0
+    if before.shape != now.shape:
+        return 1.0
+    return float((now - before).norm() / (before.norm() + 1e-12))
 
 
 def preserved(tensors: Iterable[torch.Tensor]) -> Callable[[], None]:

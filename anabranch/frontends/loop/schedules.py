@@ -131,7 +131,9 @@ class Schedules:
             scheduler.calls += 1
             scheduler.made += step.advances
             with self._settings.excused():
-                return self._call(scheduler, args, named) if step.advances else None
+                if not step.advances:
+                    return None
+                return self._call(scheduler, args, named)
         if step is not None and not step.is_marked:
             raise UsageError(
                 f"{type(scheduler.plain).__name__} is called in step {step.number:,}, which other workers may skip: "

@@ -72,13 +72,18 @@ def share(
     Raises:
         UsageError: An argument is invalid, or the script differs from the run's job. `join` lists further errors.
     """
-    if not (optimizers := optimizers_of(optimizer)):
+    optimizers = optimizers_of(optimizer)
+    if not optimizers:
         raise UsageError("optimizer is missing: share counts its steps, so pass the optimizer or a list of several")
     if not is_function(data) and not hasattr(data, "__iter__"):
         raise UsageError(f"data is a {type(data).__name__}: pass the DataLoader, or a function that returns a batch")
-    accumulation = accelerate_steps(optimizers) if accumulation is None else whole("accumulation", accumulation)
+    if accumulation is None:
+        accumulation = accelerate_steps(optimizers)
+    else:
+        accumulation = whole("accumulation", accumulation)
     batches = length_of(data)
-    steps = total_steps(epochs, steps, epoch_steps := -(-batches // accumulation))
+    epoch_steps = -(-batches // accumulation)
+    steps = total_steps(epochs, steps, epoch_steps)
     plan = Plan(
         model,
         optimizers,
@@ -116,7 +121,8 @@ def _first_step(start: int, start_epoch: int, epoch_steps: int) -> int:
 def _state(state: Any) -> dict[str, Any]:
     if isinstance(state, MutableMapping) and not is_stateful(state):
         return cast("dict[str, Any]", state)
-    for one in (objects := _listed(state)):
+    objects = _listed(state)
+    for one in objects:
         if not (is_stateful(one) or isinstance(one, torch.nn.Module)):
             raise UsageError(
                 f"state: a {type(one).__name__} has no state_dict and load_state_dict. Add them, or pass a dictionary"
@@ -127,4 +133,6 @@ def _state(state: Any) -> dict[str, Any]:
 def _listed(argument: Any) -> list[Any]:
     if isinstance(argument, list | tuple):
         return [one for one in argument if one is not None]
-    return [] if argument is None else [argument]
+    if argument is None:
+        return []
+    return [argument]

@@ -102,7 +102,10 @@ class StepMonitor:
         if step.is_rehearsal:
             watch.begin()
             self.freeze()
-        factor = len(indices) / len(batches) if treatment == "scale" and not step.is_rehearsal else 1.0
+        if treatment == "scale" and not step.is_rehearsal:
+            factor = len(indices) / len(batches)
+        else:
+            factor = 1.0
         watch.scale_backward(step.probe_factor or factor)
         self._losses.begin(len(batches), factor)
         if step.is_marked or step.is_rehearsal:

@@ -44,16 +44,22 @@ class StepSelector:
 
     def go_by_steps(self) -> None:
         self._by_steps = True
-        self._interval = 0 if self._plan.every else max(LEAST_INTERVAL, self._plan.steps // RECORDS)
+        if self._plan.every:
+            self._interval = 0
+        else:
+            self._interval = max(LEAST_INTERVAL, self._plan.steps // RECORDS)
 
     @property
     def end(self) -> int:
         """The job's length, which is less after an early stop."""
-        return self._worker.step if self._worker.complete else self._plan.steps
+        if self._worker.complete:
+            return self._worker.step
+        return self._plan.steps
 
     def _is_marked(self, number: int) -> bool:
         """Scripts test their counter either before or after they increase it."""
-        return (every := self._plan.every) is not None and number % every in (0, every - 1)
+        every = self._plan.every
+        return every is not None and number % every in (0, every - 1)
 
     def _may_skip(self) -> bool:
         return self._schedules.are_known or self._only_watches
@@ -78,7 +84,8 @@ class StepSelector:
         ):
             last = max(self.passed, last - 1)
         self._skip_to(min(worker.step, self.end - 1, last, stop - needed))
-        if (number := self.passed) >= min(stop, self.end) and not needed:
+        number = self.passed
+        if number >= min(stop, self.end) and not needed:
             return None
         self._schedules.catch_up(number)
         late = worker.step - number
@@ -110,7 +117,9 @@ class StepSelector:
             return True
         if worker.has_trained and worker.step < number + (self._plan.every or 0):
             return False
-        if (can_skip := self._records.can_skip(point := self._name(number))) is None:
+        point = self._name(number)
+        can_skip = self._records.can_skip(point)
+        if can_skip is None:
             return self._only_watches
         if can_skip:
             self._records.replay(point, number, number + 1)
@@ -139,7 +148,8 @@ class StepSelector:
             return False
         records = self._records
         point = f"epoch {epoch}"
-        if (can_skip := records.can_skip(point)) is None and not self._only_watches:
+        can_skip = records.can_skip(point)
+        if can_skip is None and not self._only_watches:
             return False
         marked = list(filter(self._is_marked, range(self.passed, stop)))
         if can_skip is False or (can_skip and False in (records.can_skip(self._name(one)) for one in marked)):

@@ -28,7 +28,8 @@ _ORDER = ("cuda", "mps", "xpu")
 def prepare_device(wish: str, threads: int | None) -> tuple[torch.device, str]:
     """Apply `--device` and `--threads`, and log the result. Return the main device and a description of all."""
     devices = choose_devices(wish)
-    make_current(first := devices[0])
+    first = devices[0]
+    make_current(first)
     if threads is not None or first.type == "cpu":
         torch.set_num_threads(threads or 1)
     if first.type == "cpu" and wish in ("auto", "all"):
@@ -81,7 +82,9 @@ def describe(device: torch.device) -> str:
     """The device in words, for the status page."""
     if device.type == "cuda":
         return torch.cuda.get_device_name(device)
-    return f"{device.type}, {torch.get_num_threads()} thread" if device.type == "cpu" else device.type
+    if device.type == "cpu":
+        return f"{device.type}, {torch.get_num_threads()} thread"
+    return device.type
 
 
 def _available(kind: str) -> bool:
@@ -114,8 +117,16 @@ def memory_needed(
     trained = sum(parameter.numel() for _, parameter in trainable(model))
     model_bytes = sum(tensor.numel() * tensor.element_size() for tensor in [*model.parameters(), *model.buffers()])
     gradients = sum(parameter.numel() * parameter.element_size() for _, parameter in trainable(model))
-    state = optimizer.state_bytes if isinstance(optimizer, Muon) else STATE_BYTES * trained
-    extra = 0 if offload_base else PACKED_BASE_BYTES if packed else BASE_BYTES
+    if isinstance(optimizer, Muon):
+        state = optimizer.state_bytes
+    else:
+        state = STATE_BYTES * trained
+    if offload_base:
+        extra = 0
+    elif packed:
+        extra = PACKED_BASE_BYTES
+    else:
+        extra = BASE_BYTES
     where = "on the host" if offload_base else "on the device"
     copies = []  # the contribution in flight, and the base for the next difference
     if settings.adoption == "rebase":
@@ -123,7 +134,10 @@ def memory_needed(
     if settings.whole != settings.broadcast:
         copies.append(settings.whole)
     held = sum(encoded_bytes(codec, trained) for codec in copies) / max(1, trained)
-    kept = f", and {brief(held)} on the host for transfers" if copies else ""
+    if copies:
+        kept = f", and {brief(held)} on the host for transfers"
+    else:
+        kept = ""
     return (
         f"{trained:,} parameters are synchronized: model {_mb(model_bytes)}, gradients {_mb(gradients)}, "
         f"optimizer about {_mb(state)}; Anabranch adds {extra} bytes per parameter "
@@ -202,7 +216,10 @@ def _speeds(task: SharedTask, model: torch.nn.Module) -> Iterator[tuple[int, flo
     while items <= len(shards) and time.monotonic() < deadline:
         try:
             batch = shards.batch(np.arange(items), 0).to(device)
-            largest = shards.batch(shards.longest(items), 0).to(device) if hasattr(shards, "longest") else batch
+            if hasattr(shards, "longest"):
+                largest = shards.batch(shards.longest(items), 0).to(device)
+            else:
+                largest = batch
             _step(task, model, optimizer, largest)  # also the warm-up
             began = time.monotonic()
             steps = 0

@@ -24,8 +24,12 @@ def prepare(url: RunUrl, spec: RunSpec, options: MemberOptions, *, evaluates: bo
         shared = run_async(fetch_shared(url, spec.task.options, wanted))
         options = replace(options, task_options={**options.task_options, **shared})
     task = _local_task(spec, options)
-    key = "eval_data" if evaluates and task.options.get("eval_data") else "data"
-    if (path := local_data(task, key)) and not folder(path).exists():
+    if evaluates and task.options.get("eval_data"):
+        key = "eval_data"
+    else:
+        key = "data"
+    path = local_data(task, key)
+    if path and not folder(path).exists():
         if key in options.task_options:
             raise UsageError(f"--data {path}: no such file or folder")
         raise UsageError(

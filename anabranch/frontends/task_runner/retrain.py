@@ -91,7 +91,10 @@ class _Replay:
         self._prepare(spec, MemberOptions(task=about["task"], task_options=about["options"], **same))
         self.store.carries_buffers = about.get("carries_buffers", False)
         own = self.task.batches(spec.seed, self.name)
-        shared = self.task.dataset() if isinstance(self.task, SharedTask) else None
+        if isinstance(self.task, SharedTask):
+            shared = self.task.dataset()
+        else:
+            shared = None
         batch: Any = None
         for what, *details in frames:
             match what:
@@ -159,7 +162,8 @@ class _Replay:
             self.store.pushing(index)
         delta = self.store.delta(index)
         sent = self.pushes.setdefault(index, [])
-        if (earlier := work_of(sent)) is not None:
+        earlier = work_of(sent)
+        if earlier is not None:
             delta[: delta.size - whole] -= earlier[: delta.size - whole]
         sent.append(EncodedDelta(self.codec, delta, self.layout.fragments[index].exact))
         self._compare(index, number, tokens, sent[-1])
@@ -170,7 +174,10 @@ class _Replay:
             return  # not sent, or not merged
         self.total.contributions += 1
         # The archive has a pushed update's buffers as the synchronizer restated them.
-        end = -4 * encoded.exact if encoded.exact and isinstance(which, int) else None
+        if encoded.exact and isinstance(which, int):
+            end = -4 * encoded.exact
+        else:
+            end = None
         if bytes(encoded.data())[:end] != bytes(payload)[:end]:
             self.total.difference = (
                 f"{self.name}, incarnation {self.incarnation}: after {self.total.steps} steps its contribution to "

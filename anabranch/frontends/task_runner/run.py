@@ -96,7 +96,10 @@ def run_worker(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
         if size is not None:
             s.log({DATASET_SIZE: size})
         job = _global_batch(s, task, batch, options, diary)
-        source = job.batches() if job else _source(s, task, s.data_seed, batch, diary, own=options.own_data)
+        if job:
+            source = job.batches()
+        else:
+            source = _source(s, task, s.data_seed, batch, diary, own=options.own_data)
         if uses_standard_library(spec, options):
             source = _or_own_library(source, partial(_source, s, task, s.data_seed, batch, diary, own=True))
         _train(s, task, model, optimizer, source, ending, diary, partial(schedule.current, s, job))
@@ -119,7 +122,8 @@ def _batch(task: Task, model: torch.nn.Module, wish: str | None, *, offload_base
 
 def _with_own_batches(spec: RunSpec, options: MemberOptions, task: Task, batch: int) -> tuple[Task, MemberOptions]:
     """Rebuild a built-in task and its options with this batch size."""
-    if (name := options.task or spec.task.name) not in BUILT_IN:
+    name = options.task or spec.task.name
+    if name not in BUILT_IN:
         log.warning("--batch %s has no effect: with --own-data the task %s makes its own batches", batch, name)
         return task, options
     options = replace(options, task_options={**options.task_options, "batch": batch})
@@ -131,7 +135,9 @@ def _dataset_size(task: Task) -> int | None:
     from anabranch.workers.tasks.base import SharedTask
 
     try:
-        return len(task.dataset()) if isinstance(task, SharedTask) else None
+        if not isinstance(task, SharedTask):
+            return None
+        return len(task.dataset())
     except Exception as error:  # A custom task's `batches` may work on a machine where its `dataset` does not.
         log.warning("the dataset size is not reported: %s", error)
         return None
@@ -155,7 +161,10 @@ def _global_batch(
         log.info("the batch of %d is divided among the workers by their speed (job.global_batch)", task.batch)
     else:
         log.warning("--batch %s: this worker's steps stay that size, outside the run's global batch", options.batch)
-    shards = task.dataset() if diary is None else Noted(task.dataset(), diary)
+    if diary is None:
+        shards = task.dataset()
+    else:
+        shards = Noted(task.dataset(), diary)
     return TaskJob(session, shards, task.batch, None if options.batch is None else batch)
 
 
@@ -243,7 +252,10 @@ def run_evaluator(url: RunUrl, options: MemberOptions, ending: Ending) -> None:
     with session:
         ending.session = session
         ending.joined = True
-        show = None if options.prompt is None else partial(_show_sample, task, model, options)
+        if options.prompt is None:
+            show = None
+        else:
+            show = partial(_show_sample, task, model, options)
         evaluate(session, task, model, every_s=options.every_s, ending=ending, on_measured=show)
         session.close(ending.reason or session.stopped or "done", drain_s=ending.left_s)
 

@@ -36,7 +36,10 @@ class Schedule:
     def current(self, session: Session, job: TaskJob | None) -> float:
         """Return the rate of the next step. A job counts trained work, while merged tokens lag by a sync period."""
         built_in = (self._options.task or self._initial.task.name) in BUILT_IN
-        tokens = round(job.epochs * self._epoch_tokens) if job is not None and built_in else session.tokens
+        if job is not None and built_in:
+            tokens = round(job.epochs * self._epoch_tokens)
+        else:
+            tokens = session.tokens
         return self.rate(session.settings, tokens)
 
     def rate(self, spec: RunSpec, tokens: int) -> float:

@@ -37,7 +37,10 @@ class Ending:
     @property
     def left_s(self) -> float:
         """The time remaining for the shutdown."""
-        spent_s = time.monotonic() - self._asked_at if self.reason is not None else 0.0
+        if self.reason is not None:
+            spent_s = time.monotonic() - self._asked_at
+        else:
+            spent_s = 0.0
         return max(0.0, self._drain_s - spent_s)
 
     def ask(self, reason: str) -> None:
@@ -64,7 +67,8 @@ class Ending:
         )
         if self._failed is not None:
             log.warning("--on-notice %s: it could not be run: %s", self._on_notice, self._failed)
-        if (session := self.session) is None:
+        session = self.session
+        if session is None:
             return
         session.hurry()
         time.sleep(self._drain_s - farewell_s(self._drain_s))

@@ -21,7 +21,8 @@ def warn_of_unused_gpu() -> None:
     """Call this when torch has found no accelerator."""
     if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):  # The GPUs are hidden on purpose.
         return
-    if gpu := _nvidia_gpu():
+    gpu = _nvidia_gpu()
+    if gpu:
         driver = f"check CUDA_VISIBLE_DEVICES, update the driver for CUDA {torch.version.cuda}, or "
         remedy = driver + _INSTALL if torch.version.cuda else _INSTALL
     elif _AMD_DRIVER.exists():
@@ -46,4 +47,6 @@ def _nvidia_gpu() -> str | None:
     if "version mismatch" in listed.stdout:
         return "NVIDIA, whose updated driver needs a reboot"
     found = re.search(r"^GPU \d+: ([^(\n]+)", listed.stdout, re.MULTILINE)
-    return found[1].strip() if found else None
+    if not found:
+        return None
+    return found[1].strip()

@@ -160,7 +160,8 @@ class Membership:
         self._leave((session.stopped if session is not None else None) or "done", contribute=True)
 
     def _leave(self, reason: str, *, contribute: bool) -> None:
-        if (session := self._let_go()) is not None:
+        session = self._let_go()
+        if session is not None:
             session.close(reason, contribute=contribute, final_s=self.final_s)
 
     def _let_go(self) -> Participation | None:

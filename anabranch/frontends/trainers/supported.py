@@ -95,7 +95,8 @@ def check_library(name: str, version: str, trainer: Any) -> None:
     span = " to ".join(".".join(map(str, one)) for one in (library.oldest, library.newest))
     if found < library.oldest:
         raise UsageError(f"{name} {version} cannot share a job: install a release from {span}")
-    if missing := _missing_attributes(trainer, library):
+    missing = _missing_attributes(trainer, library)
+    if missing:
         log.warning(
             "the Trainer of %s %s lacks %s, which Anabranch %s uses: install a release from %s, or compare the "
             "result of a short job with the script run alone", name, version, ", ".join(missing), VERSION, span,

@@ -23,13 +23,17 @@ def predictions(model: torch.nn.Module, *, may_fail: bool = True) -> Callable[[M
     shifted = _shifts_labels(model)
 
     def count(inputs: Mapping[str, Any]) -> Count:
-        if isinstance(labels := inputs.get("shift_labels"), torch.Tensor):
+        labels = inputs.get("shift_labels")
+        if isinstance(labels, torch.Tensor):
             return _counted(labels)
-        if isinstance(labels := inputs.get("labels"), torch.Tensor):
+        labels = inputs.get("labels")
+        if isinstance(labels, torch.Tensor):
             return _counted(labels, int(shifted and labels.ndim > 1))
-        if isinstance(mask := inputs.get("attention_mask"), torch.Tensor) and mask.ndim == 2:
+        mask = inputs.get("attention_mask")
+        if isinstance(mask, torch.Tensor) and mask.ndim == 2:
             return mask.sum()
-        if isinstance(ids := inputs.get("input_ids"), torch.Tensor):
+        ids = inputs.get("input_ids")
+        if isinstance(ids, torch.Tensor):
             return ids.numel()
         rows = next((len(value) for value in inputs.values() if isinstance(value, torch.Tensor) and value.ndim), None)
         if rows is None and may_fail:

@@ -91,7 +91,8 @@ def decide(
     """`jobs` ends with the current one."""
     current = jobs[-1]
     comparisons = comparisons or Comparisons(request)
-    if (name := request.member) in now.dropped:
+    name = request.member
+    if name in now.dropped:
         return Decision("refuse", says=f"an operator dropped {name}; `anabranch admit {name}` readmits it")
     if request.job:
         return _chosen(request, jobs, now, comparisons)
@@ -104,9 +105,12 @@ def decide(
         """A launch that repeats one training takes the fleet's jobs in order. Any other gets the newest."""
         number = match.job.number
         doubts = sum(one.kind == "doubt" for one in match.found)
-        return (doubts, 0, number) if number in related else (doubts, 1, -number)
+        if number in related:
+            return (doubts, 0, number)
+        return (doubts, 1, -number)
 
-    if usable := [match for match in alike if not obstacles[match.job.number]]:
+    usable = [match for match in alike if not obstacles[match.job.number]]
+    if usable:
         return _give(min(usable, key=rank), current, now)
     if now.phase == "toy":
         return Decision("stop", says="`anabranch worker` had started its example task")
@@ -125,8 +129,14 @@ def decide(
 def _state(job: JobRecord, jobs: Sequence[JobRecord], now: Situation) -> str:
     if job is not jobs[-1]:
         is_continued = any(later.continues == job.number for later in jobs)
-        return "continued" if is_continued else "interrupted" if job.interrupted else job.state
-    return now.phase if now.phase in ("finished", "stopped") else "running" if now.busy else "interrupted"
+        if is_continued:
+            return "continued"
+        if job.interrupted:
+            return "interrupted"
+        return job.state
+    if now.phase in ("finished", "stopped"):
+        return now.phase
+    return "running" if now.busy else "interrupted"
 
 
 def _obstacle(request: Request, match: _Match, jobs: Sequence[JobRecord], now: Situation, related: set[int]) -> str:
@@ -153,7 +163,10 @@ def _obstacle(request: Request, match: _Match, jobs: Sequence[JobRecord], now: S
 
 def _related(request: Request, jobs: Sequence[JobRecord], now: Situation) -> set[int]:
     """Return the jobs that were not over when the program was launched, and those that their launches had before."""
-    first = jobs[-1].number + (now.phase == "finished") if request.first_job is None else request.first_job
+    if request.first_job is None:
+        first = jobs[-1].number + (now.phase == "finished")
+    else:
+        first = request.first_job
     related = set(request.joined)
     for job in reversed(jobs):
         state = _state(job, jobs, now)
@@ -171,7 +184,10 @@ def _chosen(request: Request, jobs: Sequence[JobRecord], now: Situation, compari
         if job.number == request.job or (chosen is not None and job.continues == chosen.number):
             chosen = job
     if chosen is None or (chosen is not jobs[-1] and _state(chosen, jobs, now) == "stopped"):
-        problem = "the host has no such job" if chosen is None else "that job has ended without a result"
+        if chosen is None:
+            problem = "the host has no such job"
+        else:
+            problem = "that job has ended without a result"
         return Decision("refuse", says=f"--job {request.job}: {problem}. `anabranch jobs` on the host lists them")
     return _give(_Match(chosen, comparisons.with_job(chosen)), jobs[-1], now)
 
@@ -201,11 +217,9 @@ def _give(match: _Match, current: JobRecord, now: Situation) -> Decision:
 
 
 def _next(current: int, why: str, now: Situation) -> Decision:
-    return (
-        Decision("wait", says=f"the workers of job {current} are finishing")
-        if now.busy
-        else Decision("next", says=why)
-    )
+    if now.busy:
+        return Decision("wait", says=f"the workers of job {current} are finishing")
+    return Decision("next", says=why)
 
 
 def _beside_an_unknown_job(request: Request, job: int, now: Situation) -> Decision:
@@ -268,7 +282,10 @@ def _draws_its_own_trials(request: Request, job: JobRecord, found: list[Differen
         return False
     roles = {one.role for pair in other_inputs(ours, theirs).values() for one in pair if one is not None}
     # A script may choose its one training by the machine's name.
-    is_same_command = roles <= {"machine", "path"} if request.joined else not roles
+    if request.joined:
+        is_same_command = roles <= {"machine", "path"}
+    else:
+        is_same_command = not roles
     return is_same_command and bool(aspects & {"setting", "value"}) and "data" not in aspects
 
 

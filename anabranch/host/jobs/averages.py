@@ -63,6 +63,7 @@ async def restore(blobs: RedisBlobs, folder: Path) -> None:
 
 async def keep_best(blobs: RedisBlobs, state: State) -> None:
     """Keep the best model from expiring. A leader uploads it only once."""
-    if (listing := state.job_end.best_claim) is not None:
+    listing = state.job_end.best_claim
+    if listing is not None:
         for claim in await _parts(blobs, listing):
             await blobs.refresh(claim, TTL_S)

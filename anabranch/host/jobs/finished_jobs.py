@@ -49,7 +49,8 @@ class _Kept(Checkpoints):
         self._served_as = served_as
 
     async def newest(self) -> Restored:
-        if (copy := await super().newest()) is None:
+        copy = await super().newest()
+        if copy is None:
             raise CheckpointError(f"{self._folder} has no checkpoint")
         self.latest = copy.location
         spec = {**copy.manifest["spec"], "name": self._served_as}

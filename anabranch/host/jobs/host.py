@@ -101,7 +101,9 @@ class Host:
     @property
     def job(self) -> int:
         """The current job's number."""
-        return self._jobs[-1].number if self._jobs else 1
+        if not self._jobs:
+            return 1
+        return self._jobs[-1].number
 
     @property
     def _has_trained(self) -> bool:
@@ -180,7 +182,8 @@ class Host:
                 log.debug("the host cannot answer scripts: %s", error)
 
     async def _look(self) -> None:
-        if (now := self._situation()) is None:
+        now = self._situation()
+        if now is None:
             return
         self._follow()
         self._follow_tickets()
@@ -193,7 +196,8 @@ class Host:
             if visitor.comparisons is None:
                 visitor.comparisons = Comparisons(request)
                 await asyncio.to_thread(visitor.comparisons.prepare, list(self._jobs))
-            if (now := self._situation()) is not None:
+            now = self._situation()
+            if now is not None:
                 await self._carry_out(visitor, decide(request, self._jobs, now, visitor.comparisons))
         for number in [n for n, at in self._used_at.items() if time.monotonic() - at > KEEP_SERVED_S]:
             del self._used_at[number]
@@ -203,7 +207,8 @@ class Host:
 
     def _situation(self) -> Situation | None:
         """Return None while the synchronizer does not lead, or is just closing a job."""
-        if (term := self._synchronizer.term) is None or not term.has_stored:
+        term = self._synchronizer.term
+        if term is None or not term.has_stored:
             return None
         state = term.core.state
         job = term.core.state.job
@@ -219,12 +224,18 @@ class Host:
         is_closing = (phase == "finished" and job is not None and not job.closed) or (
             state.stopped and not self._synchronizer.stopped.is_set()
         )
-        self._over_at = min(self._over_at, now) if phase in ("finished", "stopped") and not is_closing else math.inf
+        if phase in ("finished", "stopped") and not is_closing:
+            self._over_at = min(self._over_at, now)
+        else:
+            self._over_at = math.inf
         has_workers = any(member.live and member.is_worker for member in state.members.values())
         is_expected = any(ticket.job == self.job for ticket in self._tickets)
         is_overdue = now - self._over_at > (LEAVE_S if phase == "stopped" else max(JOIN_S, self._linger_s))
         busy = is_closing or ((has_workers or is_expected) and not is_overdue)
-        steps, batch = (job.recipe.steps, job.recipe.batch) if job is not None else (0, 0)
+        if job is not None:
+            steps, batch = (job.recipe.steps, job.recipe.batch)
+        else:
+            steps, batch = (0, 0)
         return Situation(phase, busy, state.tokens > 0, self._stays, steps, steps * batch, state.dropped)
 
     def _is_toy(self, task: TaskSpec) -> bool:
@@ -276,14 +287,18 @@ class Host:
             if now > ticket.until or (member is None and ticket.launch and ticket.launch not in launchers):
                 self._tickets.remove(ticket)
         for number, earlier in self._earlier.items():
-            if (core := earlier.synchronizer.core) is not None and any(m.live for m in core.state.members.values()):
+            core = earlier.synchronizer.core
+            if core is not None and any(m.live for m in core.state.members.values()):
                 self._used_at[number] = now
 
     def _follow_launchers(self) -> None:
         """A member's name begins with its launcher's, which also holds for loops that never ask the host."""
         core = self._synchronizer.core
         expected = {ticket.launch for ticket in self._tickets}
-        live = sorted(member.name for member in core.state.members.values() if member.live) if core else []
+        if core:
+            live = sorted(member.name for member in core.state.members.values() if member.live)
+        else:
+            live = []
         asking = {one.visit.launch for one in self._visitors.all.values() if one.is_asking}
         for launch, launcher in self._visitors.launchers.items():
             if launch in asking:
@@ -321,7 +336,8 @@ class Host:
             await averages.keep_best(blobs, core.state)
 
     def _consider_exit(self) -> None:
-        if (term := self._synchronizer.term) is None or not self._synchronizer.stopped.is_set():
+        term = self._synchronizer.term
+        if term is None or not self._synchronizer.stopped.is_set():
             return
         visitors = list(self._visitors.all.values())
         are_idle = all(one.idle for one in visitors) and not self._tickets
@@ -338,7 +354,10 @@ class Host:
         elif not (visitors or self._tickets):
             self.done.set()
         elif are_idle or time.monotonic() - self._over_at > self._linger_s:
-            why = "has done nothing for minutes" if are_idle else f"has had {self._linger_s:g} s (--linger-s)"
+            if are_idle:
+                why = "has done nothing for minutes"
+            else:
+                why = f"has had {self._linger_s:g} s (--linger-s)"
             log.warning("no longer waiting for the program on %s, which %s", _names(visitors), why)
             self.done.set()
         elif time.monotonic() - self._over_at > SUMMARY_S * 5:
@@ -380,7 +399,8 @@ class Host:
             with suppress(OSError, MalformedMessage):  # A script that needs them is told.
                 await averages.restore(RedisBlobs(self._redis, self._keys), folder)
         else:
-            if (earlier := self._earlier.get(job.number)) is None:
+            earlier = self._earlier.get(job.number)
+            if earlier is None:
                 log.info("serving job %d to %s", job.number, request.member)
                 earlier = self._earlier[job.number] = EarlierJob(self._redis, self._url, folder, job.number)
             self._used_at[job.number] = time.monotonic()
@@ -399,7 +419,10 @@ class Host:
         unproven = None
         if decision.belongs == "if it trains":
             unproven = request.outline.model_copy(update={"forced": decision.forced})
-        launch = visitor.visit.launch if visitor.visit.launch in self._visitors.launchers else ""
+        if visitor.visit.launch in self._visitors.launchers:
+            launch = visitor.visit.launch
+        else:
+            launch = ""
         self._tickets.append(_Ticket(job.number, request.member, launch, time.monotonic() + JOIN_S, unproven))
         self._draws.note_join(request.outline.draw, job.number, launch)
         self._over_at = math.inf
@@ -451,7 +474,10 @@ class Host:
         says = f"starting job {following.number}: {why}"
         if closed.interrupted:
             says += f". Job {job.number} had no workers; its script or `launch --job {job.number}` continues it"
-        warning = "" if continues else repeated_draw(visitor.visit.request, self._jobs[:-1])
+        if continues:
+            warning = ""
+        else:
+            warning = repeated_draw(visitor.visit.request, self._jobs[:-1])
         if warning:
             says += f". {warning}"
         return await self._admit(visitor, Decision("join", following.number, says, warns=bool(warning)))

@@ -55,7 +55,9 @@ def _inherited(last: RunSpec, first: RunSpec) -> RunSpec:
     """Keep what an operator has set, but not what the run has chosen for its model and workers."""
     if last.rounds.adaptive and first.rounds.adaptive:
         last = last.paced(first.rounds.inner_steps)
-    return last.changed("merge.weighting", AUTO) if first.merge.weighting == AUTO != last.merge.weighting else last
+    if first.merge.weighting == AUTO != last.merge.weighting:
+        return last.changed("merge.weighting", AUTO)
+    return last
 
 
 async def advance(redis: Redis, keys: Keys, directory: Path, closed: JobRecord, following: JobRecord) -> None:
@@ -75,7 +77,8 @@ def _bring_checkpoints(directory: Path, job: JobRecord) -> None:
     folder = records.folder_of(directory, job.continues)
     target = open_place(location_of(directory))
     try:
-        kept = listing.listed(source := open_place(location_of(folder)))
+        source = open_place(location_of(folder))
+        kept = listing.listed(source)
         for one in (one for one in kept if one.best or one is kept[-1]):
             listing.copy(source, one, target, (folder / records.STATE).read_bytes() if one is kept[-1] else None)
     except OSError as error:

@@ -64,14 +64,22 @@ class JobRecord(BaseModel):
     def shown(self, address: str, *, current: bool) -> dict[str, Any]:
         """Describe the job for the page and `anabranch jobs`. `address` is the run directory as a shell word."""
         hidden = {"exported", "outlines", "task", "sampled_s", "spec", "dropped", "closed", "awaits_checkpoints"}
-        where = address if current else shlex.quote(os.path.join(shlex.split(address)[0], JOBS, str(self.number)))
-        export = f"anabranch export {where} weights{' --best' * (self.exported == 'best')}" if self.exported else None
+        if current:
+            where = address
+        else:
+            where = shlex.quote(os.path.join(shlex.split(address)[0], JOBS, str(self.number)))
+        if self.exported:
+            export = f"anabranch export {where} weights{' --best' * (self.exported == 'best')}"
+        else:
+            export = None
         more = {"current": current, "settings": self._settings(), "export": export}
         return self.model_dump(mode="json", exclude=hidden) | more
 
     def _settings(self) -> dict[str, str]:
         if not self.outlines:
-            return {"task": self.task} if self.task else {}
+            if not self.task:
+                return {}
+            return {"task": self.task}
         first = self.outlines[0]
         named = {name: first.details[name] for name in ("script", "model") if name in first.details}
         sizes = {"after job": first.after, "examples": first.examples, "steps": first.steps, "batch": first.batch}

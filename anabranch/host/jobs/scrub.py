@@ -56,7 +56,8 @@ async def scrub(directory: Path, run: str) -> int:
 
 async def _scrub_server(redis: Redis, keys: Keys, scrubber: Scrubber) -> None:
     fields: Any = await redis.hgetall(keys.state)
-    if (core := latest(fields, CORE_FIELD)) is not None:
+    core = latest(fields, CORE_FIELD)
+    if core is not None:
         await redis.hset(keys.state, CORE_FIELD, scrubber.core(core))
     await redis.hdel(keys.state, NEW_PREFIX + CORE_FIELD, STATUS_FIELD, NEW_PREFIX + STATUS_FIELD)
     for pattern in (keys.visit("*"), keys.answer("*"), keys.progress("*"), f"{keys.prefix}*:damaged"):
@@ -101,7 +102,8 @@ def _scrub_folder(folder: Path, scrubber: Scrubber) -> int:
     count = sum(_scrub_checkpoint(at, name, scrubber) for at, name in checkpoints)
     if (folder / journal.FOLDER).exists():
         shutil.rmtree(folder / journal.FOLDER)
-    if (state := folder / records.STATE).exists():
+    state = folder / records.STATE
+    if state.exists():
         RunDirectory(folder).write_bytes(records.STATE, scrubber.state(state.read_bytes()))
     for file in (folder / name for name in tape.NAMES if (folder / name).exists()):
         RunDirectory(folder).write_bytes(file.name, b"".join(map(_scrubbed_event, file.read_bytes().splitlines())))
@@ -112,7 +114,9 @@ def _scrub_checkpoint(place: Place, name: str, scrubber: Scrubber) -> bool:
     try:
         with place.open(name, reading.STATE) as file:
             state = file.read()
-        if is_changed := (scrubbed := scrubber.state(state)) != state:
+        scrubbed = scrubber.state(state)
+        is_changed = scrubbed != state
+        if is_changed:
             listing.replace_state(place, name, scrubbed)
     except (CheckpointError, FileNotFoundError, MalformedMessage) as error:
         raise CheckpointError(f"{place.location(name)} is damaged ({error}): delete it, and scrub again") from None
@@ -130,7 +134,9 @@ def _without_error_texts(value: Any) -> Any:
         return {key: _without_error_texts(one) for key, one in value.items()}
     if isinstance(value, list):
         return list(map(_without_error_texts, value))
-    return _ERROR_TEXT.sub(r"\1", value) if isinstance(value, str) else value
+    if isinstance(value, str):
+        return _ERROR_TEXT.sub(r"\1", value)
+    return value
 
 
 class Scrubber:
@@ -151,7 +157,8 @@ class Scrubber:
     def core(self, data: bytes) -> bytes:
         record = _without_error_texts(unpack(data))
         state = record["state"]
-        if (job := state.get("job")) and job["recipe"]["steps"] and not self._is_sealed:
+        job = state.get("job")
+        if job and job["recipe"]["steps"] and not self._is_sealed:
             if job["dataset_items"] > 1:  # The fingerprint of a stream says nothing about its content.
                 state["data"]["fingerprint"] = ANY_DATASET
             job["facts"] = [
@@ -163,7 +170,9 @@ class Scrubber:
     def _fact(self, key: str, value: Any) -> Any:
         """A worker that comes late passes through the epochs whose records have lost something."""
         if key.startswith("evaluation"):
-            return _numbers(value) if isinstance(value, dict) else [[event, _numbers(one)] for event, one in value]
+            if isinstance(value, dict):
+                return _numbers(value)
+            return [[event, _numbers(one)] for event, one in value]
         if not _RECORD.fullmatch(key) or len(value) < 3:
             return value
         effects = unpack(zlib.decompress(value[2]))

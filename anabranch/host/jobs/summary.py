@@ -26,18 +26,38 @@ def follow(job: JobRecord, synchronizer: Synchronizer, term: Term, passed_s: flo
         job.task = job.task or next((m.register.task for m in state.members.values() if m.register.task), "")
         if job.began is None and names:
             job.began = time.time()
-        job.seconds = None if job.began is None else max(0.0, time.time() - job.began)
-    job.state = "finished" if finished else "stopped" if state.stopped else "training"
+        if job.began is None:
+            job.seconds = None
+        else:
+            job.seconds = max(0.0, time.time() - job.began)
+    if finished:
+        job.state = "finished"
+    elif state.stopped:
+        job.state = "stopped"
+    else:
+        job.state = "training"
     if state.job is not None and state.job.stage == "training" and (now := progress.speedup(state, state.job)):
         job.sampled_s += passed_s
-        job.speedup = now if job.speedup is None else job.speedup + (now - job.speedup) * passed_s / job.sampled_s
+        if job.speedup is None:
+            job.speedup = now
+        else:
+            job.speedup = job.speedup + (now - job.speedup) * passed_s / job.sampled_s
     listed = checkpoints.listed if checkpoints is not None else []
     # The export should be the model that the scripts have ended on. A new leader forgets that they loaded the best.
     wants_best = not job.outlines or job.exported == "best" or state.job_end.best != "unwanted"
-    job.exported = "best" if wants_best and any(one.best for one in listed) else "newest" if listed else job.exported
+    if wants_best and any(one.best for one in listed):
+        job.exported = "best"
+    elif listed:
+        job.exported = "newest"
     columns = term.history.run.columns(RUN)
-    length = progress.length(state, state.job) if state.job is not None else None
-    done = min(1.0, state.job.done / length) if state.job is not None and length and not finished else 1.0
+    if state.job is not None:
+        length = progress.length(state, state.job)
+    else:
+        length = None
+    if state.job is not None and length and not finished:
+        done = min(1.0, state.job.done / length)
+    else:
+        done = 1.0
     job.curve = _curve(list(zip(columns["tokens"], columns["loss"], strict=True)), state.tokens, done)
     job.heldout = _curve(list(state.heldout), state.tokens, done)
     scores = [one.score for one in listed if one.score is not None]
@@ -54,4 +74,6 @@ def _curve(points: list[tuple[int, float | None]], tokens: int, done: float) -> 
     """Thin out the points, and replace their tokens by the share of the job, of which `tokens` are `done`."""
     last = {at: loss for at, loss in points if loss is not None and math.isfinite(loss)}
     known = [(round(min(1.0, at / max(1, tokens)) * done, 4), loss) for at, loss in last.items()]
-    return known[:: -math.ceil(len(known) / POINTS)][::-1] if known else []
+    if not known:
+        return []
+    return known[:: -math.ceil(len(known) / POINTS)][::-1]

@@ -82,7 +82,8 @@ class Visitors:
                     message = await pubsub.get_message(ignore_subscribe_messages=True, timeout=REPEAT_S)
                     if message is not None:
                         text = message["data"].decode(errors="replace")
-                        if VISIT_ID.fullmatch(id_ := text.removesuffix(IDLE)):
+                        id_ = text.removesuffix(IDLE)
+                        if VISIT_ID.fullmatch(id_):
                             await self._read(id_, idle=id_ != text)
                     else:  # Only a host that has caught up can tell silence.
                         self._forget_silent()
@@ -131,7 +132,8 @@ class Visitors:
         self.all = {id_: one for id_, one in self.all.items() if one.heard_at > oldest}
 
     async def answer(self, visitor: Visitor, answer: Answer) -> None:
-        if answer.says != (says := without_aliases(answer.says)):
+        says = without_aliases(answer.says)
+        if answer.says != says:
             answer = answer.model_copy(update={"says": says, "says_with_aliases": answer.says})
         if answer != visitor.answer:
             visitor.answer = answer

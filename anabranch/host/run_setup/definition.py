@@ -49,7 +49,8 @@ async def unless_begun(url: RunUrl, settings: RunSpec) -> RunSpec | None:
 
 def warn_ignored(run: str) -> None:
     """Warn that an existing run ignores settings in environment variables."""
-    if names := [name for name, _, _ in from_environment()]:
+    names = [name for name, _, _ in from_environment()]
+    if names:
         log.warning(
             "%s: ignored, because run %r exists and keeps its settings; change mutable ones with `anabranch set`",
             ", ".join(names), run,

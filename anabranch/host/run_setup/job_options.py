@@ -60,7 +60,9 @@ class JobOptions:
             spec.changed(_KEYS["learning_rate"], self.learning_rate)  # Refuse it before a worker has to.
         implied = {key: value for key, value in self._implied(spec, new) if key not in spec.explicit()}
         implied |= {key: value for key, value in (before or {}).items() if key in implied}
-        return load_spec(path, overrides=[*self._overrides(overrides), *_as_overrides(implied)]) if implied else spec
+        if implied:
+            return load_spec(path, overrides=[*self._overrides(overrides), *_as_overrides(implied)])
+        return spec
 
     def _overrides(self, overrides: Sequence[str]) -> list[str]:
         typed = {_KEYS[name]: value for name, value in vars(self).items() if value is not None}
@@ -137,7 +139,8 @@ async def _apply(directory: Path, synchronizer: Synchronizer, url: RunUrl, typed
     await synchronizer.loaded.wait()
     try:
         for key, value in changes(directory, typed).items():
-            if (core := synchronizer.core) is None or core.state.spec.mutable().get(key) != value:
+            core = synchronizer.core
+            if core is None or core.state.spec.mutable().get(key) != value:
                 await obeyed(url, "set", partial(log.debug, "%s"), key=key, value=value, by="up")
         Remembered(directory).store_job({key: value for key, value in typed.explicit().items() if key in JOB})
     except AnabranchError as error:
@@ -146,8 +149,12 @@ async def _apply(directory: Path, synchronizer: Synchronizer, url: RunUrl, typed
 
 def closing_lines(synchronizer: Synchronizer) -> Iterator[str]:
     """Say how to get the model of a stopped run."""
-    checkpoints = synchronizer.checkpoints.listed if synchronizer.checkpoints is not None else []
-    if best := next((one for one in checkpoints if one.best), None):
+    if synchronizer.checkpoints is not None:
+        checkpoints = synchronizer.checkpoints.listed
+    else:
+        checkpoints = []
+    best = next((one for one in checkpoints if one.best), None)
+    if best:
         yield f"best checkpoint: {best.name}, {best.result} at {best.tokens:,} tokens"
     if checkpoints:
         yield f"export with:   {export_command(synchronizer)}"
@@ -155,6 +162,7 @@ def closing_lines(synchronizer: Synchronizer) -> Iterator[str]:
 
 def store_result(directory: Path, synchronizer: Synchronizer) -> None:
     """Record whether a script's job is finished, for commands that run after `up` has exited."""
-    if (core := synchronizer.core) is not None:
+    core = synchronizer.core
+    if core is not None:
         finished = core.state.job is not None and core.state.job.stage == "trained"
         Remembered(directory).store_result(list(closing_lines(synchronizer)) if finished else [])

@@ -52,13 +52,17 @@ class Remembered:
 
     def several(self, flag: str, explicit: list[str] | None) -> list[str]:
         """Return the values of a repeatable option. Given values replace all remembered ones."""
-        values = self.text(flag).splitlines() if explicit is None else explicit
+        if explicit is None:
+            values = self.text(flag).splitlines()
+        else:
+            values = explicit
         return [value.strip() for value in values if value.strip() not in ("", _NONE)]
 
     def number(self, flag: str, explicit: N | None, default: N) -> N:
         value = self.text(flag, None if explicit is None else str(explicit), str(default))
         with suppress(ValueError):
-            if 0 <= (number := type(default)(value)) < math.inf:
+            number = type(default)(value)
+            if 0 <= number < math.inf:
                 return number
         source = self._file(flag) if explicit is None else f"--{flag}"
         raise UsageError(f"{source}: {value!r:.40} is invalid; pass --{flag} with a number of at least 0")
@@ -174,14 +178,20 @@ class Remembered:
         directory.overwrite(lookup.EARLIER, "\n".join(dict.fromkeys(earlier)))
 
     def _file(self, flag: str) -> Path:
-        return self._directory / flag if flag in _AT_THE_TOP else self._directory / _FOLDER / flag
+        if flag in _AT_THE_TOP:
+            return self._directory / flag
+        return self._directory / _FOLDER / flag
 
 
 def absolute(location: str) -> str:
     """Make a folder absolute, because the next command may run in another one. URLs and "" are kept."""
-    return str(folder(location).absolute()) if location and "://" not in location else location
+    if location and "://" not in location:
+        return str(folder(location).absolute())
+    return location
 
 
 def _absolute_sink(sink: str) -> str:
     kind, _, where = sink.partition(":")
-    return f"{kind}:{absolute(where)}" if kind == "tensorboard" else sink
+    if kind == "tensorboard":
+        return f"{kind}:{absolute(where)}"
+    return sink

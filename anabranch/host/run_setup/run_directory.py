@@ -63,9 +63,13 @@ class RunDirectory:
     def remember(self, name: str, make: Callable[[], str]) -> str:
         """Read the file `name`, initializing it with `make()` if it is missing or empty."""
         path = self.path / name
-        text = path.read_text(encoding="utf-8").strip() if path.exists() else ""
+        if path.exists():
+            text = path.read_text(encoding="utf-8").strip()
+        else:
+            text = ""
         if not text:  # an empty password would let everybody in
-            self.write(name, text := make())
+            text = make()
+            self.write(name, text)
         return text
 
     def _unusable(self, error: OSError) -> UsageError:
@@ -114,7 +118,10 @@ class RunDirectory:
     def stored_port(self, name: str = "port") -> int | None:
         """Return a previously used port, or None with a warning if it is now taken."""
         path = self.path / name
-        text = path.read_text(encoding="utf-8").strip() if path.exists() else ""
+        if path.exists():
+            text = path.read_text(encoding="utf-8").strip()
+        else:
+            text = ""
         if not text.isdecimal():
             return None
         with socket.socket() as probe, suppress(OSError):

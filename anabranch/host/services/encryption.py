@@ -99,7 +99,8 @@ class Front:
             self.on_error(None)
 
     async def _end(self) -> None:
-        if (process := self._process) is None:
+        process = self._process
+        if process is None:
             return
         if process.returncode is None:
             with suppress(ProcessLookupError):

@@ -31,9 +31,8 @@ async def answering(directory: Path, answer: Answer) -> AsyncIterator[None]:
     secret = secrets.token_hex(16)
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        serving.add(
-            task := asyncio.create_task(_serve(answer, secret, reader, writer), name="answer a local request")
-        )
+        task = asyncio.create_task(_serve(answer, secret, reader, writer), name="answer a local request")
+        serving.add(task)
         task.add_done_callback(serving.discard)
 
     server = await asyncio.start_server(accept, LOOPBACK, 0)

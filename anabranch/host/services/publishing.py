@@ -37,7 +37,8 @@ class Gateway(Front):
 
 def parse_public_url(text: str) -> str:
     """Validate `--public-url` and return it without a trailing slash, or "" for `none`."""
-    if (text := text.strip()) in ("", "none"):
+    text = text.strip()
+    if text in ("", "none"):
         return ""
     with suppress(ValueError):
         parts = urlsplit(text)

@@ -71,7 +71,8 @@ class Safekeeping:
             raise UsageError(f"--to {place.where}: it has checkpoints, which would be deleted; choose a new folder")
         async with self._writing:
             await self._checkpoints.move(place)
-            if not (written := await self._write()):
+            written = await self._write()
+            if not written:
                 await self._checkpoints.move(before)
                 raise CheckpointError(f"--to {place.where}: {self._checkpoints.failure or NO_MODEL}")
             log.info("checkpoints are now written to %s", place.where)
@@ -114,7 +115,8 @@ class Safekeeping:
         """Write a checkpoint of the current model, and return its location or ""."""
         synchronizer = self._running.synchronizer
         checkpoints = self._checkpoints
-        if (copy := synchronizer.last_copy()) is not None:
+        copy = synchronizer.last_copy()
+        if copy is not None:
             return await checkpoints.attempt(checkpoints.write(copy))
         if synchronizer.term is None or self._running.task.done():
             return ""

@@ -31,7 +31,8 @@ async def supervise(server: EmbeddedServer, synchronizer: Synchronizer, budget: 
     """Apply a `budget` in bytes per day (0: unlimited). Returns when the server has exited for good."""
     while True:
         with suppress(RedisError):  # The server is dead or busy.
-            if (term := synchronizer.term) is not None and term.parameters():
+            term = synchronizer.term
+            if term is not None and term.parameters():
                 await asyncio.to_thread(server.expect, term.parameters())
                 if await _exceeds(server, synchronizer, term, budget) and not await _suspend(server, term, budget):
                     budget = 0.0
@@ -47,7 +48,8 @@ async def supervise(server: EmbeddedServer, synchronizer: Synchronizer, budget: 
 
 def _needs_appending(synchronizer: Synchronizer) -> bool:
     """Whether this process could fail to refill the server, because it does not hold every fragment."""
-    if (model := synchronizer.global_model) is None:
+    model = synchronizer.global_model
+    if model is None:
         return synchronizer.standby_for is not None
     return bool(model.roster and model.roster.names) or not all(version.is_here for version in model.versions)
 

@@ -45,9 +45,9 @@ class Key:
     def turned(self, name: str, sketch: Sequence[float]) -> list[float]:
         """Rotate and scale a sketch (`experiment/data.py`). Relative distances between sketches stay as they are."""
         draws = self._draws(name)
-        (norm, *projections) = sketch or [0.0]
+        norm, *projections = sketch or [0.0]
         scale = 10 ** draws.uniform(-6, 6)
-        (rotation, _) = np.linalg.qr(draws.normal(size=(len(projections),) * 2))
+        rotation, _ = np.linalg.qr(draws.normal(size=(len(projections),) * 2))
         return [float(f"{scale * one:.10g}") for one in (norm, *rotation @ projections)]
 
     def blurred(self, means: Sequence[Sequence[float]]) -> list[tuple[float, float]]:
@@ -83,9 +83,11 @@ def machine_key() -> Key:
         file = folder(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "anabranch" / "machine-key"
         if not file.exists():
             file.parent.mkdir(parents=True, exist_ok=True)
-            (new := file.with_suffix(f".{secrets.token_hex(4)}")).touch(0o600)
+            new = file.with_suffix(f".{secrets.token_hex(4)}")
+            new.touch(0o600)
             new.write_bytes(secret)
             new.replace(file)
-        if len(stored := file.read_bytes()) == len(secret):
+        stored = file.read_bytes()
+        if len(stored) == len(secret):
             return Key(stored)
     return Key(secret)

@@ -68,7 +68,10 @@ class Sealer:
         """`short` is the name for `launch --ignore`."""
         key = key or self._key
         alias = f"[{kind} {key.digest(short or short_name(name), 8)}{key.digest(name, 8)}]"
-        self.glossary[alias] = f"{name}, which is {value} here," if value and "#" not in value else name
+        if value and "#" not in value:
+            self.glossary[alias] = f"{name}, which is {value} here,"
+        else:
+            self.glossary[alias] = name
         return alias
 
     def learn(self, options: Iterable[str]) -> None:
@@ -84,7 +87,10 @@ class Sealer:
     def _settings(self, settings: Mapping[str, str]) -> dict[str, str]:
         sealed = {}
         for name, value in settings.items():
-            key = self._machine if short_name(name) in self._ignored else self._key
+            if short_name(name) in self._ignored:
+                key = self._machine
+            else:
+                key = self._key
             digest = f"#{OMITTED if is_omitted(short_name(name)) else key.digest(value)}"
             if is_known_setting(name) and "#" not in value:
                 sealed[name] = value
@@ -115,10 +121,19 @@ class Sealer:
         return (self._machine if is_excused or self._is_of_the_site(given) else self._key).digest(given.digest)
 
     def _input(self, name: str, given: Input) -> tuple[str, Input]:
-        key = self._machine if given.file and self._is_of_the_site(given) else self._key
-        kind = "an argument" if name.startswith("argument") else "an environment variable"
+        if given.file and self._is_of_the_site(given):
+            key = self._machine
+        else:
+            key = self._key
+        if name.startswith("argument"):
+            kind = "an argument"
+        else:
+            kind = "an environment variable"
         if given.file:
-            kind = WHOLE_FILE if given.name == "the content" else "an entry of a settings file"
+            if given.name == "the content":
+                kind = WHOLE_FILE
+            else:
+                kind = "an entry of a settings file"
         alias = self._alias(kind, name, plain_name(given.name), "" if is_omitted(given.name) else given.shown, key)
         return alias, Input(
             name=alias,
@@ -141,8 +156,14 @@ class Sealer:
         sealed = {}
         for name, held in self._plain.held.items():
             is_local_value = self._plain.own_data and not self._is_shared(name, held)
-            key = self._machine if is_local_value or short_name(name) in self._ignored else self._key
-            kind = f"{OF_THE_DATASET}state" if name.startswith(OF_THE_DATASET) else "a variable"
+            if is_local_value or short_name(name) in self._ignored:
+                key = self._machine
+            else:
+                key = self._key
+            if name.startswith(OF_THE_DATASET):
+                kind = f"{OF_THE_DATASET}state"
+            else:
+                kind = "a variable"
             repeated = digests.get(held[1:]) if key is self._key else None
             sealed[self._alias(kind, name)] = held[:1] + (repeated or key.digest(held[1:]))
         return sealed
@@ -170,7 +191,9 @@ def _part(key: Key, name: str) -> str:
 
 def sealed(outline: Outline) -> Outline:
     """Seal an earlier release's outline in the place of its worker."""
-    return outline if outline.key else _sealed(outline.model_dump_json())
+    if outline.key:
+        return outline
+    return _sealed(outline.model_dump_json())
 
 
 @lru_cache(maxsize=256)

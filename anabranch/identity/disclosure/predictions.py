@@ -59,7 +59,8 @@ def can_be_sent(value: Any) -> bool:
 
 
 def _packed(value: Any) -> bytes:
-    torch.save(value, file := io.BytesIO())
+    file = io.BytesIO()
+    torch.save(value, file)
     return zlib.compress(file.getbuffer(), 1)
 
 

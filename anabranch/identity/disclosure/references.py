@@ -34,7 +34,9 @@ class References:
     def text(self, reference: str, *, is_key: bool = False) -> str:
         """Raises `KeyError` if this script lacks the text. Earlier releases have stored the text itself."""
         if not reference.startswith(WITHHELD):
-            return reference if is_key else self.text(self.of(reference))
+            if is_key:
+                return reference
+            return self.text(self.of(reference))
         self._texts = self._texts or {self.of(text): text for text in self._literals()}
         if is_key and reference not in self._texts:
             return {self.of(text): str(text) for text in self._own_keys()}[reference]
@@ -59,7 +61,9 @@ class References:
             revealed = [self.revealed_path(path), action, self.revealed(value), self.revealed(old)]
         except KeyError:
             return None
-        return None if any(map(is_reference, revealed[0])) else revealed
+        if any(map(is_reference, revealed[0])):
+            return None
+        return revealed
 
     def hidden(self, value: Any) -> Any:
         """`value` comes from `values.encoded`."""
@@ -77,7 +81,9 @@ class References:
 
     def _revealed_key(self, key: Any) -> Any:
         try:
-            return DictKey(self.text(key, is_key=True)) if is_reference(key) else key
+            if is_reference(key):
+                return DictKey(self.text(key, is_key=True))
+            return key
         except KeyError:
             return key
 
@@ -88,7 +94,9 @@ def is_reference(value: Any) -> bool:
 
 def _mapped(value: Any, of_word: Callable[[str], str], of_key: Callable[[str], str]) -> Any:
     if not isinstance(value, list):
-        return of_word(value) if isinstance(value, str) else value
+        if isinstance(value, str):
+            return of_word(value)
+        return value
     kind, *items = value
     is_key = (kind == "dict" and place % 2 == 0 and isinstance(one, str) for place, one in enumerate(items))
     pairs = zip(items, is_key, strict=True)

@@ -25,7 +25,10 @@ def report(outline: Outline, sealer: Sealer, description: Mapping[str, Any], *, 
     names |= {f"the model's {part}": description[part] for part in ("name", "processor") if part in description}
     omitted = [words[alias] for alias, one in sent.inputs.items() if one.digest == OMITTED]
     hidden = [words[alias] for alias, one in sent.inputs.items() if one.digest != OMITTED]
-    data = "this machine's data, under a key that never leaves it" if sent.own_data else "the data"
+    if sent.own_data:
+        data = "this machine's data, under a key that never leaves it"
+    else:
+        data = "the data"
     counts = f"{len(sent.configuration | sent.settings) - len(known)} further settings", f"{len(sent.held)} variables"
     sections = {
         "As text or numbers": [

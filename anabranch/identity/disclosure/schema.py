@@ -88,7 +88,8 @@ def is_known_setting(name: str) -> bool:
 
 def is_omitted(name: str) -> bool:
     """Whether an input with this name is a secret, or says where the output goes. No training depends on either."""
-    return bool(_SECRET.search(plain := plain_name(name)) or (is_local(name) and _OUTPUT.search(plain)))
+    plain = plain_name(name)
+    return bool(_SECRET.search(plain) or (is_local(name) and _OUTPUT.search(plain)))
 
 
 def is_needed_metric(name: str, monitored: Any = ()) -> bool:

@@ -26,7 +26,9 @@ def encoded(value: Any, depth: int = 3) -> Any:
     if value is None or kind in (bool, float) or (kind is int and abs(value) < 2**63):
         return value
     if kind is str:
-        return value if WORD.fullmatch(value) else UNSENT
+        if WORD.fullmatch(value):
+            return value
+        return UNSENT
     if issubclass(kind, np.floating | np.integer | np.bool_):
         return encoded(value.item())
     if kind is torch.Tensor and value.ndim == 0 and _is_plain(value) and not value.requires_grad:
@@ -34,7 +36,8 @@ def encoded(value: Any, depth: int = 3) -> Any:
     if kind in (list, tuple, dict) and depth and len(value) <= MOST_ITEMS:
         items = [kind.__name__]
         for key, one in value.items() if kind is dict else enumerate(value):
-            if (item := encoded(one, depth - 1)) is UNSENT or (type(key) is not str and encoded(key) is not key):
+            item = encoded(one, depth - 1)
+            if item is UNSENT or (type(key) is not str and encoded(key) is not key):
                 return UNSENT
             items += [key, item] if kind is dict else [item]
         return items
@@ -63,7 +66,9 @@ def decoded(value: Any, device: torch.device | None = None) -> Any:
         return torch.tensor(items[0], dtype=torch.float64 if items[1] else None)
     if kind == "dict":
         return dict(zip(items[::2], items[1::2], strict=True))
-    return tuple(items) if kind == "tuple" else items
+    if kind == "tuple":
+        return tuple(items)
+    return items
 
 
 # --- what the script declares ---------------------------------------------------------------------------------
@@ -89,7 +94,9 @@ def _plain(value: Any) -> Any:
         return {key: _plain(one) for key, one in value.items()}
     if isinstance(value, list | tuple):
         return [_plain(one) for one in value]
-    return value.tolist() if hasattr(value, "tolist") else value
+    if hasattr(value, "tolist"):
+        return value.tolist()
+    return value
 
 
 def is_stateful(value: Any) -> TypeGuard[Any]:
@@ -115,7 +122,8 @@ def restore_state(state: dict[str, Any], own: Any, theirs: Any, device: torch.de
     for key, value in theirs.items():
         if own.get(key, ()) == value:
             continue
-        if is_stateful(one := state.get(key)):
+        one = state.get(key)
+        if is_stateful(one):
             one.load_state_dict(_unpacked(value, one.state_dict(), device))
         else:
             state[key] = value
@@ -130,7 +138,9 @@ def _packed(value: Any, large: Container[int]) -> Any:
     if isinstance(value, np.ndarray):
         return ["array", value.tolist(), value.dtype.str]
     if not isinstance(value, Mapping | list | tuple | set | deque):
-        return value.item() if isinstance(value, np.generic) else value
+        if isinstance(value, np.generic):
+            return value.item()
+        return value
     parts = list(value.values() if isinstance(value, Mapping) else value)
     if any(isinstance(one, torch.Tensor) and one.data_ptr() in large for one in parts):
         return ["own"]

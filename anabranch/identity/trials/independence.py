@@ -148,7 +148,9 @@ class Comparison:
     def _tolerance(self) -> float:
         parameters = self._trial.model.parameters()
         is_exact = self._trial.is_float32 and all(one.is_cpu and one.element_size() >= 4 for one in parameters)
-        return TOLERANCE if is_exact else ROUGH_TOLERANCE
+        if is_exact:
+            return TOLERANCE
+        return ROUGH_TOLERANCE
 
     def _measure(self, batch: Examples, part: slice, seed: int) -> _Measured:
         trial = self._trial
@@ -167,12 +169,18 @@ class Comparison:
                 collated = batch.collate(part)
                 self.last_batch = copy.copy(collated)  # The loss may remove its labels.
                 tokens = trial.tokens(collated)
-                memory = MemoryTrial(trial.model, trial.holds.get("the trainer")) if self._seeks_memory else None
+                if self._seeks_memory:
+                    memory = MemoryTrial(trial.model, trial.holds.get("the trainer"))
+                else:
+                    memory = None
                 loss = trial.loss(collated)
                 if memory is not None:
                     memories = memory.memories(trial.loss, self.last_batch)
                     self._seeks_memory = False
-                resolution = torch.finfo(loss.dtype).eps if isinstance(loss, torch.Tensor) else 0.0
+                if isinstance(loss, torch.Tensor):
+                    resolution = torch.finfo(loss.dtype).eps
+                else:
+                    resolution = 0.0
                 measured = _Measured(count, tokens, float(loss), resolution)
                 self.has_noise |= _draws(self._held) != draws
         except HasOutput:

@@ -97,4 +97,6 @@ def probed_loss(
     except (Exception, HasOutput) as error:  # The loss may also need gradients, a full batch or a later hook.
         log.debug("the training loss cannot be probed: %r", error)
         return None
-    return first if math.isfinite(first) and math.isclose(first, second, rel_tol=1e-5) else None
+    if math.isfinite(first) and math.isclose(first, second, rel_tol=1e-5):
+        return first
+    return None

@@ -131,7 +131,8 @@ class Reachable(Held):
         if is_module and (buffers := parts.pop("_buffers", None)) is not None:
             self.found.append(Found(kind.__name__, buffers, has_attributes=True, cache_prefix=cache_prefix))
             parts.update(buffers)
-        if slotted := dict(slots(value, kind)):
+        slotted = dict(slots(value, kind))
+        if slotted:
             self.found.append(Found(kind.__name__, Slots(value), depth > 1))
         self._waiting.append((place, kind))
         for name, part in (parts | slotted).items():

@@ -138,7 +138,9 @@ class _Table:
         for key in now.keys() | before.keys():
             value = now.get(key, _MISSING)
             if not self._is_same(value, before.get(key, _MISSING)) and not self._is_cache(key, value):
-                return f"{self.found.name}.{key}" if self.found.has_attributes else self.found.name
+                if self.found.has_attributes:
+                    return f"{self.found.name}.{key}"
+                return self.found.name
         return ""
 
     def _is_cache(self, key: Any, value: Any) -> bool:
@@ -214,12 +216,16 @@ class _File:
     def _position(self) -> int | None:
         file = self.found.value
         try:
-            return int(file.tell()) if file.writable() else None
+            if not file.writable():
+                return None
+            return int(file.tell())
         except (OSError, ValueError):  # It is a pipe, or closed.
             return None
 
     def change(self) -> str:
-        return "" if self._position() == self._before else self.found.name
+        if self._position() == self._before:
+            return ""
+        return self.found.name
 
     def restore(self) -> bool:
         return False
@@ -229,7 +235,10 @@ class _Tensor:
     def __init__(self, found: Found, *, is_copied: bool) -> None:
         self.found = found
         self._version = _version(found.value)
-        self._before = found.value.detach().to("cpu", copy=True) if is_copied else None
+        if is_copied:
+            self._before = found.value.detach().to("cpu", copy=True)
+        else:
+            self._before = None
 
     def change(self) -> str:
         tensor = self.found.value

@@ -122,7 +122,9 @@ class Division:
         update = sum(encoded_bytes(incarnation.record.spec.workers.codec, one.size) for one in layout.fragments)
         fragment = update / len(layout.fragments)
         measured_s = size / fragment * incarnation.transfers.transfer_s
-        return measured_s if fragment >= TELLING_BYTES else min(measured_s, size / USUAL_BYTES_PER_S)
+        if fragment >= TELLING_BYTES:
+            return measured_s
+        return min(measured_s, size / USUAL_BYTES_PER_S)
 
     # --- before an evaluation -----------------------------------------------------------------------------
 
@@ -133,7 +135,9 @@ class Division:
         own = self._controls.client.incarnation
         evaluator: int = self._facts.agree(f"{key}, evaluator", own, transient=True)
         self._overdue_at = time.monotonic() + SLOWEST * self._whole_s
-        return evaluator if evaluator != own and self.may_deliver(evaluator, waits=False) else None
+        if evaluator != own and self.may_deliver(evaluator, waits=False):
+            return evaluator
+        return None
 
     def may_deliver(self, evaluator: int, *, waits: bool) -> bool:
         """Whether a delegated result may still come. Nobody `waits` for long, since the evaluator may hang."""
@@ -192,7 +196,8 @@ class Division:
             return None
         self._costs = self._costs or []
         self._datasets = self._datasets + 1
-        if is_new := len(self._costs) < self._datasets:
+        is_new = len(self._costs) < self._datasets
+        if is_new:
             self._costs.append(
                 _Cost(obstacle="" if has_numbered_batches(loader) else "its loader has no sampler of batches")
             )
@@ -315,12 +320,14 @@ def _evaluate(data: HeldOut, step: Step, snapshot: Snapshot, numbers: list[int])
 
 
 def _refuse_changes(snapshot: Snapshot) -> None:
-    if changed := snapshot.change():
+    changed = snapshot.change()
+    if changed:
         raise CannotDivide(_CHANGES.format(changed))
 
 
 def _restore(snapshot: Snapshot, obstacle: str) -> None:
-    if remaining := snapshot.restore():
+    remaining = snapshot.restore()
+    if remaining:
         raise UsageError(
             f"the evaluation cannot be divided, because {obstacle}. It cannot be repeated either, because "
             f"{remaining} cannot be restored: start the host with --set job.divide_evaluation=false"

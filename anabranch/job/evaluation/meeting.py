@@ -19,13 +19,17 @@ DOWNLOAD_S = 10.0  # for the versions that the start names
 
 def versions(controls: Controls) -> list[int]:
     incarnation = controls.client.current
-    return [] if incarnation is None else list(incarnation.ledger.report()["adopted"])
+    if incarnation is None:
+        return []
+    return list(incarnation.ledger.report()["adopted"])
 
 
 def training(controls: Controls) -> list[int]:
     """List the job's workers, without the spares."""
     job = controls.client.job
-    return [] if job is None else [one for one, gain in zip(job.incarnations, job.gains, strict=True) if gain]
+    if job is None:
+        return []
+    return [one for one, gain in zip(job.incarnations, job.gains, strict=True) if gain]
 
 
 def arrive(controls: Controls, facts: JobFacts, key: str) -> None:

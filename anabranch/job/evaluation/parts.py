@@ -93,8 +93,12 @@ class Parts:
 
     def _publish(self, part: int, results: list[Any], ttl_s: float) -> None:
         try:
-            data = self._cipher.encrypt(name := self._name("part", part), results)
-            value = data if len(data) < FACT_LIMIT - 16 else self._facts.attachments.upload(data, ttl_s, ttl_s)
+            name = self._name("part", part)
+            data = self._cipher.encrypt(name, results)
+            if len(data) < FACT_LIMIT - 16:
+                value = data
+            else:
+                value = self._facts.attachments.upload(data, ttl_s, ttl_s)
             self._facts.propose(name, value, transient=True)
         except Exception as error:  # The results are the script's own objects.
             log.warning("the other workers repeat a part of the evaluation, which could not be sent: %r", error)
@@ -109,7 +113,10 @@ class Parts:
 
     def _read(self, part: int, value: Any) -> list[Any] | None:
         try:
-            data = value if isinstance(value, bytes) else self._facts.attachments.download(value)
+            if isinstance(value, bytes):
+                data = value
+            else:
+                data = self._facts.attachments.download(value)
         except (AnabranchError, ValueError) as error:
             log.info("a part of the evaluation is repeated, because it cannot be downloaded: %s", error)
             return None

@@ -44,7 +44,8 @@ class Limit:
 @cache
 def _wrap_torch() -> None:
     """Wrap the function that `clip_grad_norm_` ends in, since a script may have imported that one by name already."""
-    if (original := getattr(clip_grad, "_clip_grads_with_norm_", None)) is None:
+    original = getattr(clip_grad, "_clip_grads_with_norm_", None)
+    if original is None:
         raise UsageError(
             f"torch {torch.__version__} clips gradients in an unknown way: install torch 2.13, or start the host "
             "with --set job.scale_clipping=false"
@@ -57,7 +58,10 @@ def _wrap_torch() -> None:
         *args: Any,
         **named: Any,
     ) -> Any:
-        listed = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
+        if isinstance(parameters, torch.Tensor):
+            listed = [parameters]
+        else:
+            listed = list(parameters)
         limits = [limit for limit in _limits if any(id(one) in limit.parameters for one in listed)]
         if limits and torch.compiler.is_compiling():
             factors = [limit.tensor.to(total_norm.device, total_norm.dtype) for limit in limits]

@@ -46,7 +46,7 @@ class GradientNoise:
     def observe(self, parameters: Iterable[torch.Tensor], items: int) -> None:
         """Sample the gradients of a step with so many items."""
         if self._coming is not None:
-            (await_copies, samples, size) = self._coming
+            await_copies, samples, size = self._coming
             self._coming = None
             await_copies()
             self._uploading.clear()
@@ -99,6 +99,7 @@ def _gradient(parameter: torch.Tensor) -> torch.Tensor | None:
 
 
 def _sample(parameter: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
-    if (gradient := _gradient(parameter)) is None or gradient.device != positions.device:
+    gradient = _gradient(parameter)
+    if gradient is None or gradient.device != positions.device:
         return torch.zeros(ELEMENTS, device=positions.device)
     return gradient.reshape(-1).index_select(0, positions)

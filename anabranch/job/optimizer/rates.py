@@ -31,7 +31,8 @@ class ScaledRates:
     def scale(self, optimizer: Any, factor: float) -> None:
         self.restore()
         for group in optimizer.param_groups if factor != 1 else ():
-            if isinstance(rate := group.get(self._key), torch.Tensor):
+            rate = group.get(self._key)
+            if isinstance(rate, torch.Tensor):
                 if rate not in self._tensors:  # Groups may share it. A compiled step relies on its address.
                     self._tensors[rate] = rate.detach().clone()
                     rate.detach().mul_(factor)
@@ -61,7 +62,8 @@ class ShortenedMomentum:
     def shorten(self, optimizer: Any, stride: float) -> None:
         self.restore()
         for group in optimizer.param_groups if stride != 1 and is_adam(optimizer) else ():
-            if isinstance((betas := group.get("betas", [None]))[0], float):
+            betas = group.get("betas", [None])
+            if isinstance(betas[0], float):
                 group["betas"] = (betas[0] ** stride, *betas[1:])
                 self._groups.append((group, betas, group["betas"]))
 
@@ -96,7 +98,8 @@ class RateComparison:
     def check(self) -> None:
         """Compare the samples that the run has answered. Raises `UsageError`."""
         for step in list(self._open):
-            if (answer := self._facts.known(f"rates at {step}")) is not None:
+            answer = self._facts.known(f"rates at {step}")
+            if answer is not None:
                 self._compare(step, self._open.pop(step), *answer)
 
     def _compare(self, step: int, rates: list[float], their_join: int, theirs: list[float]) -> None:

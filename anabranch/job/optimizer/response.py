@@ -53,7 +53,10 @@ def _try(optimizer: Any, group: dict[str, Any]) -> Response | None:
     if not 1.8 * usual < length(rate=2 * RATE) < 2.2 * usual:
         return None
     normalization = round(min(1.0, max(0.0, 1 - math.log2(length(2 * GRADIENT) / usual))), 1)
-    memory = group["betas"][1] if "betas" in group else group.get("alpha", 0.0)
+    if "betas" in group:
+        memory = group["betas"][1]
+    else:
+        memory = group.get("alpha", 0.0)
     return Response(normalization, length(0, decay=0.2) > 1.5 * length(0, decay=0.1), min(1.0, float(memory)))
 
 

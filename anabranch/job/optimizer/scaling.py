@@ -66,4 +66,6 @@ def noise_of(scalings: Iterable[Scaling]) -> float:
 
 
 def _sticky(old: float, new: float) -> float:
-    return old if new != 1 and 1 / STICKY < new / old < STICKY else new
+    if new != 1 and 1 / STICKY < new / old < STICKY:
+        return old
+    return new

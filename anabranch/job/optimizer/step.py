@@ -173,7 +173,8 @@ class OptimizerStep:
             self._before_each(optimizer)
         self._depth += 1
         has_changed = self._prepare(optimizer)
-        if not callable(closure := named.get("closure", args[1] if len(args) > 1 else None)):
+        closure = named.get("closure", args[1] if len(args) > 1 else None)
+        if not callable(closure):
             self._observe(optimizer)
             return None
         if not has_changed:
@@ -195,14 +196,16 @@ class OptimizerStep:
             for parameter in _parameters(optimizer):
                 parameter.grad = None
         factors = self._factors[id(optimizer)]
-        self._rates.scale(optimizer, rate := self._part.rate * factors.rate)
+        rate = self._part.rate * factors.rate
+        self._rates.scale(optimizer, rate)
         self._decays.scale(optimizer, factors.decay)
         self._momentum.shorten(optimizer, factors.stride)
         return self.is_void or rate != 1 or factors.decay != 1 or factors.stride != 1
 
     def _observe(self, optimizer: Any) -> None:
         """Sample the gradients once: before the optimizer may overwrite them, unless a closure computes them."""
-        if (noise := self._unobserved.pop(id(optimizer), None)) is not None and not self.is_void:
+        noise = self._unobserved.pop(id(optimizer), None)
+        if noise is not None and not self.is_void:
             noise.observe(_parameters(optimizer), self._part.items)
 
     def _restore(self) -> None:

@@ -59,7 +59,9 @@ connected: list[LaunchOptions] = []  # by `anabranch.connect`, which does not co
 
 def launched() -> LaunchOptions | None:
     text = os.environ.get(VARIABLE)
-    return LaunchOptions(**json.loads(text)) if text else next(iter(connected), None)
+    if text:
+        return LaunchOptions(**json.loads(text))
+    return next(iter(connected), None)
 
 
 def files_seen() -> FilesSeen:
@@ -69,7 +71,8 @@ def files_seen() -> FilesSeen:
 
 def keep_draw(*, is_used_up: bool) -> None:
     """A program that is started again while its job is unfinished must repeat its draws, and any other must not."""
-    if claim := vars(sys).get("anabranch_claim"):
+    claim = vars(sys).get("anabranch_claim")
+    if claim:
         with suppress(OSError):
             if is_used_up:
                 Path(claim).unlink()

@@ -49,11 +49,13 @@ async def await_run(url: RunUrl, wait_s: float) -> Notice | None:
     Returns the host's notice, or None if the run has only a synchronizer.
     """
     async with aclosing(connect(url, name="anabranch-launch", retries=0)) as redis:
-        if silence := await _retry(lambda: _silence(redis, url), wait_s):
+        silence = await _retry(lambda: _silence(redis, url), wait_s)
+        if silence:
             raise ServerUnreachable(f"{silence} Gave up after {wait_s:g} s (--wait-s)")
         await check_server(redis, url, patient=True)
         with plainly(url):
-            if absence := await _retry(lambda: _absence(redis, url), min(wait_s, RUN_S)):
+            absence = await _retry(lambda: _absence(redis, url), min(wait_s, RUN_S))
+            if absence:
                 raise UsageError(f"{absence}. Check ?run= in the URL, or start the run with `anabranch up`")
             return await read_notice(redis, Keys(url.run))
 
@@ -83,7 +85,9 @@ async def _silence(redis: Redis, url: RunUrl) -> str:
 
 
 async def _absence(redis: Redis, url: RunUrl) -> str:
-    return await no_such_run(redis, url.run) if await read_run(redis, Keys(url.run)) is None else ""
+    if await read_run(redis, Keys(url.run)) is not None:
+        return ""
+    return await no_such_run(redis, url.run)
 
 
 def leave(reason: str) -> None:

@@ -42,7 +42,8 @@ class Activity:
         self._busy_at = self._sampled_at = now
 
     def is_idle(self, now: float) -> bool:
-        if (passed_s := now - self._sampled_at) >= IDLE_S / _SAMPLES:
+        passed_s = now - self._sampled_at
+        if passed_s >= IDLE_S / _SAMPLES:
             used = self._cpu_s()
             if used is None or abs(used - self._last) > BUSY_SHARE * passed_s:  # It falls when an orphan ends.
                 self._busy_at = now
@@ -80,7 +81,8 @@ async def _visit(url: RunUrl, name: str, visit: Visit, ending: threading.Event) 
         while True:
             try:
                 async with asyncio.timeout(REPLY_S):
-                    if hosted := hosted or await read_notice(redis, keys) is not None:
+                    hosted = hosted or await read_notice(redis, keys) is not None
+                    if hosted:
                         await visitor.repeat(idle=activity.is_idle(time.monotonic()))
             except (AnabranchError, *STALL) as error:
                 log.debug("the host does not know of this program: %s", error)

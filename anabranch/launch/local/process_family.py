@@ -72,7 +72,8 @@ def _from_proc(mark: str) -> Iterator[Process]:
             head, _, tail = (folder / "stat").read_text(errors="replace").rpartition(")")
         except OSError:
             continue
-        if not (fields := tail.split()) or fields[0] in "ZX":
+        fields = tail.split()
+        if not fields or fields[0] in "ZX":
             continue
         name = head.partition("(")[2]
         marked = False
@@ -97,7 +98,8 @@ def _guard() -> None:
     """Read the launcher's folder from a pipe, whose end means that the launcher has exited."""
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
-    if not (name := os.fsdecode(sys.stdin.buffer.read())):
+    name = os.fsdecode(sys.stdin.buffer.read())
+    if not name:
         return
     folder = Path(name)
     killed = set[int]()

@@ -94,4 +94,6 @@ def scheduler_group(environment: Mapping[str, str]) -> str:
     job = environment.get("SLURM_ARRAY_JOB_ID")
     if not job and (step := environment.get("SLURM_STEP_ID")) and environment.get("SLURM_STEP_NUM_TASKS", "1") != "1":
         job = f"{environment.get('SLURM_JOB_ID')}.{step}"
-    return f"Slurm {environment.get('SLURM_CLUSTER_NAME')} {job}" if job else ""
+    if not job:
+        return ""
+    return f"Slurm {environment.get('SLURM_CLUSTER_NAME')} {job}"

@@ -185,7 +185,8 @@ class _Supervisor:
         send((chosen or {self._program} & family.keys()) - direct, number)
 
     def _pass_on(self, family: Family) -> None:
-        if trainers := self._trainers(family):
+        trainers = self._trainers(family)
+        if trainers:
             for trainer in (one for one in trainers if one.pid not in self._told):
                 self._tell(trainer, family, is_rank=sum(one.parent == trainer.parent for one in trainers) > 1)
             late = time.monotonic() - self._ending_at > _STORE_S
@@ -240,7 +241,8 @@ class _Supervisor:
     def _status(self, ending: int) -> int:
         """A wrapper's success does not hide a signal, or the failure of a trainer that it left behind."""
         trainers = started_trainers(self._started)
-        if (status := self._statuses[self._program]) or self._program in trainers:
+        status = self._statuses[self._program]
+        if status or self._program in trainers:
             return status
         return next(filter(None, map(self._statuses.get, trainers)), -ending)
 

@@ -56,7 +56,9 @@ async def run(record: Record, screen: Screen, *, attaches: bool = False, request
                 raise
             finally:
                 is_complete = await launcher.close(status)
-            return status if is_complete else status or ERROR
+            if is_complete:
+                return status
+            return status or ERROR
 
 
 class _Launcher:
@@ -124,7 +126,8 @@ class _Launcher:
         tasks = [*self._machines, *self._workers.values()]
         for task in (one for one in (*tasks, *self._others) if one.done()):
             task.result()
-        if (error := self._hosting.failure()) and not self._is_trained:
+        error = self._hosting.failure()
+        if error and not self._is_trained:
             raise error
         return not all(task.done() for task in tasks)
 
@@ -251,7 +254,8 @@ class _Launcher:
         while True:
             with suppress(AnabranchError, *operate.STALL):
                 async with asyncio.timeout(10 * STATUS_S):
-                    if (url := await self._hosting.current_url()) is not None:
+                    url = await self._hosting.current_url()
+                    if url is not None:
                         self._take(await operate.status(url))
             await asyncio.sleep(STATUS_S)
 
@@ -264,7 +268,8 @@ class _Launcher:
         self._live = ours if self._plan.url and may_be_invited else live
         merged = {row["name"]: row["applied"] for row in status.get("ledger", ())}
         self._work |= {name: merged.get(name, 0) for name in ours & {*live, *merged}}
-        if progress := status.get("progress"):
+        progress = status.get("progress")
+        if progress:
             self._is_trained = progress >= 1
             if self._plan.state == "starting":
                 self._enter("training")
@@ -301,7 +306,9 @@ class _Launcher:
             await self._hosting.end(stops=True)
             return ERROR
         self.release()
-        return 0 if self._stops and self._attaches else INTERRUPTED
+        if self._stops and self._attaches:
+            return 0
+        return INTERRUPTED
 
     def _unreached(self) -> list[str]:
         failed = [name for name, check in self._checks.items() if not (check.done() and check.result())]
@@ -335,20 +342,23 @@ class _Launcher:
 
     async def _conclude(self) -> int:
         self._launch.screen.progress(None)
-        if late := [worker.name for worker in self._in_state("running") if worker.name in self._work]:
+        late = [worker.name for worker in self._in_state("running") if worker.name in self._work]
+        if late:
             self._say(f"no longer waiting for {some(late)}, since another worker has finished")
         await self._stop_workers()
         await end_tasks(*self._others)
         # The script alone would also end so if all workers give up, as at a search's pruned last trial.
         is_unanimous = not (self._in_state("failed") or self._in_state("lost") or self._in_state("stopped"))
-        if done := self._in_state("finished") or self._in_state("unfinished") * is_unanimous:
+        done = self._in_state("finished") or self._in_state("unfinished") * is_unanimous
+        if done:
             self._enter("collecting")
             if self._plan.is_detached and (unknown := self._unreached()):
                 self._say(f"a worker may still run on {some(unknown)}, which cannot be reached")
             ending = asyncio.create_task(self._hosting.end(stops=True), name="end the host")
             self._others = [ending]
             return await self._unless_interrupted(self._collect(done))
-        if failed := sorted(self._in_state("failed"), key=lambda worker: not worker.has_trained):
+        failed = sorted(self._in_state("failed"), key=lambda worker: not worker.has_trained)
+        if failed:
             if failed[0].has_trained:  # A short job may have ended between two looks at its status.
                 self._enter("training")
             await self._unless_interrupted(self._rescue(failed[0]))
@@ -356,7 +366,9 @@ class _Launcher:
             raise UsageError(f"{some(self._unreached())} may still be training: `anabranch attach` tries again")
         self.release()
         if failed or (failed := self._in_state("stopped")):
-            return failed[0].status if failed[0].status > 0 else 128 - failed[0].status
+            if failed[0].status > 0:
+                return failed[0].status
+            return 128 - failed[0].status
         raise UsageError("no machine could finish the job")
 
     async def _unless_interrupted(self, work: Coroutine[Any, Any, int]) -> int:

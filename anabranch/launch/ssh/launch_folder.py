@@ -89,7 +89,8 @@ class Record:
         ours = RunDirectory(root / OURS)
         ours.write(".gitignore", "*")
         number = max((int(one.name) for one in ours.path.iterdir() if one.name.isdecimal()), default=0)
-        (record := cls(ours.path / str(number + 1))).path.mkdir()
+        record = cls(ours.path / str(number + 1))
+        record.path.mkdir()
         record.lock()
         return record
 
@@ -127,13 +128,19 @@ class Record:
         try:
             return kind.model_validate(json.loads((self.path / name).read_bytes()))
         except (OSError, ValueError, RecursionError) as error:
-            reason = error.errors()[0]["msg"] if isinstance(error, ValidationError) else type(error).__name__
+            if isinstance(error, ValidationError):
+                reason = error.errors()[0]["msg"]
+            else:
+                reason = type(error).__name__
             raise UsageError(
                 f"{self.path / name} cannot be read ({reason}). If no later release wrote it, delete {self}"
             ) from None
 
     def store(self, content: Plan | Project) -> None:
-        name = "launch.json" if isinstance(content, Plan) else "project.json"
+        if isinstance(content, Plan):
+            name = "launch.json"
+        else:
+            name = "project.json"
         RunDirectory(self.path).write(name, json.dumps(content.model_dump(), default=sorted))
 
     def log(self, name: str) -> Path:

@@ -68,7 +68,8 @@ def encode(values: Float32, scales: Halves, codes: Codes, levels: Float32) -> No
 @np.errstate(all="ignore")
 def accumulate(scales: Halves, codes: Codes, coefficient: np.float32, total: Float32) -> None:
     """Add a multiple of int4 values to `total`."""
-    decode(scales, codes, term := scratch(np.float32, total.size, "term").reshape(total.shape))
+    term = scratch(np.float32, total.size, "term").reshape(total.shape)
+    decode(scales, codes, term)
     total += np.multiply(term, coefficient, out=term)
 
 
@@ -83,7 +84,8 @@ def quantize_step(old: Halves, theta: Float32, scales: Halves, codes: Codes, new
     steps *= widened(scales)[:, None]
     steps += np.float32(0)  # The codes have no −0, which would keep the sign of a weight of −0 only here.
     advance(old, levels[: theta.size], new)
-    residual(theta, new, rest := scratch(np.uint16, theta.size))
+    rest = scratch(np.uint16, theta.size)
+    residual(theta, new, rest)
     combine(new, rest, theta)
     return _is_finite(theta)
 

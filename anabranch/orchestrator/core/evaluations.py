@@ -77,7 +77,8 @@ def answered(state: State, event: Received, result: Evaluated) -> Iterator[Instr
         scores.samples.append(Sample(result.tokens, result.prompt, result.sample))
         del scores.samples[1 : 1 - SAMPLES_KEPT]
     yield record(state, member.register, result.tokens, result.loss, result.loss)
-    if reason := out_of_patience(state):
+    reason = out_of_patience(state)
+    if reason:
         yield from ending.stop(state, reason)
 
 
@@ -85,20 +86,27 @@ def record(state: State, by: Register, tokens: int, loss: float | None, score: f
     """Rank the checkpoint at `tokens` by its `score`, which is its loss unless a script names another metric."""
     scores = state.scores
     improved = scores.best is None or score < scores.best
-    scores.best, scores.since_best = (score, 0) if improved else (scores.best, scores.since_best + 1)
+    if improved:
+        scores.best, scores.since_best = (score, 0)
+    else:
+        scores.best, scores.since_best = (scores.best, scores.since_best + 1)
     scores.tokens = tokens
     scores.by = by.name
     scores.quantization = by.quantization
     if by.role == "worker" and loss is not None:  # An evaluator's heartbeats already draw the curve.
         add_to_curve(state, loss, tokens)
     details = {"name": by.name, "tokens": tokens, "loss": loss} | ({} if score == loss else {"score": score})
-    result = f"score {score:.4f} (lower is better)" if loss is None else f"held-out loss {loss:.4f}"
+    if loss is None:
+        result = f"score {score:.4f} (lower is better)"
+    else:
+        result = f"held-out loss {loss:.4f}"
     return Note(f"{result} at {tokens:,} tokens{', the best so far' * improved}", "evaluated", details)
 
 
 def out_of_patience(state: State) -> str:
     """Return the reason to stop early, or ""."""
-    if not (patience := state.spec.evaluation.patience) or state.scores.since_best < patience or state.stopped:
+    patience = state.spec.evaluation.patience
+    if not patience or state.scores.since_best < patience or state.stopped:
         return ""
     state.scores.since_best = 0  # A resumed run gets its full patience again.
     scored = state.job is not None and state.job.evaluated_step >= 0 and not state.heldout
@@ -114,7 +122,8 @@ def _give_up(state: State, member: Member, reason: str) -> Note:
 
 def review(state: State, now: float) -> Iterator[Instruction]:
     """Drop a request that will not be answered, or begin a checkpoint at a milestone."""
-    if (asked := state.evaluating) is not None and asked.incarnation:
+    asked = state.evaluating
+    if asked is not None and asked.incarnation:
         member = state.members.get(asked.incarnation)
         if member is None or not member.live:
             state.evaluating = None

@@ -33,7 +33,9 @@ class Offer:
 
     @property
     def tokens(self) -> int:
-        return self.message.tokens if self.counted is None else self.counted
+        if self.counted is None:
+            return self.message.tokens
+        return self.counted
 
     def is_stale(self, version: int) -> bool:
         """Whether `version` supersedes this contribution's base. A pushed update can merge into any version."""

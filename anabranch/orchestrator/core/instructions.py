@@ -87,7 +87,9 @@ class Merge(Instruction):
     @property
     def flags(self) -> list[bool]:
         """`last` and `averaged` for journals and archives. Released ones have no trailing false values."""
-        return [self.last, True] if self.averaged else [True] * self.last
+        if self.averaged:
+            return [self.last, True]
+        return [True] * self.last
 
 
 # --- in the write -----------------------------------------------------------------------------------------

@@ -48,4 +48,6 @@ def imbalance(account: Account, fragment: int, processed: int, discarded: int, p
 def weighted(figures: Sequence[int], sizes: Sequence[int]) -> float:
     """Return the parameter-weighted mean over fragments."""
     total = sum(sizes)
-    return sum(f * s for f, s in zip(figures, sizes, strict=True)) / total if total else 0.0
+    if not total:
+        return 0.0
+    return sum(f * s for f, s in zip(figures, sizes, strict=True)) / total

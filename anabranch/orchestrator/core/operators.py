@@ -123,8 +123,14 @@ def _nobody(state: State, message: Command) -> Note:
     live = [member.name for member in state.members.values() if member.live]
     aside = {member.name for member in state.members.values() if member.standing.aside}
     names = sorted({*state.dropped, *state.doubted, *aside} if message.action == "admit" else live)
-    more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
-    choice = f"choose one of {', '.join(names[:NAMED])}{more}" if names else "there are no candidates"
+    if len(names) > NAMED:
+        more = f" and {len(names) - NAMED} more"
+    else:
+        more = ""
+    if names:
+        choice = f"choose one of {', '.join(names[:NAMED])}{more}"
+    else:
+        choice = "there are no candidates"
     reason = f"{message.action}: no member named {message.key!r}; {choice}"
     return Note(reason, "refused", {"name": message.key, "command": message.id})
 

@@ -115,7 +115,8 @@ class Core:
         state = self.state
         self._out = None
         for incarnation, fragment in batch.outcomes:
-            if (member := state.members.get(incarnation)) is not None:
+            member = state.members.get(incarnation)
+            if member is not None:
                 member.outcome_read[fragment] = number
         del state.unmarked[: len(batch.outcomes)]
         for closed_at in batch.closed_at:

@@ -57,7 +57,8 @@ def asked(state: State, event: Received, request: RangeRequest) -> Iterator[Inst
     if may_change and not any(other.leases for other in state.members.values()):
         yield from _switch_dataset(state, state.data, request)
     data = state.data
-    if reason := _refusal(state, data, request):
+    reason = _refusal(state, data, request)
+    if reason:
         message = Leases(incarnation=member.incarnation, timeline=state.timeline, refused=reason)
         yield Send(f"{member.name}: {reason}", message)
         return
@@ -74,9 +75,15 @@ def _refusal(state: State, data: DataQueue, request: RangeRequest) -> str:
     """Return why the requester cannot take this queue's ranges, or ""."""
     from_script = request.recipe is not None and request.recipe.steps > 0
     if from_script != data.in_order:
-        trains = "a script's job" if data.in_order else "a shared dataset without a script's job"
+        if data.in_order:
+            trains = "a script's job"
+        else:
+            trains = "a shared dataset without a script's job"
         return f"the run already trains {trains}: start a new run (`anabranch up --dir NEW`) for this worker"
-    items = state.job.dataset_items if state.job is not None else data.items
+    if state.job is not None:
+        items = state.job.dataset_items
+    else:
+        items = data.items
     if (items, data.fingerprint) == (request.items, request.fingerprint) or (from_script and request.own_data):
         return ""
     return (
@@ -97,7 +104,10 @@ def _is_another(data: DataQueue, message: RangeRequest) -> bool:
 def _share(state: State, data: DataQueue) -> int:
     """How many ranges one worker may get at once, so that some of this epoch and the next are left for the others."""
     epochs = state.spec.data.epochs
-    whole = 2 if epochs is None else min(2, max(epochs - data.epoch, data.next > 0))
+    if epochs is None:
+        whole = 2
+    else:
+        whole = min(2, max(epochs - data.epoch, data.next > 0))
     free = len(data.returned) + (data.ranges * whole - data.next if whole else 0)
     workers = sum(member.live and member.is_worker for member in state.members.values())
     return max(1, -(-free // max(1, workers)))  # The requester may be marked as gone until its next heartbeat.
@@ -137,7 +147,8 @@ def _grant(state: State, member: Member, again: list[LeasedRange], *, answer: bo
     while member.wants > 0 and not eligibility.holds_all_it_may(member) and not state.stopped:
         if state.data.in_order and not progress.may_lease(state, state.data, member):
             break
-        if (lease := _next(state, state.data)) is None:
+        lease = _next(state, state.data)
+        if lease is None:
             break
         member.leases[lease.number] = lease
         member.wants -= 1
@@ -168,7 +179,10 @@ def _next(state: State, data: DataQueue) -> LeasedRange | None:
             return None
         if data.next == 0 and not data.in_order:
             data.left[data.epoch] = data.ranges
-        range_ = data.next if data.in_order else int(_order(data.ranges, state.spec.seed, data.epoch)[data.next])
+        if data.in_order:
+            range_ = data.next
+        else:
+            range_ = int(_order(data.ranges, state.spec.seed, data.epoch)[data.next])
         epoch = data.epoch
         start = 0
         data.next += 1
@@ -201,7 +215,8 @@ def reported(state: State, member: Member, leased: int, held: list[Held]) -> Ite
         return
     figures = {item.number: item for item in held}
     for number, lease in list(member.leases.items()):
-        if (item := figures.get(number)) is not None:
+        item = figures.get(number)
+        if item is not None:
             lease.delivered = max(lease.delivered, min(item.delivered, lease.stop))
             lease.settled = max(lease.settled, min(item.settled, lease.stop))
         elif number <= leased:
@@ -218,14 +233,16 @@ def reported(state: State, member: Member, leased: int, held: list[Held]) -> Ite
 def parted(member: Member, message: Farewell) -> None:
     """Record how far a leaving member's ranges will be settled once all its contributions are."""
     for item in message.leases:
-        if (lease := member.leases.get(item.number)) is not None:
+        lease = member.leases.get(item.number)
+        if lease is not None:
             lease.delivered = max(lease.delivered, min(item.delivered, lease.stop))
             lease.parted = min(item.settled, lease.stop)
 
 
 def give_back(state: State, member: Member, *, lost: bool) -> Iterator[Instruction]:
     """Return an ended incarnation's unsettled data to the queue. `lost` means that some of its work was lost."""
-    if (data := state.data) is None:
+    data = state.data
+    if data is None:
         return
     for number, lease in sorted(member.leases.items()):
         settled = lease.settled if lost else max(lease.settled, lease.parted)

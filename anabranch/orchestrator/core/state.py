@@ -248,7 +248,9 @@ class Member:
 
     @property
     def loss(self) -> float | None:
-        return self.report.loss if self.report is not None else None
+        if self.report is not None:
+            return self.report.loss
+        return None
 
     @property
     def vanished(self) -> bool:
@@ -271,11 +273,15 @@ class Member:
     @property
     def transfer_s(self) -> float:
         """The transfer time of one fragment, or 0 if unknown."""
-        return self.report.transfer_s if self.report is not None else 0.0
+        if self.report is not None:
+            return self.report.transfer_s
+        return 0.0
 
     @property
     def load(self) -> Load | None:
-        return self.report.load if self.report is not None else None
+        if self.report is not None:
+            return self.report.load
+        return None
 
     @property
     def deferred(self) -> bool:
@@ -296,19 +302,27 @@ class Member:
     @property
     def read(self) -> int:
         """Number of the last broadcast entry it has accounted for."""
-        return self.report.read if self.report is not None else 0
+        if self.report is not None:
+            return self.report.read
+        return 0
 
     @property
     def processed(self) -> int:
-        return self.report.processed if self.report is not None else 0
+        if self.report is not None:
+            return self.report.processed
+        return 0
 
     @property
     def discarded(self) -> list[int]:
-        return self.report.discarded if self.report is not None else [0] * len(self.adopted)
+        if self.report is not None:
+            return self.report.discarded
+        return [0] * len(self.adopted)
 
     @property
     def pending(self) -> list[int]:
-        return self.report.pending if self.report is not None else [0] * len(self.adopted)
+        if self.report is not None:
+            return self.report.pending
+        return [0] * len(self.adopted)
 
     def size_for(self, fragments: int) -> None:
         """Reset the per-fragment state for this number of fragments."""
@@ -429,12 +443,16 @@ class Departed:
     @property
     def useful_s(self) -> float:
         """Time spent in steps whose tokens were merged."""
-        return self.train_s * self.applied / self.processed if self.processed > 0 and self.helped else 0.0
+        if self.processed > 0 and self.helped:
+            return self.train_s * self.applied / self.processed
+        return 0.0
 
     @property
     def allotted_s(self) -> float:
         """Time available for training, or 0 if it never trained."""
-        return self.away_s + self.life_s - self.rest_s if self.processed > 0 else 0.0
+        if self.processed > 0:
+            return self.away_s + self.life_s - self.rest_s
+        return 0.0
 
 
 OTHERS = "others before"  # Member names contain no spaces, so this cannot collide.
@@ -559,13 +577,18 @@ class State:
         """`spec.rounds` with the actual P, which is lower for a model with few tensors."""
         rounds = self.spec.rounds
         count = len(self.fragments)
-        return rounds if not 0 < count < rounds.fragments else _lowered(rounds, count)
+        if not 0 < count < rounds.fragments:
+            return rounds
+        return _lowered(rounds, count)
 
     @property
     def inner_steps(self) -> int:
         """The H in force, which a job may have lowered below that of `pacing`."""
         rounds = self.spec.rounds
-        lowered = self.job.inner_steps if self.job is not None and rounds.adaptive else 0
+        if self.job is not None and rounds.adaptive:
+            lowered = self.job.inner_steps
+        else:
+            lowered = 0
         return min(lowered, rounds.inner_steps) or rounds.inner_steps
 
     @property
@@ -596,7 +619,9 @@ class State:
     def tokens(self) -> int:
         """Global tokens applied, parameter-weighted."""
         total = sum(self.sizes)
-        return self.applied_parameter_tokens // total if total else 0
+        if not total:
+            return 0
+        return self.applied_parameter_tokens // total
 
     def count(self, what: str, by: int = 1) -> None:
         self.counts[what] = self.counts.get(what, 0) + by
@@ -625,4 +650,6 @@ class State:
     def speaker(self, incarnation: int, sender: str) -> Member | None:
         """Return the member if the incarnation exists and belongs to the sender."""
         member = self.members.get(incarnation)
-        return member if member is not None and member.name == sender else None
+        if member is not None and member.name == sender:
+            return member
+        return None

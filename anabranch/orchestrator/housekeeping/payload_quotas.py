@@ -42,7 +42,10 @@ class PayloadQuotas:
         self._parameters = parameters
         self._times = Counter[str]()
         second = context.open_second("shares")
-        self._servers = [context.redis] if second is None else [context.redis, second]
+        if second is None:
+            self._servers = [context.redis]
+        else:
+            self._servers = [context.redis, second]
         self._servers += [at_slot(context.redis, slot) for slot in extra_slots_of(context.redis)]
 
     async def watch(self) -> None:
@@ -90,4 +93,6 @@ def _full(info: dict[str, Any]) -> float:
     """Share of the server's limit; without one, of its machine's memory."""
     used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
     limit = int(info.get("maxmemory", 0)) or int(info.get("total_system_memory", 0))
-    return used / limit if limit else 0.0
+    if not limit:
+        return 0.0
+    return used / limit

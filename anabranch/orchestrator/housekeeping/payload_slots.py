@@ -177,7 +177,10 @@ class PayloadSlots:
     def _named(self) -> Iterable[Claim]:
         """Yield the payloads that the stored state references or is about to."""
         model = self._model
-        initial = model.uncommitted.versions if model.uncommitted is not None else []
+        if model.uncommitted is not None:
+            initial = model.uncommitted.versions
+        else:
+            initial = []
         for version in (*model.versions, *model.prepared.values(), *initial):
             yield from version.claims.values()
 
@@ -212,7 +215,8 @@ class PayloadSlots:
                 return
             claims = [*self._named(), *self._replaced, *(one.claim for one in context.writer.released)]
             named = {key.encode() for claim in claims for key in chunk_keys(context.keys, claim)}
-            if orphans := [name for name in names if name not in named]:
+            orphans = [name for name in names if name not in named]
+            if orphans:
                 await at_once(redis, [("PEXPIRE", name, int(ORPHAN_S * 1000)) for name in orphans])
 
 
@@ -232,4 +236,6 @@ def _may_take_over(replica: Any) -> bool:
 def _share(info: dict[str, Any]) -> float:
     limit = int(info.get("maxmemory", 0))
     used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
-    return used / limit if limit else 0.0
+    if not limit:
+        return 0.0
+    return used / limit

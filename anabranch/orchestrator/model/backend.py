@@ -125,7 +125,8 @@ class LocalBackend(MergeBackend):
         return Fetched(offer.message.incarnation, offer.sender, offer.entry, whole, agreement, twin)
 
     def _course(self, fragment: Fragment) -> RecentDirection:
-        if (course := self._courses.get(fragment.index)) is None:  # Racing threads create equal objects.
+        course = self._courses.get(fragment.index)
+        if course is None:  # Racing threads create equal objects.
             course = self._courses.setdefault(fragment.index, RecentDirection(fragment, self._seed))
         return course
 

@@ -43,7 +43,8 @@ class Duplicates:
 
     def twin(self, name: str) -> str | None:
         """A worker whose updates nearly equal this one's; "" if there is none, None if nothing was compared."""
-        if (sender := self._senders.get(name)) is None or not sender.similarity:
+        sender = self._senders.get(name)
+        if sender is None or not sender.similarity:
             return None
         alike = [other for other, mean in sender.similarity.items() if mean > ALIKE]
         return max(alike, key=lambda other: self._senders[other].last_merge, default="")

@@ -94,7 +94,9 @@ class GlobalModel:
         """Return the committed or prepared versions with these digests, or None if any is missing."""
         known = {v.theta_claim.digest: v for v in [*self.prepared.values(), *self.versions]}
         found = [known.get(digest) for digest in digests]
-        return None if None in found else [version for version in found if version is not None]
+        if None in found:
+            return None
+        return [version for version in found if version is not None]
 
     async def take_init(self, offer: messages.Init) -> ModelVersions:
         """Verify a worker's initial model and upload it as the synchronizer's own."""

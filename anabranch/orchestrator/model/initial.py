@@ -85,7 +85,9 @@ def _kind_in_file(spec: RunSpec, name: str, array: NDArray[Any]) -> Kind | Liter
     buffer = counts or is_running(name)
     if array.dtype.kind == "b" or (buffer and not spec.merge.carries(name, whole=True)):
         return "local"
-    return ("counter" if counts else "statistic") if buffer else None
+    if not buffer:
+        return None
+    return "counter" if counts else "statistic"
 
 
 def _read_safetensors(path: Path) -> dict[str, NDArray[Any]]:

@@ -75,7 +75,9 @@ class VersionStore:
         return block()
 
     async def with_tensors(self, fragment: Fragment, version: Version) -> Version:
-        return version if version.is_here else await self.download(fragment, version.claims)
+        if version.is_here:
+            return version
+        return await self.download(fragment, version.claims)
 
     async def download(self, fragment: Fragment, claims: dict[Part, Claim]) -> Version:
         worker_weights = None
@@ -88,7 +90,10 @@ class VersionStore:
             theta = await asyncio.to_thread(put_together, members, rest, fragment.size, fragment.exact)
         else:
             theta = await self.download_fp32(claims["theta"], fragment.size)
-        momentum = await self.download_fp32(claims["momentum"], fragment.size) if "momentum" in claims else None
+        if "momentum" in claims:
+            momentum = await self.download_fp32(claims["momentum"], fragment.size)
+        else:
+            momentum = None
         return Version(theta, momentum, claims, fragment.exact, worker_weights)
 
     async def download_fp32(self, claim: Claim, size: int) -> Float32:

@@ -74,7 +74,8 @@ class Archive(Segments):
         with self._lock:
             if not self.open and time.monotonic() < self._again_at:
                 return
-            if begins := not self.open or self.full:
+            begins = not self.open or self.full
+            if begins:
                 merging = LENGTHS, rules.matrix, sorted(rules.embeddings), rules.truncated, rules.stacked
                 self.start(msgpack.packb([RUN, spec.model_dump(mode="json"), layout.to_wire(), *merging]))
                 self._reached = {}
@@ -105,7 +106,10 @@ class Archive(Segments):
 
     def _begin_with(self, fragment: int, version: Version) -> None:
         if self._reached.get(fragment) != (claims := _claims(version)):
-            momentum = None if version.momentum is None else encode("fp32", version.momentum)
+            if version.momentum is None:
+                momentum = None
+            else:
+                momentum = encode("fp32", version.momentum)
             theta = encode("fp32", version.theta)
             self.add(msgpack.packb([BASE, fragment, theta, momentum, claims, version.worker_weights]))
             self._reached[fragment] = claims
@@ -113,7 +117,9 @@ class Archive(Segments):
 
 def _push_number(part: list[Any]) -> int:
     """Return the push number, or 0 for an answer. Older releases archived only answers."""
-    return part[6] if len(part) > 6 else 0
+    if len(part) > 6:
+        return int(part[6])
+    return 0
 
 
 def _claims(version: Version) -> list[list[Any]]:
@@ -189,7 +195,10 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
         if frame[0] == BASE:
             _, _, flat, flat_momentum, claims, *later = frame
             theta = decode("fp32", flat, fragment.size)
-            momentum = None if flat_momentum is None else decode("fp32", flat_momentum, fragment.size)
+            if flat_momentum is None:
+                momentum = None
+            else:
+                momentum = decode("fp32", flat_momentum, fragment.size)
             new = VersionData(theta, momentum, memoryview(later[0]) if later and later[0] is not None else None)
             where = f"the base version of fragment {fragment.index}"
         else:
@@ -221,7 +230,8 @@ def _replay_segment(path: Path, total: Remerged, index: Index | None) -> None:
         )
         if new.difference is not None:
             there["difference"] = "int4", new.difference
-        if (part := _differing(there, claims)) is not None:
+        part = _differing(there, claims)
+        if part is not None:
             total.difference = f"{where}: {part} differs from the uploaded version"
             return
         reached[fragment.index] = new
@@ -254,7 +264,9 @@ def _as_uploaded(old: VersionData, new: VersionData, exact: int, claims: list[li
     bits[:weights][(before == _NEGATIVE_ZERO) & (bits[:weights] == 0) & (new.theta[:weights] < 0)] = _NEGATIVE_ZERO
     data = bits.view(np.uint8).data
     theta = [claim for claim in claims if claim[0] == "theta"]
-    return new._replace(worker_weights=data) if _differing({"theta": ("bf16", data)}, theta) is None else new
+    if _differing({"theta": ("bf16", data)}, theta) is None:
+        return new._replace(worker_weights=data)
+    return new
 
 
 def _differing(there: dict[Part, tuple[str, memoryview]], claims: list[list[Any]]) -> str | None:

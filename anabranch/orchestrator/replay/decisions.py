@@ -37,7 +37,10 @@ class Replayed(Comparison):
     @property
     def done(self) -> str:
         what = f"{self.decisions:,} decisions in {self.batches:,} batches over {self.events:,} events"
-        note = f" (wording was not compared: it differs in {self.reworded:,} of the reasons)" if self.reworded else ""
+        if self.reworded:
+            note = f" (wording was not compared: it differs in {self.reworded:,} of the reasons)"
+        else:
+            note = ""
         return f"{what}, {self.terms} term{'s' * (self.terms != 1)}{note}"
 
 
@@ -113,7 +116,9 @@ def _comparable(state: State) -> bytes:
             return {name: strip(item, name) for name, item in value.items()}
         if isinstance(value, list):
             return [strip(item) for item in value]
-        return bool(value) if isinstance(value, str) and key in _TEXT_FIELDS else value
+        if isinstance(value, str) and key in _TEXT_FIELDS:
+            return bool(value)
+        return value
 
     return pack_record(strip(unpack(image(state))))
 

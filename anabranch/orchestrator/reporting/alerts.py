@@ -126,9 +126,10 @@ async def send_alerts(
                         answer.raise_for_status()
                 except (ClientError, TimeoutError) as error:
                     failed_at = now
-                    message = (
-                        f"status {error.status}" if isinstance(error, ClientResponseError) else type(error).__name__
-                    )
+                    if isinstance(error, ClientResponseError):
+                        message = f"status {error.status}"
+                    else:
+                        message = type(error).__name__
                     log.warning("an alert could not be sent (%s) and will be retried; check --alert-url", message)
                 else:
                     waiting.pop(0)

@@ -29,11 +29,19 @@ def log_event(event: Event, epoch: int) -> None:
     )
     kind = event["kind"]
     quiet = kind in ROUTINE or messages.Rejection.of(event["reason"]).is_routine
-    level = logging.DEBUG if quiet else logging.WARNING if kind in _LOUD else logging.INFO
+    if quiet:
+        level = logging.DEBUG
+    elif kind in _LOUD:
+        level = logging.WARNING
+    else:
+        level = logging.INFO
     named = {"event": "kind", "member": "name"} | {key: key for key in ("round", "fragment", "version")}
     about = {field: event[key] for field, key in named.items() if key in event}
     about |= {"epoch": epoch, "plain": _plain(event)}
-    glyph = "·" if kind == "gone" and event["reason"].endswith(" left: done") else _GLYPHS.get(kind, "·")
+    if kind == "gone" and event["reason"].endswith(" left: done"):
+        glyph = "·"
+    else:
+        glyph = _GLYPHS.get(kind, "·")
     log.log(level, "%s %-10s%-14s %s", glyph, kind, where, event["reason"], extra=about)
 
 
@@ -54,7 +62,11 @@ def _plain(event: Event) -> str:
     if kind == "job" and "batch" in event:  # The host cannot tell examples from a sampler's own micro-batches.
         return re.sub(r" with a batch of [\d,]*\d", "", reason)
     if kind == "job" and "discount" in event:  # It comes and goes as workers join, evaluate and try other sizes.
-        return _LARGER_BATCH if event["discount"] < 1 else ""
+        if event["discount"] < 1:
+            return _LARGER_BATCH
+        return ""
     if kind == "checkpoint":
         return f"saved a checkpoint in {reason}"
-    return re.sub(r" at [\d,]+ tokens", "", reason) if kind == "evaluated" else reason
+    if kind == "evaluated":
+        return re.sub(r" at [\d,]+ tokens", "", reason)
+    return reason

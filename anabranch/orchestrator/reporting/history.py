@@ -59,7 +59,8 @@ class Series:
 
     def offer(self, row: Row) -> None:
         """Keep this row if it is time for one."""
-        if (last := self.newest or (self.rows[-1] if self.rows else None)) is not None and row[0] < last[0]:
+        last = self.newest or (self.rows[-1] if self.rows else None)
+        if last is not None and row[0] < last[0]:
             self._set_back(row[0], last[0] - row[0])
         self.newest = row
         if self.rows and row[0] - self.rows[-1][0] < self.every_s:
@@ -186,8 +187,8 @@ class History:
     def _left_s(self, now: float) -> float | None:
         if len(self._advances) < 2:
             return None
-        (since, before) = self._advances[0]
-        (_, done) = self._advances[-1]
+        since, before = self._advances[0]
+        _, done = self._advances[-1]
         return max(0.0, 1 - done) * (now - since) / (done - before)
 
     def _passed_s(self, time: float, now: float | None) -> float:
@@ -214,7 +215,10 @@ class History:
         rounds = shown["rounds"]
         data = shown["data"]
         losses = [m["loss"] for m in shown["members"] if m["condition"] == "live" and m["loss"] is not None]
-        planned = data["ranges"] * data["epochs"] if data is not None and data["epochs"] else 0
+        if data is not None and data["epochs"]:
+            planned = data["ranges"] * data["epochs"]
+        else:
+            planned = 0
         return [
             round(self.counted["trained"]),
             rounds["all arrived"] + rounds["grace expired"],
@@ -233,13 +237,15 @@ class History:
         """Return the recent throughput. Unknown values are None."""
         if not self._lately:
             return {}
-        (since, oldest) = self._lately[0]
-        (until, newest) = self._lately[-1]
+        since, oldest = self._lately[0]
+        until, newest = self._lately[-1]
         first, last = (dict(zip(RUN, row, strict=True)) for row in (oldest, newest))
         seconds = until - since
 
         def rate(key: str) -> float | None:
-            return max(0.0, last[key] - first[key]) / seconds if seconds >= 1.0 else None
+            if seconds >= 1.0:
+                return float(max(0.0, last[key] - first[key]) / seconds)
+            return None
 
         rounds = rate("merged_rounds")
         return {

@@ -33,4 +33,7 @@ class Replicas:
         while self._copies and now - self._copies[0] > LATELY_S:
             self._copies.popleft()
         again = len(self._copies) >= max(1, int(info.get("connected_slaves", 0))) + MORE
-        self.trouble = findings.lagging_replica(len(self._copies), LATELY_S) if again else None
+        if again:
+            self.trouble = findings.lagging_replica(len(self._copies), LATELY_S)
+        else:
+            self.trouble = None

@@ -48,4 +48,7 @@ class SyncInterval:
         first = samples[0]
         made = sorted((count - first.steps[who] for who, count in steps.items() if who in first.steps), reverse=True)
         cycles = (merges - first.merges) / fragments
-        self.steps = min(made if quorum == "all" else made[:quorum]) / cycles if made and cycles >= 1 else None
+        if made and cycles >= 1:
+            self.steps = min(made if quorum == "all" else made[:quorum]) / cycles
+        else:
+            self.steps = None

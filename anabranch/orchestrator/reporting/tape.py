@@ -47,7 +47,9 @@ def tape_event(instruction: Instruction) -> Event | None:
                 return None
             fields = {**plain(instruction.message), **plain(instruction.details), "reason": reason}
             return {"kind": instruction.on_tape, **fields}
-    return {"kind": instruction.kind, **plain(instruction)} if instruction.kind else None
+    if not instruction.kind:
+        return None
+    return {"kind": instruction.kind, **plain(instruction)}
 
 
 def plain(value: Any) -> Any:

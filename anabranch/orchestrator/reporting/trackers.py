@@ -87,9 +87,15 @@ class MLflow:
         self._mlflow = import_module("mlflow")
         self._client = self._mlflow.MlflowClient()
         experiment = self._client.get_experiment_by_name(where)
-        number = experiment.experiment_id if experiment is not None else self._client.create_experiment(where)
+        if experiment is not None:
+            number = experiment.experiment_id
+        else:
+            number = self._client.create_experiment(where)
         before = self._client.search_runs([number], f"tags.anabranch = '{identity}'", max_results=1)
-        run = before[0] if before else self._client.create_run(number, run_name=name, tags={"anabranch": identity})
+        if before:
+            run = before[0]
+        else:
+            run = self._client.create_run(number, run_name=name, tags={"anabranch": identity})
         self._run = run.info.run_id
 
     def log(self, tokens: int, figures: Figures) -> None:
@@ -117,7 +123,8 @@ def parse_sink(text: str) -> tuple[str, str]:
     kind, _, where = text.partition(":")
     if kind not in SINKS or not where:
         raise UsageError(f"--sink {text!r}: expected KIND:WHERE, where KIND is one of {', '.join(SINKS)}")
-    if find_spec(package := _PACKAGES.get(kind, kind)) is None:
+    package = _PACKAGES.get(kind, kind)
+    if find_spec(package) is None:
         raise UsageError(f"--sink {text}: this needs the package {package}: pip install {package}")
     return kind, where
 

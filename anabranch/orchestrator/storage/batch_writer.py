@@ -119,7 +119,8 @@ class BatchWriter:
         tape_events = [self.tape.stamp(event) for event in unlogged]
         for instruction in batch.instructions:
             self._write(instruction, transaction, state)
-            if (event := tape_event(instruction)) is not None:
+            event = tape_event(instruction)
+            if event is not None:
                 tape_events.append(self.tape.stamp(event))
         for event in tape_events:
             transaction.xadd(self.keys.tape, {"e": messages.pack(event)})
@@ -135,7 +136,8 @@ class BatchWriter:
         commits = [i for i in batch.instructions if isinstance(i, do.Commit)]
         for commit in commits:
             retention.add(model.versions[commit.fragment].theta_claim, commit.fragment, commit.version - 1, now)
-            if (difference := model.prepared[commit.round].claims.get("difference")) is not None:
+            difference = model.prepared[commit.round].claims.get("difference")
+            if difference is not None:
                 retention.add(difference, commit.fragment, commit.version, now)
         if commits or batch.everything:
             for claim in retention.take_unneeded(self.core.state, now, model.store.being_read):
@@ -147,7 +149,10 @@ class BatchWriter:
             case do.Send():
                 self._broadcast(instruction.message, transaction, state)
             case do.Consume():
-                stream = keys.contributions(instruction.sender) if instruction.sender else keys.control
+                if instruction.sender:
+                    stream = keys.contributions(instruction.sender)
+                else:
+                    stream = keys.control
                 transaction.xdel(stream, instruction.entries)
             case do.Book() if instruction.tokens:
                 name = ledger_field(instruction.incarnation, instruction.fragment, instruction.column)
@@ -240,7 +245,8 @@ class BatchWriter:
             fields |= put(STATUS_FIELD, self._status_snapshot(transaction, now), now, whole=since)
             self._decided = False
         for number in sorted(state.members if batch.everything else batch.changed):
-            if (member := state.members.get(number)) is not None:
+            member = state.members.get(number)
+            if member is not None:
                 fields |= put(member_field(number), stored_state.member_values(member, now), now, whole=since)
                 fields[own_field(number)] = self._for_members(announcements.own(member, state))
         transaction.hset(self.keys.state, fields)

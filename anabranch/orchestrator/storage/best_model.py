@@ -23,8 +23,12 @@ TTL_S = 3600.0  # longer than a finished job waits for its workers
 
 async def publish_best(context: Context, blobs: RedisBlobs, answer: Callable[[BestPublished], None]) -> None:
     """Call this once the checkpoints' scores are stored."""
-    listed = context.checkpoints.listed if context.checkpoints is not None else []
-    if (best := next((one for one in listed if one.best), None)) is None:
+    if context.checkpoints is not None:
+        listed = context.checkpoints.listed
+    else:
+        listed = []
+    best = next((one for one in listed if one.best), None)
+    if best is None:
         answer(BestPublished(None, "the run has no evaluated checkpoint"))
         return
 

@@ -33,7 +33,8 @@ def checkpoint_bytes(spec: RunSpec, size: int) -> int:
 
 def interval_s(spec: RunSpec, size: int, budget: float, pinned: frozenset[str]) -> float | None:
     """Return `checkpoint.every_s`, whose default is lengthened to fit a `budget` in bytes per day (0: unlimited)."""
-    if (every_s := spec.checkpoint.every_s) is None or not budget or "checkpoint.every_s" in pinned:
+    every_s = spec.checkpoint.every_s
+    if every_s is None or not budget or "checkpoint.every_s" in pinned:
         return every_s
     return max(every_s, DAY_S * checkpoint_bytes(spec, size) / (BUDGET_SHARE * budget))
 
@@ -57,13 +58,15 @@ class CheckpointSchedule:
         self._track(self.context.spawn(self._save(snapshot, needed, command, last), "checkpoint"))
 
     def score(self, tokens: int, loss: float | None, score: float | None) -> None:
-        if (checkpoints := self.context.checkpoints) is not None:
+        checkpoints = self.context.checkpoints
+        if checkpoints is not None:
             write = partial(checkpoints.score, self._stand_ins.get(tokens, tokens), loss, score)
             self._afterwards(write, "store a checkpoint's loss")
 
     def hold(self, state: State) -> None:
         """Keep the checkpoints that the scripts are evaluating from being pruned."""
-        if (checkpoints := self.context.checkpoints) is not None:
+        checkpoints = self.context.checkpoints
+        if checkpoints is not None:
             checkpoints.awaited = frozenset(self._stand_ins.get(one, one) for one in scores.awaited(state))
 
     async def resume(self, state: State) -> None:
@@ -71,7 +74,8 @@ class CheckpointSchedule:
 
         If it died before the last checkpoint was complete, the current model is the closest one that is left.
         """
-        if (checkpoints := self.context.checkpoints) is None or not (evaluations := state.job_end.evaluations):
+        checkpoints = self.context.checkpoints
+        if checkpoints is None or not (evaluations := state.job_end.evaluations):
             return
         await checkpoints.refresh()
         written = [one.tokens for one in checkpoints.listed]
@@ -119,7 +123,8 @@ class CheckpointSchedule:
             await self.context.checkpoints.refresh()
         while (wait_s := every_s()) is not None:
             await asyncio.sleep(wait_s)
-            if (next_s := every_s()) != wait_s:
+            next_s = every_s()
+            if next_s != wait_s:
                 log.info("checkpoints are written every %.0f s, to stay within --write-budget-gb", next_s)
             await self.finish()  # Each pending checkpoint holds a whole model in memory.
             self.begin()

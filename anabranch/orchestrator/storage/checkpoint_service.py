@@ -56,10 +56,12 @@ class CheckpointService:
     async def _listen(self, redis: Redis, pubsub: PubSub) -> None:
         """Answer requests until the connection is dead."""
         while True:
-            if (message := await pubsub.get_message(timeout=IDLE_S)) is None:
+            message = await pubsub.get_message(timeout=IDLE_S)
+            if message is None:
                 self._close()
                 await pubsub.ping()
-                if (message := await pubsub.get_message(timeout=REPLY_S)) is None:
+                message = await pubsub.get_message(timeout=REPLY_S)
+                if message is None:
                     return
             if message["type"] == "message":
                 with suppress(ValidationError):
@@ -77,7 +79,8 @@ class CheckpointService:
                 await redis.publish(self._context.keys.checkpoint_replies(request.client), message)
 
     def _read(self, request: Request) -> bytes:
-        if (checkpoints := self._context.checkpoints) is None:
+        checkpoints = self._context.checkpoints
+        if checkpoints is None:
             raise CheckpointError(NO_PLACE)
         if not request.location:
             return json.dumps([one._asdict() for one in checkpoints.everywhere()]).encode()

@@ -59,7 +59,9 @@ class Snapshot:
         remote = self.bring
 
         def bring(index: int, version: Version) -> Version:
-            return held.pop(index) if index in held or remote is None else remote(index, version)
+            if index in held or remote is None:
+                return held.pop(index)
+            return remote(index, version)
 
         stubs = tuple(Version.stored({}, v.exact) if v.is_here else v for v in self.versions)
         return replace(self, versions=stubs, bring=bring)
@@ -203,7 +205,8 @@ class Checkpoints:
 
     def _score(self, tokens: int, loss: float | None, score: float | None) -> None:
         try:
-            if not (found := [one for one in listing.listed(self._place) if one.tokens == tokens]):
+            found = [one for one in listing.listed(self._place) if one.tokens == tokens]
+            if not found:
                 return
             before = found[-1].rank
             rank = loss if score is None else score
@@ -230,7 +233,8 @@ class Checkpoints:
         return reading.newest_left_behind(self._directory, self._place, self._run, here) or here
 
     def _write(self, snapshot: Snapshot) -> str:
-        if (unchanged := self._unchanged(snapshot)) is not None:
+        unchanged = self._unchanged(snapshot)
+        if unchanged is not None:
             return self._place.location(unchanged)
         with self._place.saving(snapshot.manifest["timeline"]) as (name, create):
             files = _put_tensors(create, snapshot)
@@ -287,7 +291,9 @@ class Checkpoints:
                 manifest = reading.load_manifest(self._place, name)
             except CheckpointError:
                 return ()
-            return reading.rank(name, manifest) if reading.is_readable(manifest) else (sys.maxsize,)
+            if reading.is_readable(manifest):
+                return reading.rank(name, manifest)
+            return (sys.maxsize,)
 
         return sorted(complete, key=rank)[-self.keep :]
 
@@ -308,7 +314,10 @@ def _put_tensors(create: Create, snapshot: Snapshot) -> dict[str, dict[str, Any]
             begin_fragments(sink, snapshot.layout)
         zeros = 0  # bytes of momentum, written as late as possible so that the model is freed sooner
         for index, version in enumerate(snapshot.versions):
-            here = version if version.is_here or snapshot.bring is None else snapshot.bring(index, version)
+            if version.is_here or snapshot.bring is None:
+                here = version
+            else:
+                here = snapshot.bring(index, version)
             write_array(sinks[THETA], here.theta)
             if here.momentum is None:
                 zeros += here.theta.nbytes

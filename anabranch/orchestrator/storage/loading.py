@@ -102,7 +102,10 @@ async def _load(context: Context, memory: Restored | None) -> Loaded:
     run_ids = stored.run_id, context.instance.run_id
     lost = memory is not None and (context.lost or place is None or _place(memory) > place)
     suspicion = timelines.suspicion(initialized=state.initialized, damage=damage, lost=lost, run_ids=run_ids)
-    newest = await _newest_copy(context, stored, memory) if suspicion is not None else None
+    if suspicion is not None:
+        newest = await _newest_copy(context, stored, memory)
+    else:
+        newest = None
     if newest is not None and timelines.is_put_back(_place(newest), place, damage):
         global_model.close()
         try:
@@ -147,12 +150,15 @@ async def _curves(context: Context) -> dict[bytes, bytes]:
 
 def _schema(stored: Stored) -> int:
     """The message schema that the run is to use. It stays at the oldest one that a living member may need."""
-    return stored.record.schema if any(m.live for m in stored.state.members.values()) else SCHEMA
+    if any(m.live for m in stored.state.members.values()):
+        return stored.record.schema
+    return SCHEMA
 
 
 async def _make_room(context: Context, *, damaged: bool) -> None:
     make = partial(make_room, context.redis, context.writer, context.keys, damaged=damaged)
-    if names := await context.persist(make, "rename damaged keys"):
+    names = await context.persist(make, "rename damaged keys")
+    if names:
         log.error("damaged: %s; renamed to …:damaged", ", ".join(names))
 
 
@@ -173,7 +179,10 @@ async def _load_tensors(context: Context, stored: Stored, global_model: GlobalMo
 
 async def _newest_copy(context: Context, stored: Stored, memory: Restored | None) -> Restored | None:
     run = context.keys.run
-    kept = await context.checkpoints.newest() if context.checkpoints is not None else None
+    if context.checkpoints is not None:
+        kept = await context.checkpoints.newest()
+    else:
+        kept = None
     if kept is not None and kept.manifest["run"] != run:
         raise CheckpointError(
             f"{kept.location} is a checkpoint of run {kept.manifest['run']!r}, not of {run!r}: use another --dir, "
@@ -195,11 +204,9 @@ def _place(copy: Restored) -> timelines.Place:
 
 def _stored_place(stored: Stored) -> timelines.Place | None:
     state = stored.state
-    return (
-        timelines.Place(timelines.number_of(state.timeline), state.tokens, stored.broadcast)
-        if state.initialized
-        else None
-    )
+    if not state.initialized:
+        return None
+    return timelines.Place(timelines.number_of(state.timeline), state.tokens, stored.broadcast)
 
 
 async def _put_back(

@@ -50,7 +50,8 @@ async def restore(url: RunUrl, where: str, *, force: bool = False) -> str:
         info = await check_server(redis, url)
         stack.enter_context(plainly(url))
         writer = FencedWriter(redis, keys, f"restore-{secrets.token_hex(4)}")
-        if (holder := await writer.acquire(LEASE_S)) is not None:
+        holder = await writer.acquire(LEASE_S)
+        if holder is not None:
             raise UsageError(f"run {url.run!r} is led by {holder.owner}: stop its synchronizer first, then restore")
         stack.push_async_callback(writer.renew, 0)
         keeping = asyncio.create_task(_keep_lease(writer), name="keep lease")  # a large model takes longer to upload

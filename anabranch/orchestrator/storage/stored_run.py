@@ -107,7 +107,10 @@ async def _read_stored(redis: Redis, keys: Keys, spec: RunSpec | None, nonce: st
 def _extra_slots(redis: Redis, run: str) -> tuple[int, ...]:
     """Choose a payload slot on every cluster node, or reuse the slots that members know if the record was lost."""
     known = known_slots(redis)
-    extra_slots = known if known is not None else spread_slots(run, primaries_of(redis))
+    if known is not None:
+        extra_slots = known
+    else:
+        extra_slots = spread_slots(run, primaries_of(redis))
     settle(redis, extra_slots)
     return extra_slots
 
@@ -157,7 +160,10 @@ def _restore(stored: Stored, fields: dict[bytes, bytes], booked: dict[bytes, byt
     server = fields.get(SERVER_FIELD.encode())
     stored.state = state
     stored.members = tuple(members)
-    stored.run_id = server.decode(errors="replace") if server is not None else None
+    if server is not None:
+        stored.run_id = server.decode(errors="replace")
+    else:
+        stored.run_id = None
 
 
 def _timeline(fields: dict[bytes, bytes], run: str) -> str:

@@ -56,8 +56,14 @@ def current_status(synchronizer: Synchronizer) -> dict[str, Any]:
     shown = overview.status_snapshot(term.core.state, now, tape, term.history, replicas, term.global_model.trouble)
     if trouble is not None:
         findings.first(shown, trouble)
-    checkpoint = synchronizer.checkpoints.latest if synchronizer.checkpoints is not None else None
-    listed = synchronizer.checkpoints.listed if synchronizer.checkpoints is not None else []
+    if synchronizer.checkpoints is not None:
+        checkpoint = synchronizer.checkpoints.latest
+    else:
+        checkpoint = None
+    if synchronizer.checkpoints is not None:
+        listed = synchronizer.checkpoints.listed
+    else:
+        listed = []
     shared["export"] = export_command(synchronizer)
     shared["checkpoints"] = [one._asdict() for one in listed if one.best or one in listed[-CHECKPOINTS_SHOWN:]]
     shown = findings.addressed(shown, address(synchronizer))
@@ -96,8 +102,12 @@ def health(synchronizer: Synchronizer) -> dict[str, Any]:
     why = synchronizer.trouble
     core = synchronizer.core
     where = address(synchronizer)
-    found = diagnosis.findings(core.state, synchronizer.clock.now) if core is not None else []
-    if (model := synchronizer.global_model) is not None:
+    if core is not None:
+        found = diagnosis.findings(core.state, synchronizer.clock.now)
+    else:
+        found = []
+    model = synchronizer.global_model
+    if model is not None:
         found += overview.beside(synchronizer.tape, synchronizer.replicas, model.trouble)
     return {
         "ok": why is None,
@@ -132,7 +142,10 @@ def for_page(shown: dict[str, Any], price_per_hour: float | None = None) -> dict
     names = {member["name"] for member in members}
     ledger = shown["ledger"]
     losses = [m["loss"] for m in shown["members"] if m["condition"] == "live" and m["loss"] is not None]
-    total = {key: sum(row[key] for row in ledger) for key in ledger[0] if key != "name"} if len(ledger) > 1 else None
+    if len(ledger) > 1:
+        total = {key: sum(row[key] for row in ledger) for key in ledger[0] if key != "name"}
+    else:
+        total = None
     hours = shown["pace"].get("worker_hours")
     return {
         **shown,
@@ -152,7 +165,10 @@ def one_member(synchronizer: Synchronizer, shown: dict[str, Any], name: str) -> 
     """Return a name's known incarnations and history, or None for an unknown name."""
     here = [member for member in shown.get("members", []) if member["name"] == name]
     before = [final for final in shown.get("departed", []) if final["name"] == name]
-    series = synchronizer.term.history.members.get(name) if synchronizer.term is not None else None
+    if synchronizer.term is not None:
+        series = synchronizer.term.history.members.get(name)
+    else:
+        series = None
     if not here and not before and series is None:
         return None
     return {
@@ -201,7 +217,10 @@ def chooser(kinds: Collection[str], name: str, *, rare: bool) -> Callable[[dict[
     """Return an event filter. Empty `kinds` and `name` match everything, and `rare` excludes routine events."""
 
     def wanted(event: dict[str, Any]) -> bool:
-        of_kind = event["kind"] in kinds if kinds else not (rare and event["kind"] in ROUTINE)
+        if kinds:
+            of_kind = event["kind"] in kinds
+        else:
+            of_kind = not (rare and event["kind"] in ROUTINE)
         return of_kind and (not name or event.get("name") == name)
 
     return wanted
@@ -238,4 +257,6 @@ def _finite(value: Any) -> Any:
         return {key: _finite(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [_finite(item) for item in value]
-    return None if isinstance(value, float) and not math.isfinite(value) else value
+    if isinstance(value, float) and not math.isfinite(value):
+        return None
+    return value

@@ -218,7 +218,10 @@ async def _jobs(request: web.Request) -> web.Response:
 
 async def _events(request: web.Request) -> web.Response:
     query = request.query
-    after = answers.number(query["after"], "after", 0, 2**53) if "after" in query else None
+    if "after" in query:
+        after = answers.number(query["after"], "after", 0, 2**53)
+    else:
+        after = None
     limit = answers.number(query.get("limit"), "limit", answers.EVENTS_SHOWN)
     kinds = [kind for kind in query.get("kind", "").split(",") if kind]
     wanted = answers.chooser(kinds, query.get("name", ""), rare=query.get("rare") == "1")
@@ -343,7 +346,10 @@ async def _send_result(
     response: web.StreamResponse, synchronizer: Synchronizer, frames: _Frames, identity: str
 ) -> None:
     """Leave the final status of a finished job on the page, which keeps showing it after this process has exited."""
-    job = synchronizer.core.state.job if synchronizer.core is not None else None
+    if synchronizer.core is not None:
+        job = synchronizer.core.state.job
+    else:
+        job = None
     if job is not None and job.stage == "trained" and response.prepared:
         with suppress(ConnectionResetError, TimeoutError):
             async with asyncio.timeout(SHUTDOWN_S / 2):
@@ -351,7 +357,10 @@ async def _send_result(
 
 
 def _names(synchronizer: Synchronizer) -> dict[int, str]:
-    members = synchronizer.core.state.members if synchronizer.core is not None else {}
+    if synchronizer.core is not None:
+        members = synchronizer.core.state.members
+    else:
+        members = {}
     return {number: member.name for number, member in members.items()}
 
 
@@ -359,7 +368,9 @@ def _resume(synchronizer: Synchronizer, last: str) -> int:
     """Return the last event number that a page saw. Numbers restart per synchronizer, so ids name their owner."""
     owner, _, number = last.partition("-")
     known = owner == synchronizer.owner and number.isdecimal() and len(number) < 16
-    return int(number) if known else 0
+    if not known:
+        return 0
+    return int(number)
 
 
 async def _next_change(synchronizer: Synchronizer) -> None:
@@ -397,7 +408,8 @@ async def _control(request: web.Request) -> web.Response:
     if origin is not None and not _is_ours(urlsplit(origin).netloc, options):
         raise web.HTTPForbidden(text=f"a page of {origin} may not control this run\n")
     named = request.match_info["action"]
-    if (action := next((known for known in ACTIONS if known == named), None)) is None:
+    action = next((known for known in ACTIONS if known == named), None)
+    if action is None:
         raise web.HTTPNotFound(text=f"actions: {', '.join(ACTIONS)}\n")
     details = await _details(request, action, synchronizer)
     try:
@@ -411,9 +423,13 @@ async def _control(request: web.Request) -> web.Response:
 
 async def _details(request: web.Request, action: Action, synchronizer: Synchronizer) -> dict[str, Any]:
     """Key and value of a `set`, or a member's name; `UsageError` if the run would refuse them."""
-    if (takes := ACTIONS[action].takes) == "nothing":
+    takes = ACTIONS[action].takes
+    if takes == "nothing":
         return {}
-    example = '{"key": "rounds.quorum", "value": 2}' if takes == "setting" else '{"key": "box-1"}'
+    if takes == "setting":
+        example = '{"key": "rounds.quorum", "value": 2}'
+    else:
+        example = '{"key": "box-1"}'
     try:
         text = await request.json()
         details = {"key": text["key"], **({"value": text["value"]} if takes == "setting" else {})}

@@ -148,7 +148,10 @@ def new_password() -> str:
 def write_users(directory: Path, password: str) -> Path:
     """Update the embedded server's ACL file, keeping its users. It must define `default`, or anyone could log in."""
     file = directory / USERS_FILE
-    lines = file.read_text("utf-8").splitlines() if file.exists() else []
+    if file.exists():
+        lines = file.read_text("utf-8").splitlines()
+    else:
+        lines = []
     default = f"user default on #{hashlib.sha256(password.encode()).hexdigest()} ~* &* +@all"
     new = file.with_suffix(".new")
     new.unlink(missing_ok=True)

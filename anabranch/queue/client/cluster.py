@@ -101,7 +101,8 @@ class Slot:
                 if not done and not left:
                     break
                 for task in done:
-                    if (error := task.exception()) is not None:
+                    error = task.exception()
+                    if error is not None:
                         errors.append(error)
                     elif (node := task.result()) is not None:
                         return node
@@ -135,7 +136,8 @@ class Slot:
                 )
             self.node = node
             return node
-        if (found := self._learn(reply, node)) is not None:
+        found = self._learn(reply, node)
+        if found is not None:
             with self._lock:
                 followers = list(self._followers)
             for follower in followers:
@@ -191,7 +193,8 @@ def spread_slots(run: str, nodes: int) -> tuple[int, ...]:
     for payload_slot in range(1, _MOST_PAYLOAD_SLOTS):
         if not free:
             break
-        if (share := key_slot(keys.at(payload_slot).encode()) * nodes // _SLOTS) in free:
+        share = key_slot(keys.at(payload_slot).encode()) * nodes // _SLOTS
+        if share in free:
             free.remove(share)
             extra_slots.append(payload_slot)
     return tuple(extra_slots)
@@ -303,7 +306,8 @@ def following_plainly(kind: type[Any], slot: Slot) -> type[Any]:
     class Following(kind):  # type: ignore[misc]
         def connect(self) -> None:
             if slot.nodes and socket_of(self) is None:
-                if (node := slot.node) is None:  # read once: another thread may reset it
+                node = slot.node
+                if node is None:  # read once: another thread may reset it
                     raise RedisConnectionError("the run's node is not known yet")
                 self.host, self.port = node
             super().connect()

@@ -88,7 +88,9 @@ class _Guard:
     @property
     def tls(self) -> dict[str, Any]:
         """TLS options for redis-py. A pinned digest replaces the CA, host name and date checks."""
-        return {"ssl_cert_reqs": "none", "ssl_check_hostname": False} if self._url.cert else {}
+        if not self._url.cert:
+            return {}
+        return {"ssl_cert_reqs": "none", "ssl_check_hostname": False}
 
     def wrap(self, greet: Callable[[Any], Awaitable[None]]) -> Callable[[Any], Awaitable[None]]:
         async def guarded(connection: Any) -> None:
@@ -133,7 +135,10 @@ class _Guard:
         invitation = self._invitation
         if invitation is None or not isinstance(error, AuthenticationError):
             return error
-        why = "was revoked" if invitation.until is None else f"has expired or was revoked (valid {invitation.ends})"
+        if invitation.until is None:
+            why = "was revoked"
+        else:
+            why = f"has expired or was revoked (valid {invitation.ends})"
         return InvitationOver(
             f"the invitation of {invitation.name} to run {invitation.run} {why}: ask the operator for a new one"
         )
@@ -175,7 +180,10 @@ class ServerInstance:
 
     def _is_this(self, reply: object) -> bool:
         """Whether INFO comes from the instance seen first. Always true if INFO is not permitted."""
-        found = re.search(rb"^run_id:(\w+)", reply, re.MULTILINE) if isinstance(reply, bytes) else None
+        if isinstance(reply, bytes):
+            found = re.search(rb"^run_id:(\w+)", reply, re.MULTILINE)
+        else:
+            found = None
         run_id = found[1].decode() if found is not None else None
         if self.run_id is None:
             self.run_id = run_id
@@ -339,7 +347,10 @@ def connect(
     )
     greet_plainly = guard.wrap_plainly(_greet_plainly if instance is None else instance.greet_plainly)
     wires = Wires(url, name, greet_plainly, CONNECT_S, guard.tls)
-    slot = slot_of(url, payload_slot) if node is None and url.hosts and not url.gateway else None
+    if node is None and url.hosts and not url.gateway:
+        slot = slot_of(url, payload_slot)
+    else:
+        slot = None
     pool.connection_class = with_checked_writes(pool.connection_class)
     if url.cert:
         pool.connection_class = pinned(pool.connection_class)
@@ -362,7 +373,9 @@ def connect(
 
 
 def _slot(redis: Redis) -> Slot | None:
-    return redis.slot if isinstance(redis, RunClient) else None
+    if isinstance(redis, RunClient):
+        return redis.slot
+    return None
 
 
 def url_of(redis: Redis) -> RunUrl:
@@ -371,7 +384,9 @@ def url_of(redis: Redis) -> RunUrl:
 
 
 def wires_of(redis: Redis) -> Wires | None:
-    return redis.wires if isinstance(redis, RunClient) else None
+    if isinstance(redis, RunClient):
+        return redis.wires
+    return None
 
 
 def extra_slots_of(redis: Redis) -> tuple[int, ...]:
@@ -381,28 +396,38 @@ def extra_slots_of(redis: Redis) -> tuple[int, ...]:
 
 def settle(redis: Redis, extra_slots: Sequence[int]) -> None:
     """Record the run's payload slots for the whole process."""
-    if slot := _slot(redis):
+    slot = _slot(redis)
+    if slot:
         slot.extra_slots = tuple(extra_slots)
 
 
 def known_slots(redis: Redis) -> tuple[int, ...] | None:
     """Like `extra_slots_of`, but None until this process has read the run's record."""
-    return slot.extra_slots if (slot := _slot(redis)) else None
+    slot = _slot(redis)
+    return slot.extra_slots if slot else None
 
 
 def node_of(redis: Redis) -> str:
     """Return the slot owner's `host:port`, or "" if unknown."""
-    node = slot.node if (slot := _slot(redis)) else None
-    return f"{node[0]}:{node[1]}" if node is not None else ""
+    slot = _slot(redis)
+    node = slot.node if slot else None
+    if node is None:
+        return ""
+    return f"{node[0]}:{node[1]}"
 
 
 def primaries_of(redis: Redis) -> int:
     """Count the cluster's primaries. Returns 0 for a standalone server."""
-    return len(slot.primaries) if (slot := _slot(redis)) else 0
+    slot = _slot(redis)
+    if not slot:
+        return 0
+    return len(slot.primaries)
 
 
 def at_slot(redis: Redis, payload_slot: int) -> Redis:
-    return redis.at_slot(payload_slot) if payload_slot and isinstance(redis, RunClient) else redis
+    if payload_slot and isinstance(redis, RunClient):
+        return redis.at_slot(payload_slot)
+    return redis
 
 
 @asynccontextmanager

@@ -88,7 +88,8 @@ async def look(redis: Redis) -> dict[str, Any]:
 
 def judge_server(info: dict[str, Any], where: str) -> None:
     """Raise `UnsuitableServer` unless INFO describes Redis ≥ 7.0 or any Valkey, with `noeviction`."""
-    if (reason := unfit(info)) is not None:
+    reason = unfit(info)
+    if reason is not None:
         raise UnsuitableServer(f"{where}: {reason}")
 
 
@@ -112,4 +113,6 @@ def crowded(info: dict[str, Any]) -> str | None:
     """Return a message if the server has reached `maxclients`."""
     connected = int(info.get("connected_clients", 0))
     most = int(info.get("maxclients", 0))
-    return f"the server accepts no more clients (maxclients {most})" if 0 < most <= connected else None
+    if 0 < most <= connected:
+        return f"the server accepts no more clients (maxclients {most})"
+    return None

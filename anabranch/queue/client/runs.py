@@ -26,7 +26,10 @@ class Holding:
     bytes: int | None  # None if MEMORY USAGE is unavailable
 
     def with_(self, other: Holding) -> Holding:
-        size = None if self.bytes is None or other.bytes is None else self.bytes + other.bytes
+        if self.bytes is None or other.bytes is None:
+            size = None
+        else:
+            size = self.bytes + other.bytes
         return Holding(self.keys + other.keys, size)
 
 
@@ -78,7 +81,9 @@ async def held_by_members(redis: Redis, keys: Keys) -> dict[str, MemberUsage]:
 def _member(name: bytes, keys: Keys) -> str:
     """Return the member that owns a payload or heartbeat key, or ""."""
     _, kind, owner, *_ = [*name.decode(errors="replace").removeprefix(keys.everywhere).split(":"), "", ""]
-    return owner if kind in ("blob", "progress", "visit") and not owner.startswith(SYNCHRONIZER) else ""
+    if kind in ("blob", "progress", "visit") and not owner.startswith(SYNCHRONIZER):
+        return owner
+    return ""
 
 
 async def unlink(redis: Redis, names: list[bytes]) -> None:

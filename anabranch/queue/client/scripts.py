@@ -58,7 +58,8 @@ class Transaction:
         self._indexes = {name: position for position, name in enumerate(self.script_keys, start=1)}  # Lua's, from 1
 
     def _add(self, name: str, key: str, *arguments: Value) -> None:
-        if (index := self._indexes.get(key)) is None:
+        index = self._indexes.get(key)
+        if index is None:
             self.script_keys.append(key)
             index = self._indexes[key] = len(self.script_keys)
         self.script_arguments += [name, index, len(arguments), *arguments]
@@ -224,7 +225,8 @@ class FencedWriter:
         if self._unanswered is not None and self._unanswered is not transaction:
             with suppress(WriteRefused):
                 await self._send(self._unanswered)
-        if missing := [claim for claim in transaction.kept if claim.id not in self.lasting]:
+        missing = [claim for claim in transaction.kept if claim.id not in self.lasting]
+        if missing:
             await asyncio.gather(*map(self.keep, missing))
         return await self._send(transaction)
 

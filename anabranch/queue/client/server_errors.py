@@ -66,10 +66,13 @@ _BULK = "the server's proto-max-bulk-len is lower: raise it (CONFIG SET proto-ma
 
 def code_of(error: RedisError) -> str:
     """The reply's first word: `WRONGTYPE`, `NOPERM`, `MISCONF` …; `ERR` where there is none."""
-    if (code := next((c for kind, c in _CLASSES.items() if isinstance(error, kind)), None)) is not None:
+    code = next((c for kind, c in _CLASSES.items() if isinstance(error, kind)), None)
+    if code is not None:
         return code
     first = str(error).partition(" ")[0]
-    return first if first.isupper() and first.isalpha() else "ERR"
+    if first.isupper() and first.isalpha():
+        return first
+    return "ERR"
 
 
 def is_passing(error: ResponseError) -> bool:
@@ -111,9 +114,11 @@ def words(error: BaseException) -> str:
         text = str(error)
         if _CROWDED in text:
             return _NO_MORE_CLIENTS
-        if (found := re.search(r"certificate verify failed: (.+?)\.? \(_ssl", text)) is not None:
+        found = re.search(r"certificate verify failed: (.+?)\.? \(_ssl", text)
+        if found is not None:
             return (_OTHER_NAME if "not valid for" in found[1] else _CERTIFICATE).format(why=found[1])
-        if (message := _WORDS.get(code_of(error))) is not None:
+        message = _WORDS.get(code_of(error))
+        if message is not None:
             return message
         if isinstance(error, ResponseError):
             return f"the server is temporarily refusing commands: {' '.join(str(error).split()):.120}"
@@ -122,7 +127,8 @@ def words(error: BaseException) -> str:
 
 def out_of_reach(error: BaseException, silent: str = "no answer") -> str:
     """Describe a connection error and what to check. `silent` is used if the error has no message."""
-    if (what := words(error)) != NO_ANSWER:
+    what = words(error)
+    if what != NO_ANSWER:
         return what
     message = " ".join(str(error).split()) or silent
     return f"{message.rstrip('.')}; is the server running, and the address right?"
@@ -172,7 +178,9 @@ def _text(word: Any) -> str:
     if isinstance(word, bytes | bytearray | memoryview):
         return ""
     text = str(word)
-    return text if len(text) <= 200 and text.isprintable() else ""
+    if len(text) <= 200 and text.isprintable():
+        return text
+    return ""
 
 
 def _advice(code: str, message: str) -> str:

@@ -130,7 +130,8 @@ class StreamReader:
         reply: Any = await script(keys=streams, args=[_LONGEST_BYTES, _AT_ONCE_BYTES, *cursors])
         entries: list[Entry] = []
         for index, entry, size, flat in reply:
-            if self._is_next(stream := streams[index - 1], entry):
+            stream = streams[index - 1]
+            if self._is_next(stream, entry):
                 fields = dict(zip(flat[::2], flat[1::2], strict=True))
                 entries.append(Entry(stream, entry, fields, 0 if flat else size))
         return entries
@@ -141,7 +142,8 @@ class StreamReader:
         if cursor is None or order(entry) <= order(cursor):
             return False
         self._cursors[stream] = entry
-        if (allowance := self._allowances.get(stream)) is not None:
+        allowance = self._allowances.get(stream)
+        if allowance is not None:
             allowance.take()
         return True
 
@@ -155,7 +157,9 @@ def order(entry_id: bytes) -> tuple[int, int]:
 async def last_id(redis: Redis, stream: str) -> bytes:
     """Id of a stream's last entry, `START` if it has none: note it first, then read state, then follow."""
     items: Any = await redis.xrevrange(stream, count=1)
-    return bytes(items[0][0]) if items else START
+    if items:
+        return bytes(items[0][0])
+    return START
 
 
 def setting(spec: RunSpec, key: str, value: Any) -> tuple[str, Any]:

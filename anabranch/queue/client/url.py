@@ -51,7 +51,8 @@ class RunUrl:
         text = values.unquoted(text)
         if not text:
             raise UrlError(f"no run URL: give {_FORM}, or set {URL_VARIABLE}")
-        if (several := _SEVERAL.match(text)) is not None:
+        several = _SEVERAL.match(text)
+        if several is not None:
             for other in several[2].split(","):
                 _check_other(other, text)
             first = cls.parse(several[1] + text[several.end() :])
@@ -70,10 +71,15 @@ class RunUrl:
             raise UrlError(f"{_redact(text)!r}: nothing may follow a #; a run's name is {ID_ALLOWED}")
         pairs = parse_qsl(parts.query, keep_blank_values=True)
         options = dict(pairs)
-        if twice := next((name for name, _ in pairs if sum(name == other for other, _ in pairs) > 1), None):
+        twice = next((name for name, _ in pairs if sum(name == other for other, _ in pairs) > 1), None)
+        if twice:
             raise UrlError(f"{_redact(text)!r}: {twice} appears twice")
-        if unknown := sorted(set(options) - _OPTIONS):
-            place = "; a password goes before the host, as in redis://:PASSWORD@host" if "pass" in unknown[0] else ""
+        unknown = sorted(set(options) - _OPTIONS)
+        if unknown:
+            if "pass" in unknown[0]:
+                place = "; a password goes before the host, as in redis://:PASSWORD@host"
+            else:
+                place = ""
             raise UrlError(
                 f"{_redact(text)!r}: unknown option {unknown[0]!r}; allowed: {', '.join(sorted(_OPTIONS))}{place}"
             )
@@ -84,7 +90,8 @@ class RunUrl:
         run = options.pop("run", "run")
         if not re.fullmatch(ID_PATTERN, run):
             raise UrlError(f"run={run!r}: a run's name is {ID_ALLOWED}")
-        limits.append(cert := options.pop("cert", "").lower())
+        cert = options.pop("cert", "").lower()
+        limits.append(cert)
         _check_cert(cert, parts.scheme)
         if parts.scheme in _WEB_PORTS:
             if options:
@@ -139,7 +146,9 @@ class RunUrl:
     def invitation(self) -> Invitation | None:
         """The invitation encoded in the user name, if any."""
         found = Invitation.of_user(unquote(urlsplit(self.server).username or ""))
-        return found if found is not None and found.run == self.run else None
+        if found is not None and found.run == self.run:
+            return found
+        return None
 
     def with_user(self, user: str, password: str) -> RunUrl:
         """Return the URL with other credentials."""
@@ -153,7 +162,9 @@ class RunUrl:
         """Return the URL without the client certificate, for sharing."""
         parts = urlsplit(self.server)
         kept = urlencode([item for item in parse_qsl(parts.query) if item[0] not in _OWN_CERTIFICATE])
-        return self if kept == parts.query else replace(self, server=urlunsplit(parts._replace(query=kept)))
+        if kept == parts.query:
+            return self
+        return replace(self, server=urlunsplit(parts._replace(query=kept)))
 
     def limited(self, max_upload: str | None, max_download: str | None) -> RunUrl:
         """Override the given rate limits. Raises `UrlError` for an invalid rate."""
@@ -186,7 +197,9 @@ class RunUrl:
     @property
     def pasteable(self) -> str:
         """The URL as an argument in advice; `URL` for one with a password."""
-        return shlex.quote(str(self)) if str(self) == self.redacted else "URL"
+        if str(self) != self.redacted:
+            return "URL"
+        return shlex.quote(str(self))
 
 
 @dataclass(frozen=True)
@@ -228,11 +241,9 @@ def without_secret(address: str) -> str:
     if "@" not in parts.netloc:
         return address
     bare = parts.netloc.rpartition("@")[2]
-    return (
-        f"unix://{bare}{parts.path}?{parts.query}"
-        if parts.scheme == "unix"
-        else urlunsplit(parts._replace(netloc=bare))
-    )
+    if parts.scheme == "unix":
+        return f"unix://{bare}{parts.path}?{parts.query}"
+    return urlunsplit(parts._replace(netloc=bare))
 
 
 def without_passwords(text: str) -> str:
@@ -298,4 +309,6 @@ def _redact(text: str) -> str:
 
 
 def _shown_option(option: re.Match[str]) -> str:
-    return option[0] if option[1] in _OPTIONS else f"{option[1]}=***"
+    if option[1] in _OPTIONS:
+        return option[0]
+    return f"{option[1]}=***"

@@ -78,6 +78,8 @@ class Announcer:
 
 def _parse(kind: type[M], data: bytes | str | None) -> M | None:
     try:
-        return None if data is None else kind.model_validate_json(data)
+        if data is None:
+            return None
+        return kind.model_validate_json(data)
     except ValidationError:
         raise MalformedMessage(f"the host's {kind.__name__.lower()} cannot be read: install its release") from None

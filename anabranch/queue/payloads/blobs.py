@@ -137,8 +137,13 @@ class RedisBlobs:
 
     async def _most_bytes(self, size: int) -> int | None:
         # Asked each time: it may be lowered while we run, and costs little beside an upload.
-        limit = await value_limit(self._redis) if size > LEAST_BULK_BYTES else None
-        return limit.bytes if limit is not None else None
+        if size > LEAST_BULK_BYTES:
+            limit = await value_limit(self._redis)
+        else:
+            limit = None
+        if limit is not None:
+            return limit.bytes
+        return None
 
     async def digests(self, payloads: Sequence[memoryview]) -> list[bytes]:
         """Return the digests that `put` would give these payloads, in one round trip."""
@@ -195,7 +200,8 @@ class RedisBlobs:
         if claim.bytes != buffer.nbytes:
             raise BlobCorrupt(f"blob of {claim.bytes} bytes, {buffer.nbytes} expected")
         hashes = await off_loop(buffer.nbytes, lambda: [_hash(part) for part in _chunks(buffer, claim.chunk_bytes)])
-        if differing := [number for number, found in enumerate(hashes) if found != claim.hashes[number]]:
+        differing = [number for number, found in enumerate(hashes) if found != claim.hashes[number]]
+        if differing:
             await self._at(blob_slot(claim.id))._load(claim, buffer, differing, keep_s)
         return buffer
 

@@ -44,7 +44,9 @@ class Payloads:
     async def get(self, claim: Claim, limit_bytes: int) -> memoryview:
         """As `RedisBlobs.get`, from the server that has it."""
         found = await self._elsewhere(lambda blobs: blobs.get(claim, limit_bytes))
-        return found if found is not None else await self.own.get(claim, limit_bytes)
+        if found is not None:
+            return found
+        return await self.own.get(claim, limit_bytes)
 
     async def refresh(self, claim: Claim, ttl_s: float) -> bool:
         """Restart the TTL; False if a chunk is gone."""
@@ -57,7 +59,8 @@ class Payloads:
 
     async def _elsewhere(self, action: Callable[[RedisBlobs], Awaitable[T]]) -> T | None:
         """Try the second server; None if that does not work."""
-        if (blobs := await self._other()) is None:
+        blobs = await self._other()
+        if blobs is None:
             return None
         try:
             return await action(blobs)

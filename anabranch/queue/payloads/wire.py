@@ -155,7 +155,8 @@ class Wires:
 
     def _take(self) -> Wire:
         while self._free:
-            if not (wire := self._free.pop()).over:
+            wire = self._free.pop()
+            if not wire.over:
                 return wire
         wire = Wire(self._pool.make_connection(), *self._throttles)
         self._wires = [*(other for other in self._wires if not other.over), wire]
@@ -192,7 +193,8 @@ class Wire:
 
     def read(self, size: int) -> bytes:
         """Read a reply without redis-py's parser, which holds nothing back between a reply and the next command."""
-        self.fill(memoryview(buffer := bytearray(size)))
+        buffer = bytearray(size)
+        self.fill(memoryview(buffer))
         return bytes(buffer)
 
     def fill(self, into: memoryview) -> None:
@@ -250,7 +252,9 @@ class Wire:
     @property
     def node(self) -> Address | None:
         """The connected address, or None."""
-        return (self._connection.host, self._connection.port) if socket_of(self._connection) is not None else None
+        if socket_of(self._connection) is None:
+            return None
+        return (self._connection.host, self._connection.port)
 
     def give_up(self) -> None:
         """Close the connection from any thread, failing reads and writes in progress."""

@@ -133,7 +133,9 @@ class Keys:
 
     def at(self, slot: int) -> str:
         """Return the key prefix of a payload slot."""
-        return f"{self.everywhere}{slot:04x}}}:" if slot else self.prefix
+        if slot:
+            return f"{self.everywhere}{slot:04x}}}:"
+        return self.prefix
 
     @property
     def blobs(self) -> tuple[str, str]:

@@ -32,7 +32,9 @@ STATE_LIMIT = 64 * 1024 * 1024  # bytes per state record that members read
 
 def _printable(text: str) -> str:
     """Free text ends up in logs and terminals: no line breaks, no escape sequences."""
-    return text if text.isprintable() else "".join(c if c.isprintable() else "\ufffd" for c in text)
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() else "\ufffd" for c in text)
 
 
 MOST_TOKENS = 2**53
@@ -737,4 +739,6 @@ def _short(value: object) -> str:
         text = repr(value)
     except RecursionError:  # nested deeper than Python can show, though msgpack could read it
         text = f"deeply nested {type(value).__name__}"
-    return text if len(text) <= 60 else text[:57] + "..."
+    if len(text) <= 60:
+        return text
+    return text[:57] + "..."

@@ -58,7 +58,9 @@ def latest(fields: Mapping[bytes, bytes | None], name: str) -> bytes | None:
         return data
     try:
         digest, changes = unpack(new)
-        return data if digest != _digest(data) else pack(applied(unpack(data), changes))
+        if digest != _digest(data):
+            return data
+        return pack(applied(unpack(data), changes))
     except (MalformedMessage, LookupError, TypeError, ValueError):  # the full record is valid without the diff
         return data
 

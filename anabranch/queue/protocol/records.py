@@ -166,7 +166,8 @@ async def read_tape(redis: Redis, keys: Keys, after: int, page: int = 1000) -> l
     while True:
         entries: Any = await redis.xrevrange(keys.tape, max=end, count=page)
         for _, fields in entries:
-            if (event := read_event(fields)) is None:
+            event = read_event(fields)
+            if event is None:
                 continue
             if event["id"] <= after:
                 return newest_first[::-1]
@@ -185,7 +186,8 @@ async def look_back(
     while True:
         entries: Any = await redis.xrevrange(keys.tape, max=end, count=page)
         for entry, fields in entries:
-            if (event := read_event(fields)) is not None and wanted(event):
+            event = read_event(fields)
+            if event is not None and wanted(event):
                 found.append(event)
                 if len(found) == limit:
                     return found, entry.decode()
@@ -245,7 +247,10 @@ async def no_such_run(redis: Redis, run: str) -> str:
         found = await runs_there(redis)
     except CommandRefused:  # SCAN is not permitted
         return f"no run {run!r} on this server"
-    there = f"there are: {', '.join(found[:RUNS_NAMED])}" if found else "there is none"
+    if found:
+        there = f"there are: {', '.join(found[:RUNS_NAMED])}"
+    else:
+        there = "there is none"
     return f"no run {run!r} on this server; {there}"
 
 
@@ -269,9 +274,15 @@ async def read_view(
     if head_data is None:
         return None
     head = read_record(Head, head_data, keys.run)
-    own = read_record(Own, own_data, keys.run) if own_data is not None else None
+    if own_data is not None:
+        own = read_record(Own, own_data, keys.run)
+    else:
+        own = None
     initialized = bool(fragment_data) and fragment_data[0] is not None
-    heads = [read_record(FragmentHead, data, keys.run) for data in fragment_data] if initialized else []
+    if initialized:
+        heads = [read_record(FragmentHead, data, keys.run) for data in fragment_data]
+    else:
+        heads = []
     return RunView(
         head,
         tuple(FragmentRecord(item.version, item.claim, head.timeline) for item in heads),

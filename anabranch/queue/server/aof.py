@@ -50,7 +50,8 @@ def repair(data: Path, server: Path) -> Repaired | None:
     `server`: the server's program, which repairs such files when it is called by another name. It must not be running
     on this folder. OSError if the files cannot be read or written.
     """
-    if (file := _last(data / FOLDER)) is None or not (size := file.stat().st_size):
+    file = _last(data / FOLDER)
+    if file is None or not (size := file.stat().st_size):
         return None
     copy = _free_name(data, file.name)
     shutil.copyfile(file, copy)
@@ -72,7 +73,9 @@ def _last(folder: Path) -> Path | None:
             entry = dict(zip(words[::2], words[1::2], strict=False))
             if entry.get("type") == "i" and entry.get("seq", "").isdecimal() and (folder / entry["file"]).is_file():
                 newest = max(newest or (0, folder), (int(entry["seq"]), folder / entry["file"]))
-    return newest[1] if newest is not None else None
+    if newest is None:
+        return None
+    return newest[1]
 
 
 def _free_name(data: Path, name: str) -> Path:

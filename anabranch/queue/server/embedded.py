@@ -144,7 +144,10 @@ class EmbeddedServer:
     @property
     def url(self) -> str:
         """Where to reach it from this machine, password included; append `&run=` or `?run=` yourself."""
-        secret = f":{quote(self.options.password, safe='')}@" if self.options.password else ""
+        if self.options.password:
+            secret = f":{quote(self.options.password, safe='')}@"
+        else:
+            secret = ""
         if self.options.unix_socket:
             if self._socket is None:
                 raise ServerError("the server has no socket before it is started")
@@ -316,7 +319,10 @@ class EmbeddedServer:
         lock = _lock(directory, LOCK_TIMEOUT_S)
         deadline = time.monotonic() + START_TIMEOUT_S
         try:
-            self._socket = self._socket_path(directory) if self.options.unix_socket else None
+            if self.options.unix_socket:
+                self._socket = self._socket_path(directory)
+            else:
+                self._socket = None
             config = directory / "valkey.conf"
             _write_private(config, self._config(directory))
             self.appending = self.options.appendfsync != "off"
@@ -382,12 +388,18 @@ class EmbeddedServer:
         there = aof.size(self.options.directory)
         if read is not None and read < 0:
             return "starting"
-        part = f"{min(read, there) / 1e6:,.0f} of " if read is not None else ""
+        if read is not None:
+            part = f"{min(read, there) / 1e6:,.0f} of "
+        else:
+            part = ""
         return f"loading its data, {part}{there / 1e6:,.0f} MB"
 
     def _why_ended(self, log_start: int) -> str:
         log = self.log_tail(log_start)
-        where = str(self._socket) if self._socket else f"{self.options.host}:{self.port}"
+        if self._socket:
+            where = str(self._socket)
+        else:
+            where = f"{self.options.host}:{self.port}"
         what = f"the embedded server on {where} ended with status {self._dead.result()}"
         if "address already in use" in log.lower():
             what = f"port {where} is in use by another process: stop that, or choose another port"
@@ -404,7 +416,9 @@ class EmbeddedServer:
             return "silent"
         if answer["process_id"] != self.pid:
             return "silent"
-        return "loading" if answer["loading"] else "ready"
+        if answer["loading"]:
+            return "loading"
+        return "ready"
 
     def _client(self, timeout_s: float = 1.0) -> redis.Redis:
         at = (

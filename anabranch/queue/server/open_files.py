@@ -19,7 +19,10 @@ def raise_limit() -> None:
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     for wanted in _WANTED:
-        limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+        if hard == resource.RLIM_INFINITY:
+            limit = wanted
+        else:
+            limit = min(wanted, hard)
         if soft == resource.RLIM_INFINITY or limit <= soft:
             return
         with suppress(ValueError, OSError):
@@ -34,7 +37,8 @@ async def report_shortage() -> None:
 
     was_short = False
     while True:
-        if (short := _is_short()) != was_short:
+        short = _is_short()
+        if short != was_short:
             limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
             message = (
                 f"has reached its limit of {limit:,} open files, so further workers cannot connect; raise the hard "

@@ -43,7 +43,8 @@ def program_for(data: Path) -> ServerProgram:
     needed = max(OLDEST, wrote or OLDEST)
     too_old = []
     for look in (_installed, _shipped):
-        if (program := look()) is None:
+        program = look()
+        if program is None:
             continue
         if program.release >= needed:
             return program
@@ -83,7 +84,8 @@ def _wrote_last(data: Path) -> tuple[int, int] | None:
 
 def _installed() -> ServerProgram | None:
     """Return the Valkey on PATH, if any."""
-    if (found := shutil.which(NAME)) is None:
+    found = shutil.which(NAME)
+    if found is None:
         return None
     # Keep symlinks: Debian's binary selects its mode by the name it is called with.
     path = Path(found).absolute()
@@ -99,7 +101,9 @@ def _installed() -> ServerProgram | None:
     except (OSError, subprocess.TimeoutExpired):
         return None
     version = re.match(rb"Valkey server v=(\d+\.\d+[\w.-]*)", result.stdout)
-    return ServerProgram(path, version[1].decode()) if version is not None else None
+    if version is None:
+        return None
+    return ServerProgram(path, version[1].decode())
 
 
 def _shipped() -> ServerProgram | None:

@@ -37,7 +37,10 @@ def open_tunnel(endpoint: str) -> Future[Address]:
         except Exception as error:
             if opened.done():
                 raise
-            route = f" through the proxy {urlsplit(proxy).netloc.rpartition('@')[2]}" if proxy else ""
+            if proxy:
+                route = f" through the proxy {urlsplit(proxy).netloc.rpartition('@')[2]}"
+            else:
+                route = ""
             opened.set_exception(RedisConnectionError(f"cannot open {endpoint}{route}: {_cause(error)}"))
 
     threading.Thread(target=work, name="anabranch tunnel", daemon=True).start()
@@ -56,7 +59,10 @@ def proxy_for(endpoint: str) -> str | None:
         found = urlsplit(proxy)
         if found.scheme in ("http", "https") and found.hostname and found.port != 0 and "@" not in found.path:
             return proxy
-    shown = f"{proxy.partition('://')[0]}://***@{proxy.rpartition('@')[2]}" if "@" in proxy else proxy
+    if "@" in proxy:
+        shown = f"{proxy.partition('://')[0]}://***@{proxy.rpartition('@')[2]}"
+    else:
+        shown = proxy
     raise UsageError(
         f"{scheme}_proxy = {shown!r}: expected http://[user:password@]host:port with a percent-encoded password; "
         f"to connect directly, add {parts.hostname} to no_proxy"

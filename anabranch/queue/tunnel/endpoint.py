@@ -87,5 +87,6 @@ class _Tunnel:
         await self._flush()
 
     async def _flush(self) -> None:
-        if data := self._outgoing.read():
+        data = self._outgoing.read()
+        if data:
             await self._socket.send_bytes(data)

@@ -25,7 +25,8 @@ class Pending:
         return connection
 
     def release(self, connection: RequestHandler) -> None:
-        if (deadline := self._deadlines.pop(connection, None)) is not None:
+        deadline = self._deadlines.pop(connection, None)
+        if deadline is not None:
             deadline.cancel()
 
     def _drop(self, connection: RequestHandler) -> None:

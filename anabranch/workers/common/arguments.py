@@ -16,7 +16,10 @@ _SHOWN = 80  # characters of an invalid value in an error message
 
 def whole(name: str, value: Any, least: int = 1, most: int | None = None) -> int:
     """Accept an integral Python, numpy or 0-d tensor value, but no bool. Reading a tensor syncs its device."""
-    allowed = f"a whole number, {least:,} to {most:,}" if most is not None else f"a whole number, at least {least:,}"
+    if most is not None:
+        allowed = f"a whole number, {least:,} to {most:,}"
+    else:
+        allowed = f"a whole number, at least {least:,}"
     number = _plain(value)
     if isinstance(number, float):
         number = int(number) if number.is_integer() else None
@@ -60,11 +63,15 @@ def _plain(value: Any) -> int | float | None:
             value = value.item()
         except RuntimeError:  # a tensor without data
             return None
-    return value if isinstance(value, (int, float)) and not isinstance(value, bool) else None
+    if isinstance(value, (int, float)) and not isinstance(value, bool):
+        return value
+    return None
 
 
 def _shown(value: Any) -> str:
     if getattr(value, "ndim", 0):
         return f"{type(value).__name__} of shape {tuple(value.shape)}"
     text = repr(value)
-    return text if len(text) <= _SHOWN else f"{text[:_SHOWN]}…"
+    if len(text) <= _SHOWN:
+        return text
+    return f"{text[:_SHOWN]}…"

@@ -67,7 +67,9 @@ class Notice:
 
     @property
     def signal_name(self) -> str | None:
-        return None if self.received is None else signal.Signals(self.received).name
+        if self.received is None:
+            return None
+        return signal.Signals(self.received).name
 
     def give(self, reason: str) -> None:
         """Ask the training loop to stop after the current step. `reason` becomes the session's `stopped`."""

@@ -84,7 +84,8 @@ def example_of(record: Mapping[str, Any], mapping: Mapping[str, str]) -> Example
         example.notes.append(f"the column {layout[0]!r} is trained on in full, without a chat template")
     else:
         example = _conversation(row, layout)
-    if unused := [name for name, value in row.items() if value not in _EMPTY]:
+    unused = [name for name, value in row.items() if value not in _EMPTY]
+    if unused:
         example.notes.append(f"these columns are not used (see task.options.columns): {', '.join(sorted(unused))}")
     return example
 
@@ -119,7 +120,8 @@ def _conversation(row: dict[str, Any], layout: tuple[str, ...]) -> Example:
     if explicit:
         example.prompt = len(before + prompt)
     for name, kind in (("chat_template_kwargs", dict), ("tools", list), ("documents", list)):
-        if (value := _parsed(row.get(name))) and isinstance(value, kind):
+        value = _parsed(row.get(name))
+        if value and isinstance(value, kind):
             example.arguments |= value if isinstance(value, dict) else {name: value}
             del row[name]
     for role in sorted({message["role"] for message in example.messages} - _ROLES.keys()):
@@ -129,7 +131,8 @@ def _conversation(row: dict[str, Any], layout: tuple[str, ...]) -> Example:
 
 def _history(value: Any) -> list[Message]:
     """Convert Alpaca's earlier turns, which are [question, answer] pairs."""
-    if not (turns := _parsed(value)):
+    turns = _parsed(value)
+    if not turns:
         return []
     if isinstance(turns, list) and all(isinstance(turn, list) and len(turn) == 2 for turn in turns):
         turns = [{"role": role, "content": turn[n]} for turn in turns for n, role in enumerate(("user", "assistant"))]
@@ -146,11 +149,13 @@ def _messages(value: Any, name: str) -> list[Message]:
 def _message(raw: Message) -> Message:
     names = {"from": "role", "value": "content"} if raw.get("role") is None else {}  # ShareGPT
     message = {names.get(folded(key), folded(key)): value for key, value in raw.items() if value is not None}
-    if not isinstance(role := message.get("role"), str):
+    role = message.get("role")
+    if not isinstance(role, str):
         raise BadRow(f"the message {raw!r:.60} has no role")
     message["role"] = _ROLES.get(folded(role), role)
     source = "content" if role == "function_call" else "function_call"
-    if calls := _parsed(message.pop("tool_calls", None) or message.pop(source, None)):
+    calls = _parsed(message.pop("tool_calls", None) or message.pop(source, None))
+    if calls:
         message["tool_calls"] = [_tool_call(call) for call in (calls if isinstance(calls, list) else [calls])]
     content = message.get("content", "" if calls else None)
     if message["role"] == "tool" and not _is_text(content):
@@ -162,8 +167,12 @@ def _message(raw: Message) -> Message:
 
 
 def _tool_call(call: Any) -> dict[str, Any]:
-    outer = call if isinstance(call, dict) and "function" in call else {"function": call}
-    if not isinstance(function := outer["function"], dict) or not isinstance(function.get("name"), str):
+    if isinstance(call, dict) and "function" in call:
+        outer = call
+    else:
+        outer = {"function": call}
+    function = outer["function"]
+    if not isinstance(function, dict) or not isinstance(function.get("name"), str):
         raise BadRow(f"the tool call {call!r:.60} has no function name")
     arguments = _parsed(function.get("arguments") or {})
     return {"type": "function", **outer, "function": {**function, "arguments": arguments}}
@@ -181,12 +190,16 @@ def _text(value: Any, name: str) -> str:
         raise BadRow(f"{name} is missing" if value is None else f"{name} is not text: {value!r:.60}")
     if isinstance(value, list):
         return "".join(part["text"] if isinstance(part, dict) else f"{part}\n" for part in value)
-    return value if isinstance(value, str) else json.dumps(value)
+    if isinstance(value, str):
+        return value
+    return json.dumps(value)
 
 
 def _parsed(value: Any) -> Any:
     """Decode a structure that is stored as JSON text, as in a table's cell."""
     try:
-        return json.loads(value) if isinstance(value, str) else value
+        if isinstance(value, str):
+            return json.loads(value)
+        return value
     except ValueError:
         return value

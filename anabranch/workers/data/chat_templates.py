@@ -79,7 +79,10 @@ class Renderer:
         whole = self._apply(example, messages)
         spans = whole.answers
         if trained != answers:
-            spans = [spans[answers.index(n)] for n in trained] if len(spans) == len(answers) else []
+            if len(spans) == len(answers):
+                spans = [spans[answers.index(n)] for n in trained]
+            else:
+                spans = []
         if spans and example.prompt:  # the generation prompt can reach into the first answer, as with `<think>`
             start = _shared(self._apply(example, messages[: example.prompt], prompt=True).text, whole.text)
             spans = [(max(begin, start), end) for begin, end in spans]
@@ -133,7 +136,9 @@ def stop_tokens(tokenizer: Any, known: int | list[int] | None) -> list[int]:
         token = tokenizer(ending, add_special_tokens=False)["input_ids"][0]
     except Exception:  # there is no template, it rejects the probe, or it writes nothing after an answer
         return []
-    return [*stops, token] if token in tokenizer.added_tokens_decoder and token not in stops else []
+    if token in tokenizer.added_tokens_decoder and token not in stops:
+        return [*stops, token]
+    return []
 
 
 def _shared(prompt: str, text: str) -> int:
@@ -178,6 +183,9 @@ def _omitted(example: Example, text: str, template: str) -> Iterator[str]:
                     p in text or json.dumps(p, ensure_ascii=False)[1:-1] in text for p in pieces
                 )
             else:
-                used = value in (0, 1) if key == "weight" else f".{key}" in template or f"'{key}'" in template
+                if key == "weight":
+                    used = value in (0, 1)
+                else:
+                    used = f".{key}" in template or f"'{key}'" in template
             if not used:
                 yield f"{key!r} of {message['role']} messages"

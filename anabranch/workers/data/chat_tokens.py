@@ -98,13 +98,15 @@ def _files(source: Source) -> list[Path]:
     }
     found = [path for path, layout in layouts.items() if layout not in ((), ("text",))]
     found = found or [path for path, layout in layouts.items() if layout]
-    if others := [path for path in there if path not in found]:
+    others = [path for path in there if path not in found]
+    if others:
         mapped = f" (it is now {source.columns!r})" if mapping else ""
         message = f"{others[0]} has the columns {', '.join(there[others[0]]) or 'none'}; {EXPECTED}{mapped}"
         if not found:
             raise UsageError(message)
         log.warning("skipped %d of %d files; for example, %s", len(others), len(there), message)
-    if 0 < len(tests := [path for path in found if _TEST_FILE.search(path.stem)]) < len(found):
+    tests = [path for path in found if _TEST_FILE.search(path.stem)]
+    if 0 < len(tests) < len(found):
         log.warning("%s is read with the training data; set task.options.split = train to exclude it", tests[0])
     return without_copies(found)
 
@@ -159,7 +161,8 @@ def _sequences(
         # Only roles and contents decide, so that the split is the same as in earlier releases.
         turns = [{"content": message["content"], "role": message["role"]} for message in example.messages]
         for one in rendered:
-            if (text := one.text.encode(errors="replace").decode()) != one.text:
+            text = one.text.encode(errors="replace").decode()
+            if text != one.text:
                 example.notes.append("half of a character (a lone surrogate) is replaced with '?'")
             yield one._replace(text=text), is_heldout(json.dumps(turns))
         for note in dict.fromkeys(example.notes):

@@ -95,7 +95,10 @@ def load_conversations(
             parts[hold_out and bool(held)].append((found.ids[start : stop - 1], labels[start + 1 : stop]))
         else:
             without += 1
-    remedy = "shorten them to the model's limit" if context == limit else "choose a longer task.options.context"
+    if context == limit:
+        remedy = "shorten them to the model's limit"
+    else:
+        remedy = "choose a longer task.options.context"
     remedy += f" (the longest has {longest} tokens)"
     late = f"{without} of {count} conversations have no answer in their first {context} tokens: {remedy}"
     train = parts[False]

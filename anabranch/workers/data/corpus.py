@@ -87,7 +87,8 @@ def encodings(files: Iterable[Path], encoding: str) -> dict[Path, str]:
     if codecs.lookup(encoding).name.startswith("utf"):
         return dict.fromkeys(files, encoding)
     found = {path: "utf-8" if _is_utf_8(path) else encoding for path in files}
-    if clear := [path for path, name in found.items() if name != encoding]:
+    clear = [path for path, name in found.items() if name != encoding]
+    if clear:
         log.warning(
             "%d of %d files are UTF-8 (%s …) and read as such; task.options.encoding = %s applies to the others",
             len(clear), len(files), clear[0], encoding,
@@ -139,7 +140,8 @@ class ByteCorpus:
             named = encodings(files, encoding) if encoding else {}
             read = [_pieces(part, limit, named, beyond) for part, limit in sides(files, directory, max_bytes)]
         parts = [np.frombuffer(b"".join(pieces), dtype=np.uint8) for pieces in read]
-        if line := beyond.line(directory, max_bytes):
+        line = beyond.line(directory, max_bytes)
+        if line:
             log.warning("%s", line)
         return cls(*none_empty(parts, "bytes", directory))
 
@@ -174,7 +176,8 @@ def _records(
             beyond.add(path)
             continue
         read = 0
-        for text in (records := TextColumn(path, column, encoding)):
+        records = TextColumn(path, column, encoding)
+        for text in records:
             if limit_bytes <= 0:
                 beyond.add(path, read)  # this record, too, is left out
                 break

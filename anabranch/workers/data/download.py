@@ -54,7 +54,9 @@ async def _cached(connection: RunConnection, archive: Archive) -> Path:
             _unpack(packed, place)
             packed.unlink()
     log.info("using the run's shared data, cached in %s", place)
-    return place if archive.is_folder else max(place.iterdir(), key=lambda file: not file.name.startswith("."))
+    if archive.is_folder:
+        return place
+    return max(place.iterdir(), key=lambda file: not file.name.startswith("."))
 
 
 async def _download(connection: RunConnection, archive: Archive, packed: Path) -> None:

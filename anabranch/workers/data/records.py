@@ -131,7 +131,9 @@ def folded(name: str) -> str:
 
 def spelled(name: str, columns: list[str]) -> str | None:
     """Find a column by name, if necessary ignoring case, padding and Unicode normalization."""
-    return name if name in columns else next((column for column in columns if folded(column) == folded(name)), None)
+    if name in columns:
+        return name
+    return next((column for column in columns if folded(column) == folded(name)), None)
 
 
 def without_nulls(record: dict[str, Any]) -> dict[str, Any]:
@@ -140,14 +142,17 @@ def without_nulls(record: dict[str, Any]) -> dict[str, Any]:
     def cleaned(value: Any) -> Any:
         if isinstance(value, dict):
             return {key: cleaned(item) for key, item in value.items() if item is not None}
-        return [cleaned(item) for item in value] if isinstance(value, list) else value
+        if isinstance(value, list):
+            return [cleaned(item) for item in value]
+        return value
 
     return {name: cleaned(value) for name, value in record.items()}
 
 
 def rows(path: Path, columns: list[str] | None, encoding: str = "") -> Iterator[Row]:
     """Yield each row, including those that cannot be parsed. `columns` restricts Parquet reads."""
-    if (suffix := path.suffix.lower()) in _WORKBOOKS:
+    suffix = path.suffix.lower()
+    if suffix in _WORKBOOKS:
         raise UsageError(f"{path}: workbooks are not supported: save the sheet as CSV")
     if suffix != ".parquet":
         yield from (table_rows if suffix in TABLES else _json)(path, encoding)

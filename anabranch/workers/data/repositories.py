@@ -29,12 +29,16 @@ def locate(name: str, config: str, split: str, max_bytes: int) -> Path:
         datasets = import_module("datasets")
         if _is_saved(place):
             found = datasets.load_from_disk(str(place))
-            found = found[split or "train"] if split or isinstance(found, dict) else found
+            if split or isinstance(found, dict):
+                found = found[split or "train"]
         else:
             found = datasets.load_dataset(str(place) if local else name, config or None, split=split or "train")
         return _copy(found, max_bytes)
     except Exception as error:  # the hub, the network and each file format have their own exceptions
-        what = "cannot be loaded" if local else "is not a local file or folder, and cannot be loaded from the hub"
+        if local:
+            what = "cannot be loaded"
+        else:
+            what = "is not a local file or folder, and cannot be loaded from the hub"
         raise UsageError(
             f"the dataset {name} {what} (task.options.data_config = {config!r}, split {split or 'train'!r}): "
             f"{type(error).__name__}: {' '.join(str(error.__cause__ or error).split()):.400}"

@@ -77,15 +77,17 @@ def table_rows(path: Path, encoding: str) -> Iterator[Row]:
     delimiter = max(delimiters, key=lambda candidate: _header(sample, candidate)[1])
     start, _ = _header(sample, delimiter)
     literal = delimiter == "\t" and not _has_valid_quotes(Lines(path))  # scripts often write TSV without quoting
+    lines = Lines(path, encoding)
     reader = csv.reader(
-        lines := Lines(path, encoding), delimiter=delimiter, strict=True,
+        lines, delimiter=delimiter, strict=True,
         quoting=csv.QUOTE_NONE if literal else csv.QUOTE_MINIMAL,
         skipinitialspace=any(f"{delimiter} " in line for line in sample[start : start + 1]),
     )  # fmt: skip
     ended = 0
     try:
         names = [name.strip() for name in next(itertools.islice(reader, start, None), [])]
-        if repeated := [name for name in names if name and names.count(name) > 1]:
+        repeated = [name for name in names if name and names.count(name) > 1]
+        if repeated:
             raise UsageError(f"{path} has several columns named {repeated[0]!r}: rename all but one")
         ended = reader.line_num
         for cells in reader:

@@ -57,7 +57,10 @@ def text_files(directory: Path | None, column: str = "") -> list[Path]:
     else:
         _check_folder(directory)
         root, there = directory, _Folder.of(directory)
-        found = _with_column(there.records(), column) if column else there.text()
+        if column:
+            found = _with_column(there.records(), column)
+        else:
+            found = there.text()
     return sorted(found, key=lambda path: _name(path, root))
 
 
@@ -156,10 +159,14 @@ class _Folder:
     def text(self) -> list[Path]:
         tables = [path for path in self.others if path.suffix.lower() == ".parquet"]
         known = _size(self.known)
-        more = list(_readable(self.others)) if _size(self.others) > known else []
+        if _size(self.others) > known:
+            more = list(_readable(self.others))
+        else:
+            more = []
         if _size(more) <= known:
             more = []
-        if not (found := self.known + more):
+        found = self.known + more
+        if not found:
             if tables:
                 raise UsageError(f"{tables[0]}: {_ask_for_column(tables[0])}")
             raise UsageError(
@@ -168,7 +175,8 @@ class _Folder:
             )
         taken = set(more)
         self._log_files(found, [path for path in self.others if path not in taken], tables)
-        if lines := [path for path in found if path.suffix in (".jsonl", ".ndjson")]:
+        lines = [path for path in found if path.suffix in (".jsonl", ".ndjson")]
+        if lines:
             log.warning(
                 "%d files are JSON lines (%s …) and are used verbatim, including keys and braces: %s",
                 len(lines), lines[0], _ask_for_column(lines[0]),
@@ -183,8 +191,14 @@ class _Folder:
             "in linked folders" if path in self.linked else path.suffix or "without extension" for path in left
         )
         listed = ", ".join(f"{count:,} {kind}" for kind, count in kinds.most_common(_NAMED))
-        more = f", {len(kinds) - _NAMED} other kinds" if len(kinds) > _NAMED else ""
-        remedy = _ask_for_column(tables[0]) if tables else "give text files a .txt extension or their own folder"
+        if len(kinds) > _NAMED:
+            more = f", {len(kinds) - _NAMED} other kinds"
+        else:
+            more = ""
+        if tables:
+            remedy = _ask_for_column(tables[0])
+        else:
+            remedy = "give text files a .txt extension or their own folder"
         log.warning(
             "%s: reading %s as text; skipped %s, such as %s: %s%s; %s",
             self.root, _mb(_size(found)), _mb(_size(left)), left[0].name, listed, more, remedy,
@@ -206,7 +220,10 @@ def _with_column(files: list[Path], column: str) -> list[Path]:
     without = next((path for path in columns if not spelled(column, columns[path])), None)
     if without is not None:
         there = columns[without]
-        problem = f"has no column {column!r}, but {', '.join(there)}" if there else "holds no records"
+        if there:
+            problem = f"has no column {column!r}, but {', '.join(there)}"
+        else:
+            problem = "holds no records"
         if not found:
             raise UsageError(
                 f"{without} {problem}" + (": name one of them with task.options.column" if there else "")
@@ -265,7 +282,8 @@ def _walk(root: Path, skips: frozenset[str]) -> Iterator[tuple[Path, bool]]:
             subfolders[:] = sorted(name for name in subfolders if name not in skips)  # not even entered
             starts += [Path(folder, name) for name in subfolders if os.path.islink(os.path.join(folder, name))]
             for name in names:
-                if (path := Path(folder, name)).is_file():
+                path = Path(folder, name)
+                if path.is_file():
                     yield path, start is not root
 
 
@@ -278,7 +296,9 @@ def _size(files: Iterable[Path]) -> int:
 
 
 def _mb(size: int) -> str:
-    return f"{size / 1e6:,.1f} MB" if size > 1e6 else f"{size / 1e3:,.1f} kB"
+    if size > 1e6:
+        return f"{size / 1e6:,.1f} MB"
+    return f"{size / 1e3:,.1f} kB"
 
 
 def _stdlib() -> Path:

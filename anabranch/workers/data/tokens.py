@@ -60,7 +60,8 @@ def load_tokens(
     or record. Raises `UsageError` if there is no text or a file is not in `encoding`."""
     files = text_files(directory, column)
     place = cache_folder() / _key(files, tokenizer, max_bytes, encoding, column, directory)
-    if (found := _kept(place)) is None:
+    found = _kept(place)
+    if found is None:
         log.info("tokenizing %d files; cached in %s", len(files), place)
         _make(
             place,
@@ -69,7 +70,8 @@ def load_tokens(
             max_bytes,
             partial(_tokens, tokenizer=tokenizer, encoding=encoding, column=column),
         )
-        if (found := _kept(place)) is None:
+        found = _kept(place)
+        if found is None:
             raise UsageError(f"{place}: cannot read the token cache after writing it: set XDG_CACHE_HOME to a folder")
     corpus, beyond = found
     if beyond:
@@ -110,7 +112,9 @@ def writing(path: Path) -> Iterator[BinaryIO]:
 
 def vocabulary_of(tokenizer: Any) -> str:
     backend = getattr(tokenizer, "backend_tokenizer", None)
-    return str(backend.to_str()) if backend is not None else json.dumps(sorted(tokenizer.get_vocab().items()))
+    if backend is not None:
+        return str(backend.to_str())
+    return json.dumps(sorted(tokenizer.get_vocab().items()))
 
 
 def _key(
@@ -166,7 +170,10 @@ def _tokens(
     files: list[Path], limit_bytes: int, beyond: Beyond, *, tokenizer: Any, encoding: str, column: str
 ) -> Tokens:
     dtype: Any = np.uint16 if len(tokenizer) <= 1 << 16 else np.uint32
-    end = [] if tokenizer.eos_token_id is None else [tokenizer.eos_token_id]
+    if tokenizer.eos_token_id is None:
+        end = []
+    else:
+        end = [tokenizer.eos_token_id]
     parts: list[Tokens] = []
     waiting = Waiting()
     read = 0
@@ -175,7 +182,10 @@ def _tokens(
         if limit_bytes <= 0:
             beyond.add(path)
             continue
-        texts = _records(path, column, encoding) if column else _texts(path, limit_bytes, named[path])
+        if column:
+            texts = _records(path, column, encoding)
+        else:
+            texts = _texts(path, limit_bytes, named[path])
         for batch, size, of_file in texts:
             limit_bytes -= size
             waiting.on("tokenizing text", f"{read / 1e6:,.0f} MB so far, now {path.name}")
@@ -188,11 +198,14 @@ def _tokens(
                 break
         if not column:
             parts.append(np.asarray(end, dtype=dtype))
-    return np.concatenate(parts) if parts else np.empty(0, dtype)
+    if parts:
+        return np.concatenate(parts)
+    return np.empty(0, dtype)
 
 
 def _records(path: Path, column: str, encoding: str) -> _Texts:
-    records = iter(found := TextColumn(path, column, encoding))
+    found = TextColumn(path, column, encoding)
+    records = iter(found)
     while batch := list(itertools.islice(records, _RECORDS)):
         yield batch, sum(len(text.encode(errors="replace")) for text in batch), found.read
 

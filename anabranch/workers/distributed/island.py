@@ -73,13 +73,19 @@ class _Others(Companion):
         return self.sharded is not None
 
     def store(self, own: TorchStore, layout: Layout) -> ParameterStore:
-        return own if self.sharded is None else self.sharded.over(own, layout)
+        if self.sharded is None:
+            return own
+        return self.sharded.over(own, layout)
 
     def state_store(self, own: StateStore) -> StateStore:
-        return own if self.state is None else self.state
+        if self.state is None:
+            return own
+        return self.state
 
     def agree(self, hold: list[bool]) -> list[bool]:
-        return hold if self.sharded is None else self.sharded.forget(hold)
+        if self.sharded is None:
+            return hold
+        return self.sharded.forget(hold)
 
     def adopted(self, fragments: list[int]) -> None:
         self._adopted.update(fragments)
@@ -258,7 +264,9 @@ class Island(Participation):
             self._leader.hurry()
 
     def __enter__(self) -> Self:
-        return self if self._introduced is not None else self.start()
+        if self._introduced is not None:
+            return self
+        return self.start()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -304,7 +312,10 @@ class Island(Participation):
             yield cast("T", item)
 
     def _shared_out(self, shards: Shards[T], batch: int) -> Iterator[T]:
-        taken = self._leader.batches(_Numbers(shards), batch * self._ranks.size) if self._leader is not None else None
+        if self._leader is not None:
+            taken = self._leader.batches(_Numbers(shards), batch * self._ranks.size)
+        else:
+            taken = None
 
         def take() -> tuple[Indices, int, list[int], bool] | None:
             """Return the indices, the epoch, and the changes that rank 0 made while waiting for them."""
@@ -374,7 +385,10 @@ class Island(Participation):
 
     def follow(self, models: Callable[[Session], Iterator[int]]) -> Iterator[int]:
         """For evaluators: iterate `models` on rank 0, and yield on all ranks once their weights are updated."""
-        found = models(self._leader) if self._leader is not None else iter(())
+        if self._leader is not None:
+            found = models(self._leader)
+        else:
+            found = iter(())
         while (tokens := self._ranks.from_rank_0(lambda: next(found, None))) is not None:
             for fragment in self._share():
                 self._spread(fragment)

@@ -109,7 +109,9 @@ class Ranks:
     def broadcast_error(self, error: Exception | None) -> Exception:
         """Broadcast rank 0's `error`."""
         result = self.broadcast_object(_wire(error) if error is not None else None)
-        return error if error is not None else _from_wire(result)
+        if error is not None:
+            return error
+        return _from_wire(result)
 
     def from_rank_0(self, work: Callable[[], T]) -> T:
         """Run `work` on rank 0, and broadcast its result or exception."""

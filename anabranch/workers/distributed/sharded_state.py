@@ -123,8 +123,12 @@ class ShardedState:
         try:
             done = work()
         except Exception as error:  # any error must reach the other ranks, which wait for this one
-            reason = str(error) if isinstance(error, StateUnusable) else f"{type(error).__name__}: {error}"
-        if reasons := [failure for failure in self._ranks.all_gather_object(reason) if failure is not None]:
+            if isinstance(error, StateUnusable):
+                reason = str(error)
+            else:
+                reason = f"{type(error).__name__}: {error}"
+        reasons = [failure for failure in self._ranks.all_gather_object(reason) if failure is not None]
+        if reasons:
             raise StateUnusable(reasons[0])
         result: T = done
         return result

@@ -94,7 +94,8 @@ def places_of(model: torch.nn.Module, ranks: int) -> dict[str, Place]:
                 f"parameter {name!r} is trained outside of fully_shard, which averages the others' gradients: call "
                 "fully_shard on the whole model, too, or freeze this parameter"
             )
-        if (spread := dtensor.device_mesh.size()) != ranks:
+        spread = dtensor.device_mesh.size()
+        if spread != ranks:
             raise UsageError(
                 f"parameter {name!r} is sharded over {spread} of {ranks} ranks: give fully_shard a mesh of all "
                 "of them (HSDP: of two dimensions), or start torchrun once for each mesh"
@@ -284,7 +285,9 @@ class ShardedStore(PackedParameters):
         shares = self._shares[fragment]
 
         def share(rank: int) -> Bytes:
-            return _bytes(mine()) if rank == 0 else self._receive(shares.size(rank, form), rank, self.beside, _DELTA)
+            if rank == 0:
+                return _bytes(mine())
+            return self._receive(shares.size(rank, form), rank, self.beside, _DELTA)
 
         return self._gathering.submit(shares.join, share, form).result
 
@@ -332,7 +335,9 @@ class ShardedStore(PackedParameters):
             there = self._expected[1]
             self._expected = None
         known = len(vectors) <= len(there) and all(one is other for one, other in zip(vectors, there, strict=False))
-        return _Prefetch.BEFORE if known else _Prefetch.OTHERS
+        if known:
+            return _Prefetch.BEFORE
+        return _Prefetch.OTHERS
 
     # --- all ranks ----------------------------------------------------------------------------------------
 
@@ -372,7 +377,7 @@ class ShardedStore(PackedParameters):
     def _do_packed(self, what: _Order, fragment: int, shares: list[Bytes], details: _Details | None = None) -> Any:
         """Rank 0 supplies the `details`."""
         store = self._own
-        (numbers, needed, digest, since) = self._ranks.broadcast_object(details)
+        numbers, needed, digest, since = self._ranks.broadcast_object(details)
         assert isinstance(store, PackedStore)
         self._updates = {number: self._updates[number] for number in needed}
         updates = [self._updates[number] for number in numbers]
@@ -446,7 +451,10 @@ class ShardedStore(PackedParameters):
 
     def _await_version(self) -> None:
         there = torch.from_numpy(self._room)
-        self._coming = dist.irecv(there, group=self.beside, group_src=0, tag=_VERSION) if there.numel() else None
+        if there.numel():
+            self._coming = dist.irecv(there, group=self.beside, group_src=0, tag=_VERSION)
+        else:
+            self._coming = None
 
     def _take(self, fragment: int, forms: list[Form], sent: int) -> list[Bytes]:
         """Receive this rank's shares of a command's vectors."""
@@ -462,7 +470,8 @@ class ShardedStore(PackedParameters):
     def _give_later(self, vector: _Vector) -> None:
         if len(self._leaving) >= _UNDER_WAY:
             self._ranks.together(self._leaving.popleft()[0].wait)
-        if (share := _bytes(vector)).size:
+        share = _bytes(vector)
+        if share.size:
             there = torch.from_numpy(share)
             self._leaving.append((dist.isend(there, group=self.beside, group_dst=0, tag=_DELTA), share))
 

@@ -48,7 +48,9 @@ class Shares:
 
     def cut(self, whole: Bytes, rank: int, form: Form) -> Bytes:
         parts = [view.reshape(-1) for view in self._views(whole, rank, form)]
-        return np.concatenate(parts).view(np.uint8) if parts else np.empty(0, np.uint8)
+        if parts:
+            return np.concatenate(parts).view(np.uint8)
+        return np.empty(0, np.uint8)
 
     def join(self, share_of: Callable[[int], Bytes], form: Form) -> Bytes:
         whole = np.empty(encoded_bytes(form, self.fragment.size, self.fragment.exact), np.uint8)

@@ -51,9 +51,11 @@ def unexportable(model: Any) -> str | None:
         layers = _trained_parts(model, adapter)
         if layers and not any(True in parts for parts in layers.values()):  # such as the reference adapter of DPO
             continue
-        if reason := unsupported_method(adapter, getattr(config.peft_type, "value", config.peft_type)):
+        reason = unsupported_method(adapter, getattr(config.peft_type, "value", config.peft_type))
+        if reason:
             return reason
-        if partly := [name for name, parts in layers.items() if parts == {True, False}]:
+        partly = [name for name, parts in layers.items() if parts == {True, False}]
+        if partly:
             return f"there is a frozen part of adapter {adapter!r} in {partly[0]}, which a checkpoint does not hold"
     return None
 
@@ -91,7 +93,10 @@ def _warn_of_frozen_rows(model: Any) -> None:
     with suppress(OSError, ValueError, KeyError, AttributeError):  # The model has no saved config, or no tokens.
         path = cached_file(model.config.name_or_path, "config.json", local_files_only=True)
         added = range(json.loads(Path(str(path)).read_bytes())["vocab_size"], model.config.vocab_size)
-        tables = [model.get_input_embeddings(), model.get_output_embeddings()] if added else []
+        if added:
+            tables = [model.get_input_embeddings(), model.get_output_embeddings()]
+        else:
+            tables = []
         if not all(has_trained_rows(table, added) for table in tables if table is not None):
             log.warning(
                 "%d added tokens have frozen rows, which are neither synchronized nor exported: put the embeddings "

@@ -43,7 +43,8 @@ def check_adapters(model: Any) -> None:
     the original base model."""
     configs = getattr(model, "peft_config", None)
     for name, config in configs.items() if isinstance(configs, dict) else ():
-        if (init := _changes_base(getattr(config, "init_lora_weights", True))) is not None:
+        init = _changes_base(getattr(config, "init_lora_weights", True))
+        if init is not None:
             raise UsageError(
                 f"adapter {name!r} has init_lora_weights = {init!r}, which may leave every member with other frozen "
                 f"weights. Allowed: {', '.join(map(repr, _INITS))}; or save the base as it changed, and give every "
@@ -52,7 +53,9 @@ def check_adapters(model: Any) -> None:
 
 
 def _changes_base(init: Any) -> Any | None:
-    return None if any(init is plain or init == plain for plain in _INITS) else init
+    if any(init is plain or init == plain for plain in _INITS):
+        return None
+    return init
 
 
 def adapter_of(
@@ -71,12 +74,14 @@ def adapter_of(
     matches = {name: match.groupdict() for name, match in found.items() if match is not None}
     for match in matches.values():
         match["adapter"] = _adapter_name(match)
-    if others := sorted(found.keys() - matches.keys()):
+    others = sorted(found.keys() - matches.keys())
+    if others:
         raise CheckpointError(
             f"{others[0]!r} (one of {len(others)}) is not a plain LoRA weight: use "
             "--format safetensors, and load it with PEFT's set_peft_model_state_dict"
         )
-    if len(adapters := sorted({match["adapter"] for match in matches.values()})) > 1:
+    adapters = sorted({match["adapter"] for match in matches.values()})
+    if len(adapters) > 1:
         raise CheckpointError(
             f"several adapters ({', '.join(adapters)}) do not fit in one folder: use --format safetensors"
         )
@@ -85,7 +90,8 @@ def adapter_of(
     part_of = {name: match["part"] or match["embedding"] for name, match in matches.items()}
     ranks = {match["module"]: tensors[name].shape[0] for name, match in matches.items() if part_of[name] in first}
     halves = {match["module"] for name, match in matches.items() if part_of[name] in second}
-    if odd := sorted(halves ^ ranks.keys()):
+    odd = sorted(halves ^ ranks.keys())
+    if odd:
         raise CheckpointError(
             f"only one half of the adapter of {odd[0]} (one of {len(odd)}) was trained, and checkpoints omit the "
             "frozen half: use --format safetensors"
@@ -124,23 +130,30 @@ def _describe_whole(described: dict[str, Any], modules: set[str]) -> None:
 
 def _declared(config: Path | None, kept: object) -> dict[str, Any]:
     """Return the PEFT config from `config`, or else the one stored in the run, or {}."""
-    if (path := _adapter_config(config)) is not None:
+    path = _adapter_config(config)
+    if path is not None:
         return _read(path)
-    return dict(kept) if isinstance(kept, dict) else {}
+    if not isinstance(kept, dict):
+        return {}
+    return dict(kept)
 
 
 def _adapter_config(config: Path | None) -> Path | None:
     path = config / ADAPTER_CONFIG if config is not None and config.is_dir() else config
-    return path if path is not None and path.name == ADAPTER_CONFIG and path.is_file() else None
+    if path is not None and path.name == ADAPTER_CONFIG and path.is_file():
+        return path
+    return None
 
 
 def _check_described(
     ranks: Mapping[str, int], described: Mapping[str, Any], declared: Mapping[str, Any], *, dora: bool
 ) -> None:
     """Raise `CheckpointError` unless the config matches the tensors."""
-    if (kind := described["peft_type"]) != "LORA":
+    kind = described["peft_type"]
+    if kind != "LORA":
         raise CheckpointError(f"{ADAPTER_CONFIG}: peft_type is {kind!r}, the checkpoint has LoRA adapters")
-    if (init := _changes_base(declared.get("init_lora_weights", True))) is not None:
+    init = _changes_base(declared.get("init_lora_weights", True))
+    if init is not None:
         raise CheckpointError(
             f"{ADAPTER_CONFIG}: init_lora_weights = {init!r} changed the base model, so these adapters are invalid "
             "on the original one: use --format safetensors, beside the base as it was trained on"
@@ -151,7 +164,8 @@ def _check_described(
             f"{'' if dora else 'no '}magnitude vectors: name the config of the adapters that were trained"
         )
     for module, rank in sorted(ranks.items()):
-        if (wanted := _by_pattern(described.get("rank_pattern") or {}, module, described["r"])) != rank:
+        wanted = _by_pattern(described.get("rank_pattern") or {}, module, described["r"])
+        if wanted != rank:
             raise CheckpointError(
                 f"{module} has adapters of rank {rank}, the config has {wanted} (r and rank_pattern): name the "
                 f"{ADAPTER_CONFIG} of the adapters that were trained with --config, or use --format safetensors"

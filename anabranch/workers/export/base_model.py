@@ -33,7 +33,8 @@ class Base:
 
     def check_added_tokens(self, is_trained: Callable[[str, Any], bool]) -> None:
         """Raise `UsageError` unless `is_trained(name, table)` holds for each table with new, random rows."""
-        if not (added := self.added_tokens):
+        added = self.added_tokens
+        if not added:
             return
         tables = self.model.get_input_embeddings(), self.model.get_output_embeddings()
         for name, module in self.model.named_modules():
@@ -89,7 +90,8 @@ def _config(name: str, revision: str | None, architecture: Mapping[str, Any]) ->
     settings = {key: value for key, value in architecture.items() if key not in _OF_FILES}
     settings |= {key: stored[key] for key in _OF_FILES if key in stored}
     config = transformers.CONFIG_MAPPING[architecture["model_type"]].from_dict(deepcopy(settings))
-    if size := getattr(config.get_text_config(), "vocab_size", 0):
+    size = getattr(config.get_text_config(), "vocab_size", 0)
+    if size:
         config.get_text_config().vocab_size = getattr(published.get_text_config(), "vocab_size", size)
     return config, size
 
@@ -117,7 +119,8 @@ def _name_in_base(name: str) -> str:
 
 def _check_absent(base: str, absent: Mapping[str, bool], supplied: Collection[str]) -> None:
     lacking = [name for name in absent if name not in supplied]
-    if reshaped := [name for name in lacking if absent[name]]:
+    reshaped = [name for name in lacking if absent[name]]
+    if reshaped:
         raise UsageError(
             f"{base} has {reshaped[0]!r} in another shape than the run: name the run's base model with --config"
         )
@@ -133,7 +136,8 @@ def _fill(model: Any, base: str, tensors: Mapping[str, NDArray[Any]]) -> None:
 
     targets = model.state_dict()
     for name, array in tensors.items():
-        if (target := targets.get(_name_in_base(name))) is None or target.shape != array.shape:
+        target = targets.get(_name_in_base(name))
+        if target is None or target.shape != array.shape:
             raise CheckpointError(f"{name!r} does not fit {base}: name the run's base model with --config")
         target.copy_(torch.from_numpy(array))
 
@@ -146,5 +150,6 @@ def _compare(model: Any, base: str, description: Mapping[str, Any], replaced: Co
     named = dict(model.named_parameters())
     frozen = {name.removeprefix(prefix): samples for name, samples in description.get("frozen", {}).items()}
     theirs = {_name_in_base(name): samples for name, samples in frozen.items() if name not in replaced}
-    if other := [name for name, distance in distances(named, theirs) if beyond_quantization(named[name], distance)]:
+    other = [name for name, distance in distances(named, theirs) if beyond_quantization(named[name], distance)]
+    if other:
         log.warning("%r of %s differs from training: name the run's base model with --config", other[0], base)

@@ -45,7 +45,10 @@ def write_gguf(path: Path, tensors: Mapping[str, Float32], described: Mapping[st
         found = _LORA.fullmatch(name)
         if found and "vision_tower" in name and not tensors[name.replace(".lora_A.", ".lora_B.")].any():
             continue  # Training on text leaves the adapters of Gemma 3's image encoder without effect.
-        known = names.get_name(found[1].replace("language_model.", "")) if found else None
+        if found:
+            known = names.get_name(found[1].replace("language_model.", ""))
+        else:
+            known = None
         if found is None or known is None or (known == "output" and tied):
             raise UsageError(f"--format gguf: llama.cpp has no name for {name}: use --format hf or merged")
         value = array
@@ -53,7 +56,8 @@ def write_gguf(path: Path, tensors: Mapping[str, Float32], described: Mapping[st
             rank = array.shape[1]
             theirs = alpha / rank if alpha else 1.0  # llama.cpp knows no other scale
             value = array * np.float32(scale_of(described, found[1], rank) / theirs)
-            if (heads := turned.get(found[1].rpartition(".")[2])) is not None:
+            heads = turned.get(found[1].rpartition(".")[2])
+            if heads is not None:
                 value = _turned(value, heads)
         writer.add_tensor(f"{known}.weight.lora_{found[2].lower()}", np.ascontiguousarray(value, np.float32))
     writer.write_header_to_file()
@@ -68,7 +72,8 @@ def _read_base(base: Path) -> tuple[str, dict[str, Any]]:
         config = json.loads((base / "config.json").read_bytes())
     except (OSError, ValueError) as error:
         raise UsageError(f"{base}/config.json, of the base model, cannot be read: {error}") from None
-    if (kind := config.get("model_type")) not in ARCHITECTURES:
+    kind = config.get("model_type")
+    if kind not in ARCHITECTURES:
         raise UsageError(
             f"--format gguf is for {', '.join(ARCHITECTURES)} models, and this one is {kind!r}: use --format hf, and "
             "convert_lora_to_gguf.py of llama.cpp"

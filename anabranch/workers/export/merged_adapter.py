@@ -45,7 +45,8 @@ def _check_loadable(merged: Any) -> None:
 
     with torch.device("meta"):
         known = type(merged)(merged.config).state_dict()
-    if added := sorted(merged.state_dict().keys() - known.keys()):
+    added = sorted(merged.state_dict().keys() - known.keys())
+    if added:
         raise UsageError(f"merging adds {added[0]}, which {type(merged).__name__} does not have: use --format hf")
 
 

@@ -82,7 +82,10 @@ def export_checkpoint(where: str | Path, out: Path, options: ExportOptions | Non
             _write_shards(temporary, tensors, options.max_shard_mb * 1_000_000)
         else:
             tensors, others = split_parts(tensors, restored)
-            write = _write_adapter if is_adapter(tensors) or restored.description.get("adapters") else _write_model
+            if is_adapter(tensors) or restored.description.get("adapters"):
+                write = _write_adapter
+            else:
+                write = _write_model
             write(restored, tensors, temporary, options)
             for name, part in others.items() if options.format != "gguf" else ():
                 (temporary / name).parent.mkdir(exist_ok=True)
@@ -112,8 +115,12 @@ def _write_model(restored: Restored, tensors: Tensors, out: Path, options: Expor
         config["architectures"] = [subclass["name"]]
     else:
         tensors = _fitting(tensors, config, restored, folder)
-    beside = folder if config_path is None or config_path.is_dir() else None
-    beside = from_hub(restored, BESIDE_CONFIG) if folder is None else beside
+    if config_path is None or config_path.is_dir():
+        beside = folder
+    else:
+        beside = None
+    if folder is None:
+        beside = from_hub(restored, BESIDE_CONFIG)
     _write_shards(out, tensors, options.max_shard_mb * 1_000_000)
     _write_json(out / CONFIG, _described(config))
     write_settings(out, restored, beside, prefer_base=replaces)
@@ -149,7 +156,10 @@ def _write_adapter(restored: Restored, tensors: Tensors, out: Path, options: Exp
     can_rebuild = all(restored.description.get(key) for key in ("adapters", "architecture"))
     # A checkpoint has a tied tensor once, and PEFT expects it under each of its names.
     tied = any(config.get("ensure_weight_tying") for config in adapters.values()) and options.format != "gguf"
-    write = _write_other_adapter if can_rebuild and (tied or not is_plain_lora(tensors)) else _write_lora
+    if can_rebuild and (tied or not is_plain_lora(tensors)):
+        write = _write_other_adapter
+    else:
+        write = _write_lora
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", ".*(tie_word_embeddings|tied)")  # `write_merged` unties an adapted head.
         name = write(restored, tensors, of_base, out, options)
@@ -175,7 +185,8 @@ def _write_lora(
     kept = restored.description.get("adapters")
     weights, described = adapter_of(tensors, task, options.config, kept)
     name: str | None = described["base_model_name_or_path"]
-    if revision := pinned_revision(restored.description, name) or described.get("revision"):
+    revision = pinned_revision(restored.description, name) or described.get("revision")
+    if revision:
         described["revision"] = revision
     if options.format == "gguf":
         write_gguf(out / FILE, weights, described, _local(name, revision))
@@ -234,7 +245,8 @@ def _config_of_run(restored: Restored) -> tuple[dict[str, Any], Path | None]:
     task = restored.manifest["spec"].get("task", {})
     named = task.get("options", {}).get("model")
     folder = local_base(restored)
-    if isinstance(architecture := restored.description.get("architecture"), dict):
+    architecture = restored.description.get("architecture")
+    if isinstance(architecture, dict):
         # Training disables the KV cache, which would make generation slow.
         return {key: value for key, value in architecture.items() if key != "use_cache"}, folder
     if folder is not None:
@@ -268,13 +280,15 @@ def _described(config: Mapping[str, Any]) -> dict[str, Any]:
 
 def _fitting(tensors: Tensors, config: Mapping[str, Any], restored: Restored, folder: Path | None) -> Tensors:
     """Validate the tensors against the architecture, drop tied duplicates, and add untrained ones from the base."""
-    if (model := _architecture(config)) is None:
+    model = _architecture(config)
+    if model is None:
         log.warning("transformers is not installed: names and shapes are not compared with the architecture")
         return tensors
     groups, buffers = _tensors_of(model)
     location = restored.location
     known = {name for names, _ in groups for name in names} | buffers.keys()
-    if unexpected := [name for name in tensors if name not in known]:
+    unexpected = [name for name in tensors if name not in known]
+    if unexpected:
         raise CheckpointError(
             f"{location} has the tensor {unexpected[0]!r} (one of {len(unexpected)}), which {_named(config)} does "
             "not have; --config must describe the model that was trained"
@@ -317,7 +331,8 @@ def _with_backbone(
     """Add the frozen tensors of a script's own class from the base model."""
     if backbone is None:
         return tensors
-    if (folder := folder or from_hub(restored, WITH_WEIGHTS)) is None:
+    folder = folder or from_hub(restored, WITH_WEIGHTS)
+    if folder is None:
         raise UsageError("the run did not train the whole model: name the folder of its base model with --config")
     model = _architecture({**config, "architectures": [backbone["class"]]})
     found = published_tensors(model, folder)
@@ -346,7 +361,10 @@ def _check_group(
     """Validate one parameter under all its tied names, and return the duplicates to omit."""
     if not present:
         also = f" (tied with {', '.join(names[1:])})" if names[1:] else ""
-        tied = "" if names[1:] else "; if it is tied, pass a config with tie_word_embeddings: true"
+        if names[1:]:
+            tied = ""
+        else:
+            tied = "; if it is tied, pass a config with tie_word_embeddings: true"
         raise CheckpointError(
             f"{location} lacks the tensor {names[0]!r}{also} of the architecture; if it was frozen, pass the folder "
             f"of the base model with its safetensors as --config{tied}"

@@ -38,7 +38,10 @@ def from_hub(restored: Restored, files: Sequence[str], names: Sequence[str] | No
 
 def folder_of(restored: Restored, name: str, files: Sequence[str]) -> Path | None:
     """The local folder `name`, or else a folder with these files of the hub model `name`."""
-    return place if (place := values.folder(name)).is_dir() else from_hub(restored, files, [name])
+    place = values.folder(name)
+    if place.is_dir():
+        return place
+    return from_hub(restored, files, [name])
 
 
 def has_weights(folder: Path) -> bool:

@@ -33,7 +33,8 @@ def rebuild(base: Base, kept: Mapping[str, Any], tensors: Mapping[str, Float32],
             raise CheckpointError(f"{key!r} was trained, but PEFT would not save it: use --format merged")
         targets[name].detach().copy_(torch.from_numpy(array))
         targets[name].requires_grad_(isinstance(targets[name], torch.nn.Parameter))
-    if reason := unexportable(model):
+    reason = unexportable(model)
+    if reason:
         raise CheckpointError(f"{reason}: use --format safetensors")
     base.check_added_tokens(lambda _, table: has_trained_rows(table, base.added_tokens))
     return model.eval()
@@ -53,7 +54,8 @@ def _wrap(base: Base, configs: Mapping[str, Any]) -> Any:
         if "prompt_tuning_init" in settings:  # Other values load a tokenizer or a file that a worker has named.
             settings["prompt_tuning_init"] = "RANDOM"
             settings["tokenizer_kwargs"] = None
-        if reason := unsupported_method(name, settings.get("peft_type")):
+        reason = unsupported_method(name, settings.get("peft_type"))
+        if reason:
             raise CheckpointError(f"{reason}: use --format safetensors")
         try:
             config = peft.get_peft_config(settings)
@@ -73,7 +75,8 @@ def write_rebuilt(out: Path, model: Any) -> None:
     """Write a PEFT folder. Several adapters get a subfolder each, except the one named `default`."""
     model.save_pretrained(out, save_embedding_layers=False)
     (out / "README.md").unlink(missing_ok=True)  # It is an empty model card.
-    if len(entries := list(out.iterdir())) == 1 and entries[0].is_dir():
+    entries = list(out.iterdir())
+    if len(entries) == 1 and entries[0].is_dir():
         for path in list(entries[0].iterdir()):
             path.rename(out / path.name)
         entries[0].rmdir()

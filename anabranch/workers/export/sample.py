@@ -39,7 +39,8 @@ def load_checkpoint_model(
         options = {**_adapters_of(restored.description.get("adapters")), **(options or {})}
     loaded = load_task(spec, task, with_revision(spec, task, options or {}, restored.description))
     model = loaded.build_model()
-    follow(selection := Selection(model), restored.layout, restored.description)
+    selection = Selection(model)
+    follow(selection, restored.layout, restored.description)
     buffers = buffers_of(selection, whole.merge)
     _fill(selection, buffers, unflatten(restored.layout, restored.thetas), restored.location)
     warn_of_staying(selection, buffers, trains=False)
@@ -48,7 +49,10 @@ def load_checkpoint_model(
 
 def _adapters_of(kept: object) -> dict[str, Any]:
     """Derive `hf` options from the stored adapter config, whose scale may differ from the run's options."""
-    config = next(iter(kept.values()), None) if isinstance(kept, dict) else None
+    if isinstance(kept, dict):
+        config = next(iter(kept.values()), None)
+    else:
+        config = None
     if not isinstance(config, dict):
         return {}
     found = {"lora_r": config.get("r"), "lora_alpha": config.get("lora_alpha")}
@@ -91,7 +95,8 @@ def continue_text(
 def _fill(model: torch.nn.Module, buffers: Mapping[str, Buffer], tensors: dict[str, Float32], location: str) -> None:
     """Copy every tensor into the parameter or buffer of its name, in the dtype that it has there."""
     wanted: dict[str, torch.nn.Parameter | Buffer] = {**dict(trainable(model)), **buffers}
-    if differing := sorted(wanted.keys() ^ tensors.keys()):
+    differing = sorted(wanted.keys() ^ tensors.keys())
+    if differing:
         where = "lacks" if differing[0] in wanted else "has the unknown"
         raise CheckpointError(f"{location} {where} tensor {differing[0]!r} (one of {len(differing)})")
     with torch.no_grad():

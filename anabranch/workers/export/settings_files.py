@@ -33,7 +33,9 @@ BESIDE_CONFIG = tuple(name for group in _GROUPS for name in group)
 
 
 def stored_files(restored: Restored) -> dict[str, str]:
-    return unpack(restored.description["files"]) if "files" in restored.description else {}
+    if "files" not in restored.description:
+        return {}
+    return unpack(restored.description["files"])
 
 
 def write_settings(
@@ -85,7 +87,10 @@ def _complete_tokenizer(out: Path, restored: Restored, files: Mapping[str, str],
         return True
     origin = restored.description.get("processor")
     for source in (base, origin, None):  # None: the stored files may be complete without a tokenizer.json.
-        folder = folder_of(restored, source, [*_TOKENIZER, "config.json"]) if isinstance(source, str) else source
+        if isinstance(source, str):
+            folder = folder_of(restored, source, [*_TOKENIZER, "config.json"])
+        else:
+            folder = source
         try:
             if folder is not None:
                 _take_vocabulary(out, folder, stored, files)

@@ -20,10 +20,14 @@ def add_stop_token(folder: Path) -> None:
         from transformers import AutoTokenizer
 
         tokenizer = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
-        config = json.loads(path.read_text(encoding="utf-8")) if path.is_file() else {}
+        if path.is_file():
+            config = json.loads(path.read_text(encoding="utf-8"))
+        else:
+            config = {}
     except Exception as error:  # the weights are still worth exporting
         log.warning("the export's end-of-turn token is not checked, because its tokenizer does not load: %s", error)
         return
-    if stops := stop_tokens(tokenizer, config.get("eos_token_id", tokenizer.eos_token_id)):
+    stops = stop_tokens(tokenizer, config.get("eos_token_id", tokenizer.eos_token_id))
+    if stops:
         config.pop("_from_model_config", None)  # transformers would rebuild such a config from config.json
         path.write_text(json.dumps({**config, "eos_token_id": stops}, indent=2) + "\n", encoding="utf-8")

@@ -103,7 +103,9 @@ class Client:
     @property
     def incarnation(self) -> int:
         """The latest incarnation number, or 0 before joining."""
-        return self.current.number if self.current is not None else 0
+        if self.current is not None:
+            return self.current.number
+        return 0
 
     @property
     def tokens(self) -> int:
@@ -212,7 +214,8 @@ class Client:
     async def _log_progress(self) -> None:
         while True:
             await asyncio.sleep(EVERY_S)
-            if (current := self.current) is not None and self.joined.is_set():
+            current = self.current
+            if current is not None and self.joined.is_set():
                 line = self._member_log.line(current.ledger, self._sizes, run_tokens=self.tokens, paused=self.paused)
                 if line is not None:
                     log.log(self._totals_level, "%s", line)
@@ -220,10 +223,15 @@ class Client:
     @property
     def _totals_level(self) -> int:
         """A script's job counts steps, and its trainer shows them."""
-        return logging.DEBUG if self.job is not None and self.job.recipe.steps else logging.INFO
+        if self.job is not None and self.job.recipe.steps:
+            return logging.DEBUG
+        return logging.INFO
 
     def _sum_up(self, why: str) -> None:
-        ledger = self.current.ledger if self.current is not None and self.joined.is_set() else None
+        if self.current is not None and self.joined.is_set():
+            ledger = self.current.ledger
+        else:
+            ledger = None
         self._member_log.summary(ledger, self._sizes, self.bytes_sent, why, self._totals_level)
 
     async def _live(self, record: RunRecord, store: ParameterStore, layout: Layout) -> bool:
@@ -241,7 +249,8 @@ class Client:
                 await incarnation.follow()
                 raise Over("the run has stopped")
         except BaseExceptionGroup as group:
-            if not isinstance(over := leaf(group), Over):
+            over = leaf(group)
+            if not isinstance(over, Over):
                 raise
         if self.stopped is not None:
             return False
@@ -267,7 +276,9 @@ class Client:
             if isinstance(error, LayoutMismatch) or not await self._job_is_finished():
                 raise
             return finished
-        return finished if isinstance(answer, messages.Stop) and await self._job_is_finished() else answer
+        if isinstance(answer, messages.Stop) and await self._job_is_finished():
+            return finished
+        return answer
 
     async def _job_is_finished(self) -> bool:
         connection = self.connection
@@ -333,7 +344,9 @@ class Client:
         self._heartbeats.due.set()
 
     def _round_spacing_s(self) -> float:
-        return self.current.learner.round_spacing_s if self.current is not None else math.inf
+        if self.current is not None:
+            return self.current.learner.round_spacing_s
+        return math.inf
 
     async def _beat(self, heartbeat_s: float) -> None:
         await self.joined.wait()

@@ -65,7 +65,8 @@ class RunConnection:
 
     def payloads(self, record: RunRecord) -> Payloads:
         """Return the router for this run's contribution payloads."""
-        if not (address := record.payloads):
+        address = record.payloads
+        if not address:
             return Payloads(self.blobs, None, self.outages)
         if address not in self._second:
             name = f"anabranch-payloads-{self.name}"[:64]

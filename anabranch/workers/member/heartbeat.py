@@ -118,7 +118,8 @@ class Heartbeats:
             self.due.clear()
 
     async def report(self) -> None:
-        if (data := self._message()) is None:
+        data = self._message()
+        if data is None:
             return
         redis = self._connection.pulse
         beat: dict[Any, Any] = {"m": data}

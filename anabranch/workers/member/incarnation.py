@@ -165,7 +165,8 @@ class Incarnation:
 
     async def follow(self) -> None:
         """Load `state`, then follow the broadcast until the run stops. Raises `Over` if the incarnation ends."""
-        if (snapshot := await self._snapshot()) is not None:
+        snapshot = await self._snapshot()
+        if snapshot is not None:
             await self._take_state(snapshot)
         self._process.joined.set()
         self._start_background()
@@ -203,7 +204,8 @@ class Incarnation:
         await self._broadcast.to_end()
         await self._catch_up()
         with suppress(MessageError):  # A changed setting may be among the missed entries.
-            if (record := await self._connection.read_run()) is not None:
+            record = await self._connection.read_run()
+            if record is not None:
                 self.settings = record.spec
 
     async def _take(self, message: messages.Message) -> None:
@@ -260,7 +262,8 @@ class Incarnation:
         self._be_distant(self.number in call.distant)
         if self.number not in call.called:
             return
-        if (answer := self.learner.call(call)) is not None:
+        answer = self.learner.call(call)
+        if answer is not None:
             self.outbox.submit(answer)
         else:
             self._process.on_change()
@@ -284,9 +287,11 @@ class Incarnation:
 
     async def _catch_up(self) -> None:
         """After a gap in the broadcast: take outcomes, versions and calls from `state`, and send the rest again."""
-        if (snapshot := await self._snapshot()) is None:
+        snapshot = await self._snapshot()
+        if snapshot is None:
             return
-        if (reason := self._lost_head_start(snapshot) or self.learner.lost_to(snapshot, self._timeline)) is None:
+        reason = self._lost_head_start(snapshot) or self.learner.lost_to(snapshot, self._timeline)
+        if reason is None:
             self.learner.switch_timeline(snapshot.head.timeline)
             self._fetcher.defer(False)  # a recall may be among what was missed
             await self._take_state(snapshot)
@@ -338,19 +343,23 @@ class Incarnation:
         await self.outbox.send_all_again()
 
     def _settle(self, verdicts: list[messages.Verdict]) -> None:
-        if done := self.outbox.settle(verdicts):
+        done = self.outbox.settle(verdicts)
+        if done:
             self._tasks.create_task(self.outbox.discard(done), name="client: drop payloads")
 
     async def _report_initialized(self) -> None:
         with suppress(MessageError):  # nothing depends on it
-            if (record := await self._connection.read_run()) is not None:
+            record = await self._connection.read_run()
+            if record is not None:
                 self._process.on_initialized(record)
 
     # --- payloads -----------------------------------------------------------------------------------------
 
     async def _newest(self, fragment: int) -> FragmentRecord | None:
         snapshot = await self._snapshot()
-        return snapshot.fragments[fragment] if snapshot is not None and snapshot.fragments else None
+        if snapshot is not None and snapshot.fragments:
+            return snapshot.fragments[fragment]
+        return None
 
     def _be_distant(self, distant: bool) -> None:
         self.learner.upload_s = self.transfers.upload_s

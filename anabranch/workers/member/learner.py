@@ -127,7 +127,9 @@ class Learner:
     def round_spacing_s(self) -> float:
         """The time between the rounds that this worker's steps can make due."""
         with self._lock:
-            return math.inf if self.distant else self._forecast.spacing_s
+            if self.distant:
+                return math.inf
+            return self._forecast.spacing_s
 
     def call(self, call: messages.Call) -> Outgoing | None:
         """Answer a call at once from a copy, or leave it for the next step boundary (None)."""
@@ -220,20 +222,23 @@ class Learner:
     def _next_push(self, arrived: Collection[int]) -> int | None:
         """Pick a fragment with at least half the largest unsent work, preferring one with a new version coming."""
         unsent = {fragment: self.ledger.unsent(fragment) for fragment in range(len(self.ledger))}
-        if not (most := max(unsent.values(), default=0)):
+        most = max(unsent.values(), default=0)
+        if not most:
             return None
         due = [fragment for fragment, tokens in unsent.items() if 2 * tokens >= most]
         return max(due, key=lambda f: (f in arrived, f == self._coming, unsent[f], -f))
 
     def _push(self, fragment: int) -> Outgoing:
         """Build a pushed update from the fragment's unsent work."""
-        if whole := self._whole_in_pushes(fragment):
+        whole = self._whole_in_pushes(fragment)
+        if whole:
             self.store.pushing(fragment)
         if self.packed is not None:
             encoded = self.packed.quantize(fragment, self._pushed(fragment))
         else:
             delta = self.store.delta(fragment)
-            if (sent := work_of(self._pushed(fragment))) is not None:
+            sent = work_of(self._pushed(fragment))
+            if sent is not None:
                 delta[: delta.size - whole] -= sent[: delta.size - whole]
             encoded = EncodedDelta(self._codec, delta, self._exact[fragment] if self._exact else 0)
         work = self.ledger.take_push(fragment)
@@ -246,7 +251,9 @@ class Learner:
 
     def _whole_in_pushes(self, fragment: int) -> int:
         """Count the trailing buffer elements, whose whole Δ is in every pushed update."""
-        return self._exact[fragment] if self._exact and self.pushes_buffers else 0
+        if self._exact and self.pushes_buffers:
+            return self._exact[fragment]
+        return 0
 
     def _pushed(self, fragment: int) -> list[EncodedDelta]:
         """List the pushed updates whose work is still in the parameters."""
@@ -299,9 +306,13 @@ class Learner:
         if self.ledger.refused(fragment):
             return False
         held = self.ledger.holds(fragment)
-        if applied := self._pushed(fragment):
+        applied = self._pushed(fragment)
+        if applied:
             # Pushed buffers are newer than the version, so they must not be overwritten.
-            unmerged = 1.0 if self._whole_in_pushes(fragment) else self.ledger.left_by_pushes(fragment) / max(1, held)
+            if self._whole_in_pushes(fragment):
+                unmerged = 1.0
+            else:
+                unmerged = self.ledger.left_by_pushes(fragment) / max(1, held)
         else:
             tokens, applied = self._applied(fragment)
             if tokens and not applied:
@@ -364,7 +375,8 @@ class Learner:
         for fragment, record in enumerate(state.fragments):
             held = self.ledger.version(fragment)
             other_bits = held == record.version and not self.holds(fragment, held, record.theta.digest)
-            if (coming := adopting.get(fragment)) is not None:
+            coming = adopting.get(fragment)
+            if coming is not None:
                 other_bits |= coming.version == record.version and coming.digest != record.theta.digest
                 held = max(held, coming.version)
             if other_bits or max([held, *self.ledger.waiting(fragment)]) > record.version:
@@ -382,18 +394,23 @@ class Learner:
     def farewell(self) -> Iterator[Outgoing]:
         """Lazily yield a last contribution for each fragment that has tokens and nothing in flight."""
         for fragment in range(len(self.ledger)):
-            if (last := self._last(fragment)) is not None:
+            last = self._last(fragment)
+            if last is not None:
                 with self._lock:
                     self._forget(fragment)
                 yield last
 
     def _last(self, fragment: int) -> Outgoing | None:
         if self.distant or self.ledger.has_pushes(fragment):
-            return self._push(fragment) if self.ledger.unsent(fragment) else None
+            if not self.ledger.unsent(fragment):
+                return None
+            return self._push(fragment)
         if self.ledger.version(fragment) < 0 or not self.ledger.holds(fragment) or not self.ledger.idle(fragment):
             return None
         copy = self._copy(fragment)
-        return self._outgoing(fragment, 0, copy, self._loss) if self._send(fragment, copy) else None
+        if not self._send(fragment, copy):
+            return None
+        return self._outgoing(fragment, 0, copy, self._loss)
 
     def _outgoing(self, fragment: int, round_number: int, copy: _Copy, loss: float | None) -> Outgoing:
         keeps = self._adoption.keeps
@@ -417,7 +434,10 @@ class Learner:
     def _copy_due(self, step_s: float, *, missed: bool) -> None:
         with self._lock:
             self._forecast.boundary(missed=missed)
-            due = self._forecast.due(step_s, len(self.ledger)) if not self.distant else []
+            if not self.distant:
+                due = self._forecast.due(step_s, len(self.ledger))
+            else:
+                due = []
             # An idle worker passes many boundaries without a step, and its copies stay valid.
             self._copies = {f: copy for f, copy in self._copies.items() if f in due and self._is_current(f, copy)}
             due = [fragment for fragment in due if fragment not in self._copies]

@@ -55,7 +55,10 @@ def part_of(sizes: Sequence[int], there: Sequence[bool], spent_s: float) -> str:
     """How much of a download has arrived, and how long the rest will take. `sizes`: bytes of each part."""
     done = sum(size for size, here in zip(sizes, there, strict=True) if here)
     total = sum(sizes)
-    left = f", about {spent_s * (total - done) / done:.0f} s left" if done else ""
+    if done:
+        left = f", about {spent_s * (total - done) / done:.0f} s left"
+    else:
+        left = ""
     return f"{done / 1e6:,.1f} of {total / 1e6:,.1f} MB{left}"
 
 
@@ -96,15 +99,21 @@ class MemberLog:
         steps, tokens, merged = self._totals(ledger, sizes)
         before, at = self._last_line
         if tokens == before and not (paused or vitals.idle):
-            why = ": waiting for the run to assign data" if vitals.waiting_for_data else ""
-            return None if tokens == 0 else f"no step for {now - at:.0f} s{why}{run}"
+            if vitals.waiting_for_data:
+                why = ": waiting for the run to assign data"
+            else:
+                why = ""
+            if tokens == 0:
+                return None
+            return f"no step for {now - at:.0f} s{why}{run}"
         self._last_line = tokens, now
         parts = [f"step {steps:,}"]
         if vitals.loss is not None:
             parts.append(f"loss {vitals.loss:.3f}")
         parts.append(f"{(tokens - before) / max(now - at, 1e-9):,.0f} tokens/s")
         parts.append(f"{merged / tokens:.0%} merged" if tokens else "nothing trained yet")
-        if (yielded_s := vitals.yielded_s - self._yielded_s) > 0:
+        yielded_s = vitals.yielded_s - self._yielded_s
+        if yielded_s > 0:
             self._yielded_s = vitals.yielded_s
             parts.append(f"yielded to requests for {yielded_s / max(now - at, 1e-9):.0%} of the time")
         if vitals.idle:

@@ -39,7 +39,8 @@ class _Worker(Collector):
         for name, help_ in FIGURES.items():
             kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
             family = kind(PREFIX + name, help_)
-            if (value := now.get(name)) is not None:
+            value = now.get(name)
+            if value is not None:
                 family.add_metric((), value)
             yield family
 

@@ -179,7 +179,8 @@ class Registration:
     async def _ask(self) -> list[messages.Message]:
         """Notify the synchronizer of the request, and read the next broadcast entries."""
         connection = self._connection
-        if (now := time.monotonic()) >= self._knock_at:
+        now = time.monotonic()
+        if now >= self._knock_at:
             await connection.persist(
                 lambda: connection.redis.publish(connection.keys.knock, connection.name), "ask to join"
             )

@@ -199,7 +199,8 @@ class SyntheticWorker:
         await self.client.joined.wait()
         on_joined()
         await self._loop(store, ending)
-        if (incarnation := self.client.current) is not None and self.client.stopped is None:
+        incarnation = self.client.current
+        if incarnation is not None and self.client.stopped is None:
             if incarnation.is_deferred:
                 await incarnation.fetch_deferred(drain_s() / 2)
                 incarnation.learner.boundary(self.client.vitals.loss, incarnation.outbox.submit)
@@ -217,7 +218,8 @@ class SyntheticWorker:
             client.feed(self._feed)
         self._began = self._last = time.monotonic()
         while not ending() and client.over is None:
-            if (incarnation := client.current) is not None and client.joined.is_set():
+            incarnation = client.current
+            if incarnation is not None and client.joined.is_set():
                 await self._turn(incarnation, store)
             else:
                 await asyncio.sleep(IDLE_S)

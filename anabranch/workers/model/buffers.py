@@ -38,11 +38,16 @@ class FragmentBuffers:
     def read(self, out: torch.Tensor) -> torch.Tensor:
         """Write the live values into `out`, or the base for a buffer that is missing."""
         for buffer, place in self._parts:
-            out[place] = self._base[place] if buffer.value is None else flattened(buffer.value)
+            if buffer.value is None:
+                out[place] = self._base[place]
+            else:
+                out[place] = flattened(buffer.value)
         return out
 
     def delta(self, out: torch.Tensor) -> torch.Tensor:
-        return torch.sub(self._base.to(out.device), self.read(out), out=out) if self._parts else out
+        if self._parts:
+            return torch.sub(self._base.to(out.device), self.read(out), out=out)
+        return out
 
     def show_base(self) -> None:
         for buffer, place in self._parts:
@@ -60,7 +65,10 @@ class FragmentBuffers:
         live = self.read(torch.empty_like(version))
         if applied is None or self.pushed:
             # The version's steps ran beside ours, so compare from the last adoption on. It may have no news at all.
-            then = torch.zeros_like(base) if self._carried is None else self._carried.to(device)
+            if self._carried is None:
+                then = torch.zeros_like(base)
+            else:
+                then = self._carried.to(device)
             target = torch.where(self._rounded(version) == base, live, version)
         else:
             then = applied.to(device)
@@ -82,7 +90,10 @@ class FragmentBuffers:
         self._base = self._rounded(version)
         for buffer, place in self._parts:
             buffer.put((self._base if values is None else values)[place])
-        self._carried = None if values is None else self.delta(torch.empty_like(version))
+        if values is None:
+            self._carried = None
+        else:
+            self._carried = self.delta(torch.empty_like(version))
         self.pushed = False
 
     def _rounded(self, version: torch.Tensor) -> torch.Tensor:

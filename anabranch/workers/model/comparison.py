@@ -90,7 +90,8 @@ def _labels(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Differe
 
 
 def _vocabulary(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Difference]:
-    if text := other_tokens(ours.get("vocabulary", {}), run.get("vocabulary", {})):
+    text = other_tokens(ours.get("vocabulary", {}), run.get("vocabulary", {}))
+    if text:
         yield Difference(f"{text}. Give every worker the same tokenizer, and add tokens in the same order")
 
 
@@ -98,7 +99,9 @@ def _adapters(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Diffe
     for name, config in ours.get("adapters", {}).items():
         first = run.get("adapters", {}).get(name)
         for key in _SCALE if first is not None else ():
-            if (here := config.get(key) or 0) != (there := first.get(key) or 0):
+            here = config.get(key) or 0
+            there = first.get(key) or 0
+            if here != there:
                 yield Difference(
                     f"adapter {name!r} has {key} = {here} here, {there} in the run. Use the same adapter "
                     "configuration on every worker"
@@ -148,7 +151,8 @@ def _revision(ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Diffe
 def _frozen(selection: Selection, ours: Mapping[str, Any], run: Mapping[str, Any]) -> Iterator[Difference]:
     named = {plain_name(name): p for name, p in unwrapped(selection).named_parameters() if not p.requires_grad}
     found = dict(distances(named, run.get("frozen", {})))
-    if shared := [name for name in found if name in selection.extra and name not in selection.declared]:
+    shared = [name for name in found if name in selection.extra and name not in selection.declared]
+    if shared:
         yield Difference(f"the frozen tensor {shared[0]!r} has other values, and takes the run's", certain=False)
     other = [name for name in found if name not in selection.extra]
     certain = [name for name in other if beyond_quantization(named[name], found[name])]
@@ -165,7 +169,9 @@ def _frozen(selection: Selection, ours: Mapping[str, Any], run: Mapping[str, Any
 
 
 def _origin(run: Mapping[str, Any]) -> str:
-    return f" ({run['name']!s:.200})" if run.get("name") else ""
+    if not run.get("name"):
+        return ""
+    return f" ({run['name']!s:.200})"
 
 
 def _is_rescaled(description: Mapping[str, Any]) -> bool:

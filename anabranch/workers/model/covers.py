@@ -30,13 +30,16 @@ _CODE_BYTES = SHARING // 2  # per group
 def run_of(shape: tuple[int, ...], place: Place) -> range | None:
     """Return the shard's positions in the flat tensor, or None if they are not consecutive."""
     axes = [range(length)[part] for length, part in zip(shape, place, strict=True)]
-    if not (size := math.prod(map(len, axes))):
+    size = math.prod(map(len, axes))
+    if not size:
         return range(0)
     first = last = 0
     for length, axis in zip(shape, axes, strict=True):
         first = first * length + axis[0]
         last = last * length + axis[-1]
-    return range(first, last + 1) if last - first + 1 == size else None
+    if last - first + 1 != size:
+        return None
+    return range(first, last + 1)
 
 
 class Cover:
@@ -98,7 +101,10 @@ class Cover:
         weights = self._fragment.weights
         cut = encoded_bytes(form, weights)
         first_code = _SCALE_BYTES * -(-weights // SHARING)
-        sections = [(0, 2 * SHARING)] if form == "bf16" else [(0, _SCALE_BYTES), (first_code, _CODE_BYTES)]
+        if form == "bf16":
+            sections = [(0, 2 * SHARING)]
+        else:
+            sections = [(0, _SCALE_BYTES), (first_code, _CODE_BYTES)]
         for start, width in sections:
             for run in self._runs:
                 yield whole[start + run.start * width : min(start + run.stop * width, cut)]

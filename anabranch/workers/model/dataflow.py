@@ -115,7 +115,9 @@ class Dataflow(TorchFunctionMode):
             return tensors[1:]
         # Looking up a kept table by the batch's labels does not put the batch into it.
         is_lookup = name == "__getitem__" and not self._origin(args[0]).has_examples and self._origin(args[0]).reads
-        return tensors[:1] if name in _SHAPED_BY_ANOTHER or is_lookup else tensors
+        if name in _SHAPED_BY_ANOTHER or is_lookup:
+            return tensors[:1]
+        return tensors
 
     def _of_result(self, name: str, inputs: list[torch.Tensor], outputs: list[torch.Tensor]) -> _Origin:
         origin = self._combined(inputs)

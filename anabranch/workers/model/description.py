@@ -113,7 +113,10 @@ def _for_export(model: torch.nn.Module) -> dict[str, Any]:
     config: Any = getattr(inner, "config", None)
     adapters = getattr(wrapped, "peft_config", None)
     try:
-        description = _architecture(inner, config) if hasattr(config, "to_json_string") else {}
+        if hasattr(config, "to_json_string"):
+            description = _architecture(inner, config)
+        else:
+            description = {}
         if isinstance(adapters, Mapping):
             description["adapters"] = {name: _plain(adapter.to_dict()) for name, adapter in adapters.items()}
     except (AttributeError, TypeError, ValueError) as error:  # third-party configs vary
@@ -141,7 +144,8 @@ def _published_class(model: torch.nn.Module) -> type | None:
 def _frozen_backbone(model: torch.nn.Module) -> dict[str, str] | None:
     """Locate the outermost transformers model with frozen parameters, which an export loads from the base model."""
     for path, module in model.named_modules():
-        if (kind := _published_class(module)) and not all(p.requires_grad for p in module.parameters()):
+        kind = _published_class(module)
+        if kind and not all(p.requires_grad for p in module.parameters()):
             return {"prefix": f"{plain_name(path)}." if path else "", "class": kind.__name__}
     return None
 

@@ -57,7 +57,9 @@ def frozen_tensors(model: torch.nn.Module) -> dict[str, torch.Tensor]:
 def _identity(tensor: torch.Tensor) -> tuple[torch.Size, bytes] | None:
     """Return None for a constant tensor, which equals others by chance."""
     values = sample(tensor)
-    return (tensor.shape, values.tobytes()) if len(np.unique(values[~np.isnan(values)])) > 1 else None
+    if len(np.unique(values[~np.isnan(values)])) > 1:
+        return (tensor.shape, values.tobytes())
+    return None
 
 
 def constant_buffers(model: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -134,8 +136,12 @@ def other_tokens(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str | No
     for number, token in ours["tokens"].items():
         if theirs["tokens"].get(number, token) != token:
             return f"token {number} is {token!r} here, {theirs['tokens'][number]!r} in the run"
-    if (block := ours["block"]) == theirs["block"]:
-        complete = None if ours["size"] == theirs["size"] else min(ours["size"], theirs["size"]) // block
+    block = ours["block"]
+    if block == theirs["block"]:
+        if ours["size"] == theirs["size"]:
+            complete = None
+        else:
+            complete = min(ours["size"], theirs["size"]) // block
         for place, (one, other) in enumerate(zip(ours["digests"][:complete], theirs["digests"], strict=False)):
             if one != other:
                 return f"the tokens with ids {place * block} to {(place + 1) * block - 1} are not the run's"

@@ -42,7 +42,9 @@ def _weight_of_layer(module: nn.Module) -> nn.Parameter | None:
     transposed = kind.__name__ == "Conv1D" and kind.__module__.startswith("transformers.")
     if transposed or isinstance(module, nn.Linear | nn.modules.conv._ConvNd):
         weight = module._parameters.get("weight")
-        return weight if weight is not None and weight.ndim >= 2 else None
+        if weight is not None and weight.ndim >= 2:
+            return weight
+        return None
     return None
 
 
@@ -50,9 +52,11 @@ def _heads(model: nn.Module) -> Iterator[nn.Module]:
     for path, module in model.named_modules():
         if path.rpartition(".")[2] in HEADS:
             yield module
-        if callable(give := getattr(type(module), "get_output_embeddings", None)):
+        give = getattr(type(module), "get_output_embeddings", None)
+        if callable(give):
             with suppress(NotImplementedError):
-                if isinstance(head := give(module), nn.Module):
+                head = give(module)
+                if isinstance(head, nn.Module):
                     yield head
 
 
@@ -71,8 +75,8 @@ def _overlap(one: torch.Tensor, other: torch.Tensor) -> bool:
     other = local(other)
     if one.untyped_storage().data_ptr() != other.untyped_storage().data_ptr() or not one.numel() or not other.numel():
         return False
-    (begin, end) = _extent(one)
-    (start, stop) = _extent(other)
+    begin, end = _extent(one)
+    start, stop = _extent(other)
     return begin < stop and start < end
 
 

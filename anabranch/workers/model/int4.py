@@ -23,7 +23,8 @@ class Int4:
     def write(self, span: slice, values: torch.Tensor) -> None:
         """Encode float32 `values`, and use their memory as scratch space. The payload may be on the host."""
         scales, codes = self._groups(span)
-        if missing := -len(values) % SHARING:
+        missing = -len(values) % SHARING
+        if missing:
             values = torch.nn.functional.pad(values, (0, missing))
         values = values.view(len(scales), SHARING)
         if values.is_cpu:

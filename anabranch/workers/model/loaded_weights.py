@@ -80,8 +80,14 @@ class LoadedWeights:
         self._changed_before = not torch.equal(now, mark)
         if habitual or not self._changed_before:
             return False
-        step = torch.zeros_like(now) if self._step is None else self._step.cpu()
-        moving = step != 0 if step.any() else torch.ones_like(now, dtype=torch.bool)
+        if self._step is None:
+            step = torch.zeros_like(now)
+        else:
+            step = self._step.cpu()
+        if step.any():
+            moving = step != 0
+        else:
+            moving = torch.ones_like(now, dtype=torch.bool)
         return bool((now != mark)[moving].float().mean() > 0.5 and (now - mark).norm() > _STEPS * step.norm())
 
     def _write_counts(self) -> list[int]:
@@ -98,8 +104,12 @@ class LoadedWeights:
 
 def _spread(tensor: torch.Tensor) -> torch.Tensor:
     if type(tensor) is torch.nn.Parameter and tensor.is_contiguous():
-        stride = (size := tensor.numel()) // _VALUES | 1
+        size = tensor.numel()
+        stride = size // _VALUES | 1
         return tensor.as_strided((-(-size // stride),), (stride,))
     # Flattening would copy a whole tensor that is not contiguous, such as one in channels-last format.
-    values = tensor.view(-1) if tensor.is_contiguous() else tensor[(0,) * (tensor.ndim - 1)]
+    if tensor.is_contiguous():
+        values = tensor.view(-1)
+    else:
+        values = tensor[(0,) * (tensor.ndim - 1)]
     return values[:: len(values) // _VALUES | 1]

@@ -58,9 +58,13 @@ class Copies:
     def of(self, parameter: torch.nn.Parameter) -> Iterator[torch.Tensor]:
         """The copies of one parameter that exist by now."""
         yield from self.fixed.get(parameter, ())
-        state = self.optimizer.state.get(parameter, {}) if self.optimizer is not None else {}
+        if self.optimizer is not None:
+            state = self.optimizer.state.get(parameter, {})
+        else:
+            state = {}
         for key in self.keys:
-            if isinstance(kept := state.get(key), torch.Tensor) and kept.shape == parameter.shape:
+            kept = state.get(key)
+            if isinstance(kept, torch.Tensor) and kept.shape == parameter.shape:
                 yield kept
         for other in self.others:
             yield from other.of(parameter)
@@ -126,7 +130,11 @@ def has_hooks(optimizer: object) -> bool:
 
 def optimizers_of(argument: Optimizers) -> list[torch.optim.Optimizer]:
     """List the optimizers of an argument that may be one, several or none."""
-    return list(argument) if isinstance(argument, Sequence) else [] if argument is None else [argument]
+    if isinstance(argument, Sequence):
+        return list(argument)
+    if argument is None:
+        return []
+    return [argument]
 
 
 @dataclass(frozen=True)
@@ -140,7 +148,9 @@ class _Several:
 
 def as_one(optimizers: Sequence[torch.optim.Optimizer]) -> Any:
     """Return the only optimizer, None, or an object with the `param_groups` of several."""
-    return _Several(optimizers) if len(optimizers) > 1 else next(iter(optimizers), None)
+    if len(optimizers) > 1:
+        return _Several(optimizers)
+    return next(iter(optimizers), None)
 
 
 def outside_parameters(
@@ -164,7 +174,9 @@ def _held(optimizer: torch.optim.Optimizer) -> list[torch.nn.Parameter]:
 def inner(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
     """The optimizer itself: `accelerate` wraps it in one of its own."""
     wrapped = getattr(optimizer, "optimizer", None)
-    return wrapped if isinstance(wrapped, torch.optim.Optimizer) else optimizer
+    if isinstance(wrapped, torch.optim.Optimizer):
+        return wrapped
+    return optimizer
 
 
 def find_copies(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Optimizer) -> Copies:
@@ -185,7 +197,10 @@ def find_copies(parameters: list[torch.nn.Parameter], optimizer: torch.optim.Opt
         )  # fmt: skip
         return Copies(optimizer, fixed=masters)
     if left is not None:
-        where = "AnabranchCallback or anabranch.share" if launched() else "anabranch.join"
+        if launched():
+            where = "AnabranchCallback or anabranch.share"
+        else:
+            where = "anabranch.join"
         raise UsageError(
             f"{kind.__qualname__} keeps a second copy of the parameters that cannot be found: only {left:.0%} of a "
             f"global update is left after {_STEPS - _WARM_UP} steps without gradients. Update that copy with "
@@ -219,12 +234,14 @@ def _masters(
         )
     found = _matched(missing, [p for p in theirs if id(p) not in ours])
     if len(missing) == len(parameters) and not found:
-        remedy = (
-            "a job needs an optimizer whose step() trains the model. Replace a layer-wise one, which steps during "
-            'the backward pass, by its plain form, such as optim="galore_adamw" for "galore_adamw_layerwise"'
-            if launched()
-            else "give anabranch.join the optimizer that trains this model, or none"
-        )
+        if launched():
+            remedy = (
+                "a job needs an optimizer whose step() trains the model. Replace a layer-wise one, which steps "
+                'during the backward pass, by its plain form, such as optim="galore_adamw" for '
+                '"galore_adamw_layerwise"'
+            )
+        else:
+            remedy = "give anabranch.join the optimizer that trains this model, or none"
         raise UsageError(
             f"{type(optimizer).__qualname__} has none of the model's parameters, nor copies of them: {remedy}"
         )
@@ -394,7 +411,8 @@ def _double(optimizer: torch.optim.Optimizer, memo: dict[int, Any]) -> torch.opt
         for name, value in vars(optimizer).items()
         if "_hooks" not in name and not (name == "step" and callable(value))  # patched by schedulers
     }
-    if odd := sorted(name for name, value in kept.items() if not _is_data(value)):
+    odd = sorted(name for name, value in kept.items() if not _is_data(value))
+    if odd:
         raise ValueError(f"its attribute {odd[0]!r} cannot be copied")
     made: torch.optim.Optimizer = object.__new__(type(optimizer))
     made.__dict__.update(copy.deepcopy({**kept, "state": defaultdict(dict)}, memo))
@@ -443,11 +461,14 @@ def _is_setting(value: Any) -> bool:
 
 
 def _setting(value: Any) -> Any:
-    return value.detach().clone() if isinstance(value, torch.Tensor) else value
+    if isinstance(value, torch.Tensor):
+        return value.detach().clone()
+    return value
 
 
 def in_training(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
     """Schedule-free optimizers have a mode, and step in one of them only."""
-    if callable(train := getattr(optimizer, "train", None)):
+    train = getattr(optimizer, "train", None)
+    if callable(train):
         train()
     return optimizer

@@ -133,7 +133,9 @@ class OptimizerState:
         if part.first:
             self.begin()
         self.check(unpacked(part.data))
-        return self.finish() if part.last else None
+        if not part.last:
+            return None
+        return self.finish()
 
     def begin(self) -> None:
         """Start loading a peer's state. The local optimizer must have none."""
@@ -200,7 +202,8 @@ def exchange(
         except Exception as error:  # another worker's request must not stop training
             mine = f"{type(error).__name__}: {error}"
         soon(partial(warm.give, mine))
-    if (part := warm.arrived) is None:
+    part = warm.arrived
+    if part is None:
         return False
     warm.arrived = None  # clear only after reading, since the I/O thread may set it at any time
     if not wanted:
@@ -211,7 +214,8 @@ def exchange(
     count = None
     reason = None
     try:
-        if (count := store.take(part)) is not None:
+        count = store.take(part)
+        if count is not None:
             log.info("warm start: a peer's optimizer state for %d parameters", count)
     except StateUnusable as error:
         reason = str(error)
@@ -269,7 +273,9 @@ def _fresh(
 def _zero(value: Any) -> Any:
     if isinstance(value, torch.Tensor):
         return torch.zeros_like(value)
-    return type(value)(0) if isinstance(value, (int, float)) else value
+    if isinstance(value, (int, float)):
+        return type(value)(0)
+    return value
 
 
 def _is_finite(value: Any) -> bool:
@@ -301,7 +307,8 @@ def _whole(value: torch.Tensor) -> StateShard:
 
 def _checked(model: torch.nn.Module, optimizer: torch.optim.Optimizer, part: State) -> Moments:
     about = json.loads(part[ABOUT].numpy().tobytes())
-    if about != (ours := {"optimizer": _kind(optimizer)}):
+    ours = {"optimizer": _kind(optimizer)}
+    if about != ours:
         raise StateUnusable(f"the peer's optimizer is {str(about)[:200]}, ours is {ours}")
     groups = {parameter: group for group in optimizer.param_groups for parameter in group["params"]}
     found: dict[str, State] = {}
@@ -335,7 +342,10 @@ def _as_ours(name: str, found: State, template: dict[str, Any]) -> dict[str, Any
     ours: dict[str, Any] = dict(template)
     for key, value in found.items():
         like = wanted[key]
-        there = local(like) if isinstance(like, torch.Tensor) else torch.empty((), dtype=torch.float64)
+        if isinstance(like, torch.Tensor):
+            there = local(like)
+        else:
+            there = torch.empty((), dtype=torch.float64)
         if value.shape != there.shape:
             raise StateUnusable(f"{key} of {name!r} has the shape {list(value.shape)} instead of {list(there.shape)}")
         value = value.to(there.dtype)
@@ -346,7 +356,10 @@ def _as_ours(name: str, found: State, template: dict[str, Any]) -> dict[str, Any
         if key == "step" and not 1 <= value.item() < 2**53:
             raise StateUnusable(f"step of {name!r} is not a valid step count")
         there.copy_(value)
-        ours[key] = like if isinstance(like, torch.Tensor) else type(like)(value.item())
+        if isinstance(like, torch.Tensor):
+            ours[key] = like
+        else:
+            ours[key] = type(like)(value.item())
     return ours
 
 

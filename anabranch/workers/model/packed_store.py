@@ -85,7 +85,9 @@ class PackedStore(TorchStore, PackedParameters):
     @property
     def _device(self) -> torch.device:
         """The device that computes the chunks."""
-        return self._home if self.placement.has_scratch else torch.device("cpu")
+        if self.placement.has_scratch:
+            return self._home
+        return torch.device("cpu")
 
     @property
     def can_adopt_unchecked(self) -> bool:
@@ -151,7 +153,8 @@ class PackedStore(TorchStore, PackedParameters):
         self._adopt(fragment, version, None)
 
     def rebase_packed(self, fragment: int, version: PackedVersion, applied: Sequence[EncodedDelta]) -> bool:
-        if finite := self.assumes_finite or self._is_finite(fragment, buffers=False):
+        finite = self.assumes_finite or self._is_finite(fragment, buffers=False)
+        if finite:
             self._adopt(fragment, version, _payloads(applied))
         return finite
 
@@ -167,9 +170,13 @@ class PackedStore(TorchStore, PackedParameters):
         self._put(self._new_values(fragment, base, steps, applied))
         base = self._halves.get(fragment, base)
         self._bases |= {name: base[span.start : span.stop] for name, span in self._covers[fragment].spans.items()}
-        if len(tail := steps[-1].buffers if steps else tail):
+        tail = steps[-1].buffers if steps else tail
+        if len(tail):
             attempt = self.placement.attempt
-            merged = attempt(partial(self._floats, [one.buffers for one in applied])) if applied else None
+            if applied:
+                merged = attempt(partial(self._floats, [one.buffers for one in applied]))
+            else:
+                merged = None
             self._adopt_buffers(fragment, attempt(partial(self._floats, [tail])), merged, keep=applied is not None)
         if fragment in self._halves:
             self._digests[fragment] = version.digest
@@ -179,7 +186,9 @@ class PackedStore(TorchStore, PackedParameters):
         return _total(tail.to(self._device, copy=True).view(torch.float32) for tail in tails)
 
     def _placed(self, values: torch.Tensor) -> torch.Tensor:
-        return values if self.placement.has_scratch else values.cpu()
+        if self.placement.has_scratch:
+            return values
+        return values.cpu()
 
     def _differences(self, fragment: int, version: PackedVersion) -> list[Int4]:
         """Make room for a base that belongs on the device, and upload the differences that advance it, if any do."""

@@ -92,7 +92,8 @@ class Placement:
             self._to_host(problem)
 
     def _shortage(self, device: torch.device, need: int) -> str:
-        if (memory := memory_of(device)) is None:
+        memory = memory_of(device)
+        if memory is None:
             return f"{device} does not report its free memory"
         peak = self._peaks[device] = max(self._peaks[device], memory.peak)
         # A worker gets whole micro-batches when the others leave.
@@ -111,7 +112,8 @@ class Placement:
 
     def give_way(self) -> bool:
         """Leave the device for good, after a failed allocation. Returns whether that has freed anything."""
-        if frees := self.is_resident and bool(self._needs()):
+        frees = self.is_resident and bool(self._needs())
+        if frees:
             self._reviews = False
             self._to_host("the device ran out of memory")
         return frees

@@ -23,7 +23,9 @@ def compute_dtype(wish: str, device: torch.device) -> torch.dtype:
         return named
     if device.type == "cpu":
         return torch.float32
-    return torch.bfloat16 if _has_bfloat16(device) else torch.float16
+    if _has_bfloat16(device):
+        return torch.bfloat16
+    return torch.float16
 
 
 def _has_bfloat16(device: torch.device) -> bool:

@@ -13,7 +13,9 @@ def pinned_revision(description: Mapping[str, Any], model: object) -> str | None
     """Return the commit of `model` that a run's model description records, if any."""
     revision = description.get("revision")
     is_commit = isinstance(revision, str) and re.fullmatch("[0-9a-f]{40}", revision)  # A worker wrote it.
-    return revision if is_commit and model == description.get("name") else None
+    if is_commit and model == description.get("name"):
+        return revision
+    return None
 
 
 def with_revision(
@@ -23,7 +25,8 @@ def with_revision(
     if (override or task.name) != "hf":
         return dict(local)
     model = local.get("model", task.options.get("model"))
-    if revision := pinned_revision(description, model):
+    revision = pinned_revision(description, model)
+    if revision:
         return {**local, "revision": revision}
     if "revision" in task.options and model != task.options.get("model", model):
         return {**local, "revision": ""}  # The run's revision belongs to another repository.

@@ -83,7 +83,8 @@ def pack(files: Mapping[str, str]) -> str:
     for part in ("model", "normalizer"):  # SentencePiece's normalizer is a large table.
         if TOKENIZER in small:
             small[TOKENIZER] = json.dumps({**json.loads(small[TOKENIZER]), part: OMITTED})
-        if len(packed := _compressed(small)) <= MOST_PACKED:
+        packed = _compressed(small)
+        if len(packed) <= MOST_PACKED:
             return packed
     raise ValueError(f"they take {len(packed):,} bytes, and at most {MOST_PACKED:,} are stored")
 

@@ -47,7 +47,10 @@ def select(
     declared = {name: frozen[name] for name in declared_names(model, also_sync) if name in frozen}
     outside = outside_parameters(list(named.values()), optimizers)
     selection = Selection(model, {f"{OUTSIDE}{place}": parameter for place, parameter in enumerate(outside)})
-    shared = _small_and_unpublished(model, {n: p for n, p in frozen.items() if n not in declared}) if shares else {}
+    if shares:
+        shared = _small_and_unpublished(model, {n: p for n, p in frozen.items() if n not in declared})
+    else:
+        shared = {}
     selection.declared = set(declared)
     selection.child = trained_child(unwrapped(model)) if shares else None
     selection.extra = {**declared, **shared, **selection.outside}
@@ -59,8 +62,10 @@ def select(
 def follow(selection: Selection, layout: Layout, description: Mapping[str, Any]) -> None:
     """Change the selection to that of an existing run, as far as this model allows."""
     shapes = {tensor.name: tensor.shape for tensor in layout.tensors if not tensor.is_buffer}
-    selection.child = child if isinstance(child := description.get("trained_child"), str) else None
-    if not (sharded := any(map(is_sharded, selection.parameters()))):
+    child = description.get("trained_child")
+    selection.child = child if isinstance(child, str) else None
+    sharded = any(map(is_sharded, selection.parameters()))
+    if not sharded:
         _match_root(selection, shapes)
     own = {**_parameters(selection), **selection.outside}
     listed = description.get("extra")
@@ -81,15 +86,18 @@ def follow(selection: Selection, layout: Layout, description: Mapping[str, Any])
 
 def report(selection: Selection) -> None:
     """Log the additional tensors, and warn about trained ones that the run lacks."""
-    if names := list(selection.extra):
+    names = list(selection.extra)
+    if names:
         log.info("%d frozen or optimizer-only tensors are synchronized too (%s …)", len(names), names[0])
-    if left := [name for name, p in selection.outside.items() if selection.extra.get(name) is not p]:
+    left = [name for name, p in selection.outside.items() if selection.extra.get(name) is not p]
+    if left:
         log.warning(
             "%d parameters are in the optimizer but not in the model, and this run does not synchronize them (the "
             "first has shape %s): each worker keeps its own. A new run would synchronize them, unless it is sharded",
             len(left), tuple(selection.outside[left[0]].shape),
         )  # fmt: skip
-    if left := sorted(selection.declared - selection.extra.keys()):
+    left = sorted(selection.declared - selection.extra.keys())
+    if left:
         log.warning(
             "%d parameters that will be unfrozen (%s …) are not in this run, so each worker keeps its own: start a "
             "new run whose first worker declares them too", len(left), left[0],
@@ -104,7 +112,8 @@ def _match_root(selection: Selection, names: Iterable[str]) -> None:
     trained = {name for name, parameter in _parameters(inner).items() if parameter.requires_grad}
     if trained <= wanted:
         return
-    if (own := trained_child(inner)) and {name.removeprefix(f"{own}.") for name in trained} <= wanted:
+    own = trained_child(inner)
+    if own and {name.removeprefix(f"{own}.") for name in trained} <= wanted:
         selection.model = inner.get_submodule(own)
     elif child is not None and {f"{child}.{name}" for name in trained} <= wanted:
         selection.model = parent = torch.nn.Module()
@@ -115,7 +124,9 @@ def trained_child(module: torch.nn.Module) -> str | None:
     """Return the name of the child that has all trainable parameters, if there is one."""
     own = any(parameter.requires_grad for parameter in module.parameters(recurse=False))
     trained = [name for name, child in module.named_children() if any(p.requires_grad for p in child.parameters())]
-    return trained[0] if len(trained) == 1 and not own else None
+    if len(trained) == 1 and not own:
+        return trained[0]
+    return None
 
 
 def _parameters(model: torch.nn.Module) -> _Named:
@@ -138,7 +149,10 @@ def declared_names(model: torch.nn.Module, also_sync: AlsoSync | None) -> list[s
                 continue
             names = [name for name, parameter in named.items() if id(parameter) in members]
         if not names:
-            shown = repr(entry) if isinstance(entry, str) else f"a {type(entry).__name__}"
+            if isinstance(entry, str):
+                shown = repr(entry)
+            else:
+                shown = f"a {type(entry).__name__}"
             raise UsageError(
                 f"also_sync ({ALSO_SYNC_VARIABLE}): {shown} matches no parameter of the model. Pass its modules, or "
                 f"patterns for names such as {next(iter(named), '')!r}"
@@ -164,7 +178,8 @@ def _small_and_unpublished(model: torch.nn.Module, frozen: _Named) -> _Named:
     shared: _Named = {}
     room = MOST_SHARED
     for size, key in sorted((sum(p.numel() for p in group.values()), key) for key, group in groups.items()):
-        if (room := room - size) < 0:
+        room = room - size
+        if room < 0:
             break
         shared |= {name: p for name, p in groups[key].items() if bool((local(p).abs() < _LARGEST_VALUE).all())}
     return shared

@@ -25,7 +25,9 @@ _CHECKED = 20_001  # elements, with an incomplete last group
 
 def store_class(model: torch.nn.Module, layout: Layout, settings: WorkersSpec) -> type[TorchStore]:
     is_default = (settings.adoption, settings.codec, settings.broadcast) == ("rebase", "int4", "int4")
-    return PackedStore if is_default and can_pack(model, layout) else TorchStore
+    if is_default and can_pack(model, layout):
+        return PackedStore
+    return TorchStore
 
 
 def load_kernels(layout: Layout) -> None:

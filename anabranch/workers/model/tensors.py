@@ -64,7 +64,9 @@ def trainable(model: torch.nn.Module) -> list[tuple[str, torch.nn.Parameter]]:
     named = [(name, parameter) for name, parameter in named if parameter.numel() > 0]
     if not named:
         raise UsageError("the model has no parameter with requires_grad=True, so there is nothing to train together")
-    return list((dict(named) | model.extra).items()) if isinstance(model, Selection) else named
+    if isinstance(model, Selection):
+        return list((dict(named) | model.extra).items())
+    return named
 
 
 def _unfit(name: str, parameter: torch.Tensor) -> str | None:
@@ -175,12 +177,15 @@ class Buffer:
     def value(self) -> torch.Tensor | None:
         """The current tensor, or None if it is missing or has changed shape."""
         there = self.module._buffers.get(self.name)
-        return there if there is not None and there.shape == self.shape else None
+        if there is not None and there.shape == self.shape:
+            return there
+        return None
 
     @torch.no_grad()
     def put(self, value: torch.Tensor) -> None:
         """Write a float32 value. Elements that are equal in float32 are kept, so large numbers lose no precision."""
-        if (there := self.value) is None:
+        there = self.value
+        if there is None:
             return
         new = value.to(there.device).view(self.shape)
         same = there.float() == new
@@ -202,9 +207,11 @@ def buffers_of(model: torch.nn.Module, settings: MergeSpec) -> dict[str, Buffer]
     found: dict[str, Buffer] = {}
     for name, module, there in persistent_buffers(inner):
         trained = whole or name.partition(".")[0] == child  # A frozen teacher or loss does not make it a base model.
-        if (kind := _kind(there)) is None or not settings.carries(name, whole=trained):
+        kind = _kind(there)
+        if kind is None or not settings.carries(name, whole=trained):
             continue
-        if (reason := _unfit(name, there)) is not None:
+        reason = _unfit(name, there)
+        if reason is not None:
             raise UsageError(f"buffer {name!r} {reason}")
         if there.numel() == 0 or (settings.buffers is None and not is_running(name) and not _finite(there)):
             continue
@@ -231,7 +238,9 @@ def _kind(buffer: torch.Tensor) -> Kind | None:
     """The kind of a buffer; None if neither an average nor a largest value of it makes sense."""
     if buffer.is_floating_point():
         return "statistic"
-    return None if buffer.dtype == torch.bool or buffer.is_complex() or buffer.is_quantized else "counter"
+    if buffer.dtype == torch.bool or buffer.is_complex() or buffer.is_quantized:
+        return None
+    return "counter"
 
 
 def names_in(layout: Layout) -> list[list[str]]:

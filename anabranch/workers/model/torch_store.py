@@ -66,7 +66,8 @@ class TorchStore:
             )
             for f in layout.fragments
         ]
-        if rounded := [n for n, p in named.items() if p.requires_grad and p.dtype.itemsize < torch.float32.itemsize]:
+        rounded = [n for n, p in named.items() if p.requires_grad and p.dtype.itemsize < torch.float32.itemsize]
+        if rounded:
             # A launched script has this precision alone too, and TRL chooses it for the adapters of QLoRA.
             log.log(
                 logging.DEBUG if launched() is not None or all("lora_" in n for n in rounded) else logging.WARNING,
@@ -124,7 +125,9 @@ class TorchStore:
         *sums, read = torch.stack([_sum(group, marks[0].device) for group in groups]).cpu().tolist()
         self._uploading.clear()
         self.known_finite = {fragment for fragment, total in zip(fragments, sums, strict=True) if np.isfinite(total)}
-        return None if loss is None else float(read)
+        if loss is None:
+            return None
+        return float(read)
 
     @torch.no_grad()
     def delta(self, fragment: int) -> Float32:
@@ -169,7 +172,9 @@ class TorchStore:
         def moved(live: torch.Tensor, base: torch.Tensor, new: torch.Tensor, place: slice) -> torch.Tensor:
             """Exactly the new base where nothing was trained since the old one."""
             out = torch.sub(live, base.to(live.device), out=_room(live.numel(), live.device)).add_(new)
-            return out if merged is None else out.add_(merged[place].to(live.device))
+            if merged is None:
+                return out
+            return out.add_(merged[place].to(live.device))
 
         return self._replace(fragment, theta, moved, merged)
 
@@ -219,7 +224,8 @@ class TorchStore:
         return [*(local(p) for _, p, _, _ in self._parts[fragment]), *found]
 
     def _is_finite(self, fragment: int, *, buffers: bool) -> bool:
-        if not (finite := fragment in self.known_finite):
+        finite = fragment in self.known_finite
+        if not finite:
             finite = _are_finite(self._tensors(fragment, buffers=buffers))
             self._uploading.clear()
         return self.agree(finite and self._trusted)
@@ -227,7 +233,9 @@ class TorchStore:
     def _staging(self, fragment: int) -> torch.device:
         """Choose where to assemble a fragment: on its device, or on the host if it spans several."""
         devices = {tensor.device for tensor in self._tensors(fragment)}
-        return devices.pop() if len(devices) == 1 and not self._offload_base else torch.device("cpu")
+        if len(devices) == 1 and not self._offload_base:
+            return devices.pop()
+        return torch.device("cpu")
 
     def _staged(self, fragment: int, theta: Float32) -> torch.Tensor:
         return self.placement.attempt(lambda: from_numpy(theta).to(self._staging(fragment)))
@@ -261,7 +269,10 @@ class TorchStore:
         new = new.cpu() if self._offload_base else new
         rounds = any(part[1].dtype.itemsize < new.dtype.itemsize for part in self._parts[fragment])
         for name, parameter, start, stop in self._parts[fragment]:
-            base = new[start:stop].to(parameter.dtype, copy=True).float() if rounds else new[start:stop]
+            if rounds:
+                base = new[start:stop].to(parameter.dtype, copy=True).float()
+            else:
+                base = new[start:stop]
             self._bases[name] = base if self._offload_base else base.to(parameter.device)
 
     def _adopt_buffers(
@@ -277,14 +288,18 @@ class TorchStore:
         attempt(lambda: buffers.adopt(self._placed(version), values))
 
     def _placed(self, values: torch.Tensor) -> torch.Tensor:
-        return values.cpu() if self._offload_base else values
+        if self._offload_base:
+            return values.cpu()
+        return values
 
 
 def _share_of(layout: Layout, named: Mapping[str, torch.nn.Parameter]) -> Layout:
     """Convert the layout to local shard shapes. Buffers are not sharded."""
 
     def share(tensor: TensorSpec) -> TensorSpec:
-        return replace(tensor, shape=tuple(local(named[tensor.name]).shape)) if tensor.name in named else tensor
+        if tensor.name in named:
+            return replace(tensor, shape=tuple(local(named[tensor.name]).shape))
+        return tensor
 
     fragments = tuple(Fragment(f.index, tuple(map(share, f.tensors))) for f in layout.fragments)
     return Layout(tuple(map(share, layout.tensors)), fragments)
@@ -292,7 +307,9 @@ def _share_of(layout: Layout, named: Mapping[str, torch.nn.Parameter]) -> Layout
 
 def _sum(tensors: Sequence[torch.Tensor], device: torch.device) -> torch.Tensor:
     sums = [tensor.sum(dtype=torch.float32).to(device) for tensor in tensors]
-    return torch.stack(sums).sum() if sums else torch.zeros((), dtype=torch.float32, device=device)
+    if sums:
+        return torch.stack(sums).sum()
+    return torch.zeros((), dtype=torch.float32, device=device)
 
 
 def _are_finite(tensors: Sequence[torch.Tensor]) -> bool:

@@ -30,11 +30,12 @@ def warn_of_staying(model: torch.nn.Module, synchronized: Container[str], *, tra
     """Warn about running statistics that are not synchronized, and return their names."""
     names = [name for name, _, _ in persistent_buffers(model) if is_running(name) and name not in synchronized]
     if names:
-        effect = (
-            "each worker keeps its own, and the evaluator and exported models do not have them"
-            if trains
-            else "this model keeps its values from before training, so results in eval mode do not reflect the run"
-        )
+        if trains:
+            effect = "each worker keeps its own, and the evaluator and exported models do not have them"
+        else:
+            effect = (
+                "this model keeps its values from before training, so results in eval mode do not reflect the run"
+            )
         log.warning("%d buffers are changed by training and %s: %s; %s", len(names), _STAY, _shown(names), effect)
     return set(names)
 
@@ -67,7 +68,8 @@ class Watch:
 
     def look(self) -> None:
         """Warn about changes that were not reported yet."""
-        if (now := time.monotonic()) < self._next_at:
+        now = time.monotonic()
+        if now < self._next_at:
             return
         self._next_at = now + self._every_s
         reshard(self._model)

@@ -30,7 +30,9 @@ def leaves(value: Any, depth: int = DEEPEST) -> Iterator[Any]:
 def _is_float(value: Any) -> bool:
     if isinstance(value, np.ndarray | np.generic):
         return value.dtype.kind == "f"
-    return value.is_floating_point() if isinstance(value, torch.Tensor) else isinstance(value, float)
+    if isinstance(value, torch.Tensor):
+        return value.is_floating_point()
+    return isinstance(value, float)
 
 
 def exact_values(example: Any) -> list[Any]:
@@ -49,7 +51,10 @@ def float_summary(examples: Sequence[Any]) -> list[list[float]]:
     """Return the mean and the mean magnitude of each floating-point value in these examples."""
     summary = []
     for value in [value for example in examples for value in leaves(example) if _is_float(value)][:FLOATS]:
-        tensor = value.detach().cpu() if isinstance(value, torch.Tensor) else torch.from_numpy(np.array(value, float))
+        if isinstance(value, torch.Tensor):
+            tensor = value.detach().cpu()
+        else:
+            tensor = torch.from_numpy(np.array(value, float))
         finite = tensor.double().nan_to_num(0, 0, 0)
         summary.append([float(finite.mean()), float(finite.abs().mean())] if finite.numel() else [0.0, 0.0])
     return summary

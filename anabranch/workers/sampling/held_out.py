@@ -54,7 +54,9 @@ class HeldOut:
         for data in map(_bytes, leaves(batches)):
             content.update(data)
             size += len(data)
-        return content.hexdigest() if size >= LEAST_CONTENT else ""
+        if size >= LEAST_CONTENT:
+            return content.hexdigest()
+        return ""
 
 
 def _bytes(value: Any) -> bytes:
@@ -62,4 +64,6 @@ def _bytes(value: Any) -> bytes:
         value = (value.float() if value.dtype == torch.bfloat16 else value).numpy(force=True)
     if isinstance(value, np.ndarray) and value.dtype.kind != "O":
         return value.tobytes()
-    return repr(value).encode(errors="replace") if isinstance(value, str | int | float) else b""
+    if not isinstance(value, str | int | float):
+        return b""
+    return repr(value).encode(errors="replace")

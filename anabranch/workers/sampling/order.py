@@ -50,7 +50,9 @@ def is_stream(loader: DataLoader[Any]) -> bool:
 
 def sampler_of(loader: DataLoader[Any]) -> Any:
     """Return the outermost sampler, which yields one item for each batch."""
-    return loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    if loader.batch_sampler is None:
+        return loader.sampler
+    return loader.batch_sampler
 
 
 class BatchOrder:
@@ -71,7 +73,10 @@ class BatchOrder:
         is_plain = subclasses and type(outer).__iter__ is BatchSampler.__iter__
         self.counts_examples = is_plain or type(outer) is BatchSampler
         self.micro: int = outer.batch_size // (ranks if ranks_share else 1) if self.counts_examples else 1
-        self._full_batches_of = outer.batch_size if self.counts_examples and outer.drop_last else 1
+        if self.counts_examples and outer.drop_last:
+            self._full_batches_of = outer.batch_size
+        else:
+            self._full_batches_of = 1
         self._most = None if limit is None else limit * ranks * self.micro
         self._first: list[Any] = []
         self._use(_for_all_ranks(outer.sampler if self.counts_examples else outer))
@@ -89,7 +94,9 @@ class BatchOrder:
         if type(sampler) is DistributedSampler and sampler.shuffle:
             return "distributed"
         if type(sampler) is RandomSampler and not sampler.replacement and len(sampler) == len(self.dataset):
-            return "global generator" if sampler.generator is None else "own generator"
+            if sampler.generator is None:
+                return "global generator"
+            return "own generator"
         return ""
 
     def follow(self, style: int | str) -> None:
@@ -186,7 +193,9 @@ class BatchOrder:
 
     def held_order(self, seed: int) -> dict[str, str]:
         """Describe an order that the sampler's own state decides. It may differ although the data is the same."""
-        return self._order_digest(seed) if self._passes.behavior.holds_its_order else {}
+        if not self._passes.behavior.holds_its_order:
+            return {}
+        return self._order_digest(seed)
 
     def _order_digest(self, seed: int) -> dict[str, str]:
         """A short order's length depends on the batch size if the last batch is dropped."""

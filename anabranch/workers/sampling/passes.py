@@ -71,7 +71,8 @@ class Pass:
     def has(self, place: int) -> bool:
         """Read beyond `place` by a batch, which shows whether that place belongs to a dropped last batch."""
         while not self.is_complete and len(self) <= place + self._shape.full_batches_of:
-            if (surplus := len(self._kept) - self._window - self._shape.full_batches_of) > 0:
+            surplus = len(self._kept) - self._window - self._shape.full_batches_of
+            if surplus > 0:
                 del self._kept[:surplus]
                 self._dropped += surplus
             size = max(1, self._window // 16)
@@ -237,7 +238,9 @@ def plain(items: Any) -> Any:
         return items.tolist()
     if isinstance(items, list | tuple | range):
         return [plain(item) for item in items]
-    return items if isinstance(items, int | str) else type(items).__name__
+    if isinstance(items, int | str):
+        return items
+    return type(items).__name__
 
 
 def _begin_alike(one: Pass, other: Pass) -> bool:

@@ -20,7 +20,8 @@ def nested(sampler: Any) -> Iterator[Any]:
     """Yield a sampler and those that it wraps."""
     yield sampler
     for name in ("batch_sampler", "sampler"):
-        if (inner := getattr(sampler, "__dict__", {}).get(name)) is not None:
+        inner = getattr(sampler, "__dict__", {}).get(name)
+        if inner is not None:
             yield from nested(inner)
 
 
@@ -41,7 +42,8 @@ class SamplerState:
         seen = {id(dataset)}
         waiting = deque([sampler])
         while waiting:
-            if id(value := waiting.popleft()) not in seen:
+            value = waiting.popleft()
+            if id(value) not in seen:
                 seen.add(id(value))
                 waiting.extend(self._note(value))
 

@@ -85,7 +85,10 @@ class Planned:
 def following(original: DataLoader[Any], planned: Planned, **options: Any) -> DataLoader[Any]:
     """Copy a loader with its class and options, and let it load the planned batches."""
     loader = copy.copy(original)
-    sampler = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    if loader.batch_sampler is None:
+        sampler = "sampler"
+    else:
+        sampler = "batch_sampler"
     # Without the script's generator, each machine's loader processes get other seeds for their augmentations.
     vars(loader).update({sampler: planned, "_iterator": None, "generator": None, "in_order": True}, **options)
     return loader
@@ -170,11 +173,15 @@ class DatasetSource:
         return self.order.description(recipe.seed)
 
     def _plan(self, positions: Indices, shape: int) -> Plan:
-        if not (positions := without(positions, self._skipped)).size:
+        positions = without(positions, self._skipped)
+        if not positions.size:
             return []
         recipe = self._recipe
         count = -(-positions.size // self.micro)
-        parts = np.array_split(positions, count) if count > 1 else [positions]
+        if count > 1:
+            parts = np.array_split(positions, count)
+        else:
+            parts = [positions]
         least = min(self.micro, max(shape, self._least))
         if self._own is not None:
             return [list(islice(self._own, max(part.size, least))) for part in parts]
@@ -184,7 +191,9 @@ class DatasetSource:
     def _own_part(self, items: list[Any]) -> Any:
         """Return this rank's part. Items repeat only if there are fewer of them than ranks."""
         mine = items[self._rank :: self._ranks] or [items[self._rank % len(items)]]
-        return mine if self.order.counts_examples else mine[0]
+        if self.order.counts_examples:
+            return mine
+        return mine[0]
 
     def expect(self, positions: Indices, shape: int = 0) -> None:
         """Earlier examples fill a micro-batch that is smaller than `shape`."""
@@ -245,7 +254,8 @@ class DatasetSource:
                 self._batches = None
 
     def begin_epoch(self) -> None:
-        if (size := len(self.order.dataset)) != self.size:
+        size = len(self.order.dataset)
+        if size != self.size:
             raise UsageError(
                 f"the dataset had {self.size:,} examples when the job began, and has {size:,} now: a job's length "
                 "is fixed, so keep the number of examples, or train each stage in its own run"

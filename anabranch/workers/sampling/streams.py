@@ -83,7 +83,9 @@ class StreamSource:
             self._start_over(seed, step_size)
             self._opened = (seed, step_size)
             self._attributes = list(attributes)
-        return [self._first] if self._next is _END else [self._first, self._next]
+        if self._next is _END:
+            return [self._first]
+        return [self._first, self._next]
 
     def _start_over(self, seed: int, step_size: int) -> None:
         self._kept: dict[int, Any] = {}  # by position
@@ -161,15 +163,21 @@ class StreamSource:
             return Epoch(0, 0)
         self._read_to(stop)
         epoch = self._epoch_of(first)
-        return epoch if epoch.stop is not None and epoch.stop <= stop else Epoch(epoch.number, epoch.first)
+        if epoch.stop is not None and epoch.stop <= stop:
+            return epoch
+        return Epoch(epoch.number, epoch.first)
 
     def _epoch_of(self, position: int) -> Epoch:
         number = bisect_right(self._ended, position, key=lambda epoch: epoch.stop or 0)
-        return self._ended[number] if number < len(self._ended) else Epoch(number, self._pass_start)
+        if number < len(self._ended):
+            return self._ended[number]
+        return Epoch(number, self._pass_start)
 
     @property
     def _pass_start(self) -> int:
-        return (self._ended[-1].stop or 0) if self._ended else 0
+        if not self._ended:
+            return 0
+        return self._ended[-1].stop or 0
 
     def _read_to(self, stop: int) -> None:
         while (position := self._position) < stop:
@@ -187,7 +195,8 @@ class StreamSource:
             if self._batches is None:
                 self._batches = islice(begin_pass(self._loader, len(self._ended)), self._limit)
                 self._next = next(self._batches, _END)
-            if (batch := self._next) is _END:
+            batch = self._next
+            if batch is _END:
                 number = len(self._ended) + 1
                 raise UsageError(f"the training stream is empty in epoch {number}: the job needs more examples")
             self._next = next(self._batches, _END)

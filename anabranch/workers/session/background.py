@@ -56,13 +56,15 @@ class Background:
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Call `function` in the thread. Nothing happens if the thread is not running."""
-        if (loop := self._loop) is not None:
+        loop = self._loop
+        if loop is not None:
             with suppress(RuntimeError):  # the loop is closed; checking beforehand would be a race
                 loop.call_soon_threadsafe(function)
 
     def wait_for(self, work: Coroutine[Any, Any, object], within_s: float) -> None:
         """Run `work` in the thread, and wait at most `within_s` for it."""
-        if (done := self._begin(work)) is not None:
+        done = self._begin(work)
+        if done is not None:
             with suppress(TimeoutError, CancelledError):  # the thread may have ended meanwhile
                 done.result(max(0.0, within_s))
 

@@ -29,7 +29,8 @@ def feed_for(controls: Controls, shards: Shards[T], feed: DataFeed | None) -> Da
     """Return the previous `feed` if it serves this dataset, so that a second loop resumes. Otherwise start one."""
     client = controls.client
     background = controls.background
-    if (incarnation := client.current) is None:
+    incarnation = client.current
+    if incarnation is None:
         raise UsageError("batches() of a shared dataset: join the run first (`start`, or `with session:`)")
     if feed is None or (feed.items, feed.fingerprint) != (len(shards), shards.fingerprint):
         wake = partial(background.call_soon, client.range_requests.wake)

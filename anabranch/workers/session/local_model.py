@@ -78,7 +78,9 @@ class LocalModel:
         if self.buffers:
             size_mb = sum(4 * buffer.shape.numel() for buffer in self.buffers.values()) / 1e6
             log.info("%d buffers are synchronized (%.3g MB; merge.buffers)", len(self.buffers), size_mb)
-        if (wished := record.spec.rounds.fragments) > (count := len(layout.fragments)):
+        wished = record.spec.rounds.fragments
+        count = len(layout.fragments)
+        if wished > count:
             log.info("the model has only %d tensors, each a fragment, although rounds.fragments = %d", count, wished)
         kind = store_class(selection, layout, record.spec.workers)
         own = self.store = kind(selection, layout, self.buffers, offload_base=self.offload_base, adopter=self.adopter)
@@ -125,7 +127,8 @@ class LocalModel:
         from anabranch.workers.model.optimizer_state import reset_non_finite
 
         self.companion.recovered()
-        if count := reset_non_finite(self.optimizers, self.adopter.copies.keys, self.companion.agree):
+        count = reset_non_finite(self.optimizers, self.adopter.copies.keys, self.companion.agree)
+        if count:
             log.warning(
                 "training diverged (NaN or infinity): continuing from the global model, and resetting the "
                 "optimizer state of %d parameters. If this recurs, lower the learning rate or check the data",

@@ -183,7 +183,9 @@ class Participation(ABC):
     @property
     def warmup_factor(self) -> float:
         """A learning-rate multiplier: it rises from 0.05 to 1 over 20 steps if the optimizer is `cold`, else is 1."""
-        return min(1.0, (self._steps + 1) / REWARM_STEPS) if self.cold else 1.0
+        if not self.cold:
+            return 1.0
+        return min(1.0, (self._steps + 1) / REWARM_STEPS)
 
     @property
     def warmth(self) -> float:

@@ -142,7 +142,10 @@ class Session(Participation):
         lenient = allowed(allow_differences)
         self._local = LocalModel(selection, optimizers, companion, offload_base, processor, lenient, step)
         self._wake = threading.Event()
-        where = url if isinstance(url, RunUrl) else RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
+        if isinstance(url, RunUrl):
+            where = url
+        else:
+            where = RunUrl.parse(url or os.environ.get(URL_VARIABLE, ""))
         name = name_for(where, name, role)
         self._new_client = partial(
             Client,
@@ -338,7 +341,9 @@ class Session(Participation):
         self._rests.hurry()
 
     def __enter__(self) -> Self:
-        return self if self._background.is_there else self.start()
+        if self._background.is_there:
+            return self
+        return self.start()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -450,20 +455,32 @@ class Session(Participation):
 
         The wait is training time, so it must come before the clock is read.
         """
-        if (store := self._local.store) is None:
+        store = self._local.store
+        if store is None:
             return loss
-        unread = loss if isinstance(loss, torch.Tensor) and self.wants_loss else None
+        if isinstance(loss, torch.Tensor) and self.wants_loss:
+            unread = loss
+        else:
+            unread = None
         learner = self._incarnation().learner
         is_checked = time.monotonic() - self._checked_at < CHECK_EVERY_S and self._diary is None
         assumes_finite = is_checked and store.can_adopt_unchecked
         if not (self._idles or unread is not None or (learner.has_versions and not assumes_finite)):
             store.assumes_finite = assumes_finite
-            return None if isinstance(loss, torch.Tensor) else loss
+            if isinstance(loss, torch.Tensor):
+                return None
+            return loss
         if not store.accelerators:
             return loss
-        read = store.wait(awaited := learner.awaited(), unread)
-        self._checked_at = time.monotonic() if store.known_finite.issuperset(awaited) else 0.0
-        return read if isinstance(loss, torch.Tensor) else loss
+        awaited = learner.awaited()
+        read = store.wait(awaited, unread)
+        if store.known_finite.issuperset(awaited):
+            self._checked_at = time.monotonic()
+        else:
+            self._checked_at = 0.0
+        if isinstance(loss, torch.Tensor):
+            return read
+        return loss
 
     def skip(self) -> None:
         self._background.check()
@@ -473,7 +490,8 @@ class Session(Participation):
 
     def _count(self, tokens: int) -> None:
         ledger = self._incarnation().ledger
-        if (held := ledger.most_held()) + tokens > STEP_TOKENS:
+        held = ledger.most_held()
+        if held + tokens > STEP_TOKENS:
             raise UsageError(
                 f"tokens = {tokens:,}: together with the {held:,} since the last adoption, this exceeds the limit "
                 f"of {STEP_TOKENS:,} per contribution; count predictions, not bytes or parameters"
@@ -583,13 +601,15 @@ class Session(Participation):
             load_kernels(self.layout)
 
     def _incarnation(self) -> Incarnation:
-        if (incarnation := self._client.current) is None:
+        incarnation = self._client.current
+        if incarnation is None:
             raise MemberRefused("the session has not joined; use anabranch.join or `with Session(...)`")
         return incarnation
 
     def _boundary(self, step_s: float = 0.0) -> list[int]:
         """Run the work that requires a step boundary. The next boundary is expected in `step_s`."""
-        if (incarnation := self._client.current) is None or self._is_final:
+        incarnation = self._client.current
+        if incarnation is None or self._is_final:
             return []
         if self._is_uncompared and incarnation.has_model:
             self._is_uncompared = False
@@ -641,4 +661,6 @@ def _figure(name: str, value: torch.Tensor | float) -> float | None:
     if not isinstance(name, str) or not 0 < len(name) <= LABEL_LIMIT:
         raise UsageError(f"log: {name!r:.80} is not a name of 1 to {LABEL_LIMIT} characters")
     number = float(cast("torch.Tensor | float", one_value(f"log: {name}", value)))
-    return number if math.isfinite(number) else None
+    if math.isfinite(number):
+        return number
+    return None

@@ -23,13 +23,15 @@ def compute_gradients(task: Task, model: torch.nn.Module, batch: Any) -> torch.T
 def micro_batches(batch: TokenBatch | AnswerBatch, most_tokens: int) -> list[TokenBatch | AnswerBatch]:
     """Split a batch into parts of at most `most_tokens` inputs, or of one sequence, without needless padding."""
     count, length = batch.inputs.shape
-    if count <= (rows := max(1, most_tokens // length)):
+    rows = max(1, most_tokens // length)
+    if count <= rows:
         return [batch]
     trained = batch.targets.cpu() != IGNORED  # [B, T]
     parts: list[TokenBatch | AnswerBatch] = []
     for start in range(0, count, rows):
         chosen = slice(start, start + rows)
-        if tokens := int(trained[chosen].sum()):
+        tokens = int(trained[chosen].sum())
+        if tokens:
             end = int(trained[chosen].any(0).nonzero().max()) + 1
             parts.append(AnswerBatch(batch.inputs[chosen, :end], batch.targets[chosen, :end], tokens))
     return parts

@@ -99,7 +99,8 @@ class HFConfig(Recipe):
             require(getattr(self, name) >= 1, name, getattr(self, name), "at least 1")
         super().__post_init__()
         require(0 <= self.lora_dropout < 1, "lora_dropout", self.lora_dropout, "at least 0, below 1")
-        if allowed := check_encoding(self.encoding):
+        allowed = check_encoding(self.encoding)
+        if allowed:
             require(False, "encoding", self.encoding, allowed)
         require(self.dtype in DTYPES, "dtype", self.dtype, f"one of {', '.join(DTYPES)}")
         require(self.lora or not self.load_in_4bit, "load_in_4bit", True, "false (no --4bit) unless lora = true")
@@ -173,8 +174,14 @@ class HFTask:
     def _load(self, device: torch.device) -> Any:
         transformers = _needed("transformers")
         transformers.utils.logging.disable_progress_bar()  # it would clutter each worker's log
-        dtype = compute_dtype(self.config.dtype, device) if self.config.lora else torch.float32
-        quantized = _in_four_bits(dtype, device) if self.config.load_in_4bit else {}
+        if self.config.lora:
+            dtype = compute_dtype(self.config.dtype, device)
+        else:
+            dtype = torch.float32
+        if self.config.load_in_4bit:
+            quantized = _in_four_bits(dtype, device)
+        else:
+            quantized = {}
         try:
             with _LOADING:
                 model = transformers.AutoModelForCausalLM.from_pretrained(
@@ -193,10 +200,14 @@ class HFTask:
         wish = self.config.gradient_checkpointing
         possible = model.supports_gradient_checkpointing
         require(possible or wish is not True, "gradient_checkpointing", wish, f"false for {type(model).__name__}")
-        if enabled := bool(possible and device.type != "cpu" if wish == "auto" else wish):
+        enabled = bool(possible and device.type != "cpu" if wish == "auto" else wish)
+        if enabled:
             # Recent transformers have renamed the method.
             enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
-            replay = {"context_fn": _replay_mps_rng} if device.type == "mps" else {}
+            if device.type == "mps":
+                replay = {"context_fn": _replay_mps_rng}
+            else:
+                replay = {}
             enable({"use_reentrant": False, **replay})
         return enabled
 
@@ -211,7 +222,9 @@ class HFTask:
     @property
     def _commit(self) -> str | None:
         """The hub commit that all files come from, after which the cache names their folder."""
-        return None if isinstance(self._place, Path) else self.folder.name
+        if isinstance(self._place, Path):
+            return None
+        return self.folder.name
 
     @cached_property
     def _limit(self) -> int | None:
@@ -228,7 +241,9 @@ class HFTask:
         if self.config.context:
             return self.config.context
         limit = self._limit or sys.maxsize
-        return limit if self.config.chat else min(limit, _TEXT_CONTEXT)
+        if self.config.chat:
+            return limit
+        return min(limit, _TEXT_CONTEXT)
 
     def _with_adapters(self, model: Any) -> nn.Module:
         peft = _needed("peft")
@@ -265,7 +280,8 @@ class HFTask:
 
     def accumulate_gradients(self, model: nn.Module, batch: TokenBatch | AnswerBatch) -> torch.Tensor:
         """Backpropagate `loss` and return it, holding the activations of only one micro-batch at a time."""
-        if compute_dtype(self.config.dtype, device := batch.inputs.device) == torch.float16:
+        device = batch.inputs.device
+        if compute_dtype(self.config.dtype, device) == torch.float16:
             return self._loss_scales[device].backward(model, partial(self._backward, model, batch))
         return self._backward(model, batch, 1.0)
 
@@ -279,7 +295,9 @@ class HFTask:
 
     def _autocast(self, device: torch.device) -> AbstractContextManager[Any]:
         dtype = compute_dtype(self.config.dtype, device)
-        return nullcontext() if dtype == torch.float32 else torch.autocast(device.type, dtype)
+        if dtype == torch.float32:
+            return nullcontext()
+        return torch.autocast(device.type, dtype)
 
     def learning_rate(self, global_tokens: int) -> float:
         return self.config.rate(global_tokens)
@@ -317,7 +335,10 @@ class HFTask:
             return [held.batch(part, 0) for part in np.split(chosen, borders)]
         separate = self.config.separate_evaluation
         size = self.config.batch
-        heldout = self._load_tokens(evaluation=True).train if separate else self._tokens.heldout
+        if separate:
+            heldout = self._load_tokens(evaluation=True).train
+        else:
+            heldout = self._tokens.heldout
         length = heldout_length(heldout, self._window)
         last = self._last_start(heldout, length)
         starts = np.unique(np.linspace(0, last, num=HELDOUT_WINDOWS).astype(np.int64))
@@ -339,13 +360,14 @@ class HFTask:
 
     def _locate(self, evaluation: bool) -> Path | None:
         config = self.config
-        name, split = (
-            (config.eval_data or config.data, config.eval_split) if evaluation else (config.data, config.split)
-        )
+        if evaluation:
+            name, split = (config.eval_data or config.data, config.eval_split)
+        else:
+            name, split = (config.data, config.split)
         require(bool(name) or not split, "data", "", "set with --data when a split is named")
-        return (
-            locate(name, config.data_config if name == config.data else "", split, config.max_bytes) if name else None
-        )
+        if not name:
+            return None
+        return locate(name, config.data_config if name == config.data else "", split, config.max_bytes)
 
     @cached_property
     def _conversations(self) -> tuple[Conversations, Conversations]:
@@ -358,7 +380,8 @@ class HFTask:
 
     def _load_conversations(self, *, evaluation: bool) -> tuple[Conversations, Conversations]:
         config = self.config
-        if (place := self._locate(evaluation)) is None:
+        place = self._locate(evaluation)
+        if place is None:
             raise SpecError("task.options.data = '': it must be set with --data when chat = true")
         source = Source(place, config.max_bytes, config.columns, config.encoding)
         found = load_conversations(
@@ -377,7 +400,9 @@ class HFTask:
             self._locate(evaluation), self.tokenizer, config.max_bytes, config.encoding, config.column
         )
         self._check_known(lambda: max(int(part.max()) for part in (found.train, found.heldout)))
-        return found.unsplit() if config.separate_evaluation else found
+        if config.separate_evaluation:
+            return found.unsplit()
+        return found
 
     def _check_known(self, largest: Callable[[], int]) -> None:
         """Reject token ids beyond the embedding table, which would crash training later. Unused ones are allowed."""
@@ -431,7 +456,8 @@ class HFTask:
         )
         likeliest: dict[str, Any] = {"do_sample": False, "temperature": None, "top_p": None, "top_k": None}
         chosen: dict[str, Any] = {"do_sample": True, "temperature": temperature} if temperature > 0 else likeliest
-        if stops := stop_tokens(self.tokenizer, model.generation_config.eos_token_id):
+        stops = stop_tokens(self.tokenizer, model.generation_config.eos_token_id)
+        if stops:
             chosen["eos_token_id"] = stops
         with forked_rng(model.parameters()):
             torch.manual_seed(seed)

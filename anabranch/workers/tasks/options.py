@@ -37,7 +37,10 @@ def read_options(kind: type[T], options: Mapping[str, Any], task: str) -> T:
     texts: dict[str, str] = {}
     for name, value in options.items():
         try:
-            read = _text(value) if types.get(name) is str else with_unit(name, value)
+            if types.get(name) is str:
+                read = _text(value)
+            else:
+                read = with_unit(name, value)
         except ValueError as error:
             raise SpecError(f"task.options.{name} = {value!r}: {error}") from None
         if types.get(name) is str and isinstance(read, str):
@@ -71,4 +74,6 @@ def _text(value: object) -> object:
     """Accept unquoted integers as text, and `none` as the empty string."""
     if value is None or value == "none":
         return ""
-    return str(value) if type(value) is int else value
+    if type(value) is int:
+        return str(value)
+    return value

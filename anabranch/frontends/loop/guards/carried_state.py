@@ -43,7 +43,8 @@ class CarriedState:
             is_carried |= any(_is_among(one, self._outputs.get(module, [])) for one in inputs)
             self._outputs[module] = [one for one in outputs if not _is_among(one, inputs)]
         self._passes += 1
-        if (is_carried := self._worker.on_rank_0(lambda: is_carried)) or self._passes == PASSES:
+        is_carried = self._worker.on_rank_0(lambda: is_carried)
+        if is_carried or self._passes == PASSES:
             self._modules = []
             self._hooks.close()
         if is_carried:
@@ -51,13 +52,19 @@ class CarriedState:
 
 
 def _takes_a_state(module: torch.nn.Module) -> bool:
-    forward = None if isinstance(module, torch.jit.ScriptModule) else type(module).forward
+    if isinstance(module, torch.jit.ScriptModule):
+        forward = None
+    else:
+        forward = type(module).forward
     return inspect.isfunction(forward) and not _STATES.isdisjoint(inspect.signature(forward).parameters)
 
 
 def _note(module: torch.nn.Module, args: Any, named: Any, result: Any) -> None:
     if not torch.compiler.is_compiling() and torch.is_grad_enabled():
-        inputs = _seen[module][0] if module in _seen else _samples([args, named])
+        if module in _seen:
+            inputs = _seen[module][0]
+        else:
+            inputs = _samples([args, named])
         _seen[module] = [inputs, _samples(result)]
 
 

@@ -12,4 +12,6 @@ def script_line() -> str:
     frame = inspect.currentframe()
     while frame is not None and str(frame.f_globals.get("__name__")).partition(".")[0] in _LIBRARIES:
         frame = frame.f_back
-    return "the script" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
+    if frame is None:
+        return "the script"
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"

@@ -60,7 +60,8 @@ class Weights:
         if self._watched is self._all or any(map(is_sharded, self._few)):
             self._cached = [], []  # They would keep the memory of a model that an evaluation moves elsewhere.
             return [view(one) for one in self._watched]
-        if (addresses := [one.data_ptr() for one in self._few]) != self._cached[0]:
+        addresses = [one.data_ptr() for one in self._few]
+        if addresses != self._cached[0]:
             self._cached = addresses, [view(one) for one in self._few]
         return self._cached[1]
 
@@ -117,7 +118,10 @@ class Weights:
         if self._suspect is not None and not self._is_touched:
             self._refuse(self._suspect)
         self._is_habit |= self._is_touched and self._was_touched and not is_marked
-        self._suspect = step if self._is_rewritten and not self._is_habit else None
+        if self._is_rewritten and not self._is_habit:
+            self._suspect = step
+        else:
+            self._suspect = None
         self._was_touched = self._is_touched
         self._is_touched = False
         self._is_rewritten = False

@@ -16,13 +16,17 @@ from anabranch.job.refusal import refuse
 def partners(batches: object) -> list[Any]:
     """Return the iterators that a `zip` advances together with this one. It searches the whole heap."""
     groups = [one for one in gc.get_referrers(batches) if type(one) is tuple and len(one) > 1]
-    zips = [one for one in gc.get_referrers(*groups) if type(one) is zip] if groups else []
+    if groups:
+        zips = [one for one in gc.get_referrers(*groups) if type(one) is zip]
+    else:
+        zips = []
     return [other for one in zips for other in one.__reduce__()[1] if other is not batches]
 
 
 def make_endless(partner: Any, objects: Iterable[Any], epoch_batches: int) -> None:
     """Let a shuffled loader among the script's `objects` start over, and refuse any other partner that would end."""
-    if not (length := length_hint(partner)):
+    length = length_hint(partner)
+    if not length:
         return
     order = getattr(partner, "_index_sampler", None)
     loader = next((one for one in objects if type(one) is DataLoader and one._index_sampler is order), None)

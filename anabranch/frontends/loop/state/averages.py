@@ -75,7 +75,10 @@ class Averages:
             return
         before, self._before, ends_pair = self._before, {}, _begins_pair(self._trained - 1)
         # A late worker could not wait for a much later step, so it relies on what the others have found.
-        known = self._worker.on_rank_0(lambda: self._worker.facts.series(EXPONENTIAL)) if ends_pair else []
+        if ends_pair:
+            known = self._worker.on_rank_0(lambda: self._worker.facts.series(EXPONENTIAL))
+        else:
+            known = []
         for path, pairs in self._find().items() if before else ():
             average = self._averages.setdefault(path, _Average())
             rate, average.names = _measure(before.get(path, {}), pairs)
@@ -120,7 +123,10 @@ class Averages:
                 own = holder.tensors[name]
                 weights = inventory.copies.weights[original]
                 if own.is_floating_point() and original in inventory.copies.synchronized:
-                    kind = "parameters" if isinstance(weights, torch.nn.Parameter) else "buffers"
+                    if isinstance(weights, torch.nn.Parameter):
+                        kind = "parameters"
+                    else:
+                        kind = "buffers"
                     found.setdefault((*path, kind), {})[name] = own, weights
         return found
 
@@ -147,4 +153,6 @@ def _measure(before: dict[str, torch.Tensor], pairs: Pairs) -> tuple[float, list
     move, gap = map(torch.cat, zip(*updated.values(), strict=True))
     rate = float(move @ gap / (gap @ gap))
     fits = 0 < rate <= MOST_RATE and (move - rate * gap).norm() <= MOST_RESIDUAL * move.norm()
-    return (rate, list(updated)) if fits else (0.0, [])
+    if fits:
+        return (rate, list(updated))
+    return (0.0, [])

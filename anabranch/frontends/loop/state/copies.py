@@ -52,7 +52,9 @@ def _buffers(module: torch.nn.Module) -> Tensors:
 
 
 def _address(tensor: torch.Tensor) -> int:
-    return (local(tensor) if is_sharded(tensor) else tensor).data_ptr() if is_dense(tensor) else 0
+    if not is_dense(tensor):
+        return 0
+    return (local(tensor) if is_sharded(tensor) else tensor).data_ptr()
 
 
 def _paired(own: Tensors, model: Tensors) -> dict[str, str]:
@@ -60,7 +62,9 @@ def _paired(own: Tensors, model: Tensors) -> dict[str, str]:
         not torch.nn.parameter.is_lazy(a) and a.shape == b.shape
         for a, b in zip(own.values(), model.values(), strict=True)
     )
-    return dict(zip(own, model, strict=True)) if is_alike else {}
+    if not is_alike:
+        return {}
+    return dict(zip(own, model, strict=True))
 
 
 class Copies:
@@ -74,7 +78,8 @@ class Copies:
         self.weights: Tensors = {}  # the model's, as of the last search
 
     def holders(self, found: Found) -> dict[Path, Holder]:
-        reshard(model := self._plan.model)
+        model = self._plan.model
+        reshard(model)
         parameters = _parameters(model)
         buffers = _buffers(model)
         self.weights = parameters | buffers
@@ -114,7 +119,8 @@ class Copies:
             theirs = _buffers(module)
             # A wrapper may hold the model itself beside its copy, and its own buffers come first.
             others = {name: one for name, one in own.items() if id(one) not in ours}
-            if originals := _paired(own, parameters) or _paired(others, parameters):
+            originals = _paired(own, parameters) or _paired(others, parameters)
+            if originals:
                 originals |= _paired(dict(list(theirs.items())[len(theirs) - len(buffers) :]), buffers)
             holders[path] = Holder("module", own | theirs, originals, module.__dict__ if originals else {})
         return holders
@@ -126,7 +132,9 @@ class Copies:
         if not isinstance(value, dict):
             tensors = {str(place): one for place, one in enumerate(value)}
             originals = next(filter(None, (_paired(tensors, order) for order in orders)), {})
-            return Holder("list", tensors, originals) if originals else None
+            if not originals:
+                return None
+            return Holder("list", tensors, originals)
         tensors = {key: one for key, one in value.items() if isinstance(key, str)}
         originals = {
             key: name
@@ -135,7 +143,9 @@ class Copies:
             if name in self.weights and self.weights[name].shape == one.shape
         }
         originals = originals or _paired(tensors, orders[0])
-        return Holder("dict", tensors, originals) if originals else None
+        if not originals:
+            return None
+        return Holder("dict", tensors, originals)
 
     def sample(self, holder: Holder, *, of_model: bool = False) -> torch.Tensor:
         """Sample a copy where the model is trained, or the model at the same places."""
@@ -170,7 +180,8 @@ class Copies:
         tensors = {name: self._tensor(dtype, shape, values) for name, (dtype, shape, _, values) in entries.items()}
         found = self._variables.find()
         has_other_names = kind != "module" and sum(one is found.get(path) for one in found.values()) > 1
-        if (holder := self.holders(found).get(path)) is None or (has_other_names and not is_moving):
+        holder = self.holders(found).get(path)
+        if holder is None or (has_other_names and not is_moving):
             if kind == "module" or (is_moving and not is_rank_0()):  # A script may have its average on rank 0 only.
                 return False
             device = self.weights[self._trained[0]].device

@@ -96,7 +96,10 @@ class Files:
 
     def _step_of(self, path: Path) -> int:
         """Return the step at which a worker of this job has saved the file's content, or -1."""
-        digests = [self._references.of(digest := _digest(path))[1:], digest] if path.is_file() else []
+        if path.is_file():
+            digests = [self._references.of(digest := _digest(path))[1:], digest]
+        else:
+            digests = []
         steps = (self._worker.facts.known(f"file {one}") for one in digests)  # Release 0.8 used no key.
         return next((int(step) for step in steps if step is not None), -1)
 
@@ -129,9 +132,12 @@ class Files:
         name, folder = self._place(path)
         if name not in self._lacking:
             return False
-        (step, theirs) = self._lacking[name]
+        step, theirs = self._lacking[name]
         own = self._folders[name]
-        is_elsewhere = folder not in own if own else bool(theirs and self._references.shown(folder))
+        if own:
+            is_elsewhere = folder not in own
+        else:
+            is_elsewhere = bool(theirs and self._references.shown(folder))
         return (folder == theirs or not is_elsewhere) and self._step_of(path) < step
 
     def announce(self) -> None:

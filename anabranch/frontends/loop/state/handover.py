@@ -81,7 +81,8 @@ class Handover:
         """All ranks call this with the kept holders of a record that they replay, and whether each accumulates."""
         for path, accumulates in holders:
             self._is_waiting = True
-            if not (entry := self._entries.setdefault(self._revealed(path), Entry())).is_moving:
+            entry = self._entries.setdefault(self._revealed(path), Entry())
+            if not entry.is_moving:
                 entry.lacks = step
                 entry.has_gap = True
                 entry.accumulates |= accumulates
@@ -97,7 +98,8 @@ class Handover:
         facts = self._worker.facts
         parcels = list[Parcel]()
         for number, (listed, step, missed, reference) in reversed(list(enumerate(facts.series(OFFER)))):
-            entry = self._entries.get(path := self._revealed(listed))
+            path = self._revealed(listed)
+            entry = self._entries.get(path)
             if entry is None or entry.lacks is None or (number, entry.lacks) in self._tried:
                 continue
             self._tried.add((number, entry.lacks))
@@ -145,7 +147,8 @@ class Handover:
             is_open = number not in self._closed and asker != self._name
             if not is_open or (entry := self._entries.get(path := self._revealed(listed))) is None:
                 continue
-            if (donor := facts.known(f"donor {number}")) is not None:
+            donor = facts.known(f"donor {number}")
+            if donor is not None:
                 self._closed.add(number)
                 if donor == self._name:
                     self._answered_at.append(time.monotonic())
@@ -165,7 +168,11 @@ class Handover:
             self._worker.facts.append(MOVING, self._hidden(path))
 
     def _as_of(self, entry: Entry, step: int) -> int:
-        return step if entry.is_moving else self.recorded if entry.lacks is None else -1
+        if entry.is_moving:
+            return step
+        if entry.lacks is None:
+            return self.recorded
+        return -1
 
     def leave(self, step: int) -> None:
         """Leave everything to the next worker."""
@@ -195,7 +202,8 @@ class Handover:
         return upload
 
     def _packed(self, path: Path) -> bytes | None:
-        if (holder := self._inventory.holders().get(path)) is None or not holder.is_sendable:
+        holder = self._inventory.holders().get(path)
+        if holder is None or not holder.is_sendable:
             return None
         only_buffers = not holder.originals and not self._entries[path].has_trained_parameters
         return self._inventory.copies.packed(holder, only_buffers=only_buffers)
@@ -260,16 +268,23 @@ class Handover:
         # The host keeps the blobs of keys that begin like this. Release 0.8 has hidden no part of the path.
         older, key = (f"average or copy {shown(tuple(one))[-100:]}" for one in (path, self._hidden(path)))
         key = key if facts.known(older) is None else older
-        wait_s = KEPT_S if entry.lacks is not None and not entry.is_moving else AVERAGE_S * entry.missed / self._steps
+        if entry.lacks is not None and not entry.is_moving:
+            wait_s = KEPT_S
+        else:
+            wait_s = AVERAGE_S * entry.missed / self._steps
         own = None
-        if (found := facts.awaited(key, wait_s)) is None:
+        found = facts.awaited(key, wait_s)
+        if found is None:
             self._check_complete(path, entry)
             if facts.are_shared and (data := self._packed(path)):
-                found = facts.agree(key, own := [facts.attachments.upload(data, FINAL_TTL_S)])
+                own = [facts.attachments.upload(data, FINAL_TTL_S)]
+                found = facts.agree(key, own)
         entry.lacks = None
         entry.missed = 0
         entry.is_final = True
-        return None if found is None or found == own else facts.attachments.download(found[0])
+        if found is None or found == own:
+            return None
+        return facts.attachments.download(found[0])
 
     def _check_complete(self, path: Path, entry: Entry) -> None:
         name = shown(path)

@@ -46,7 +46,8 @@ class Inventory:
         self.copies = Copies(plan, variables)
         holders = self.holders()
         for number, average in enumerate(plan.averages):
-            if not (own := [one for path, one in holders.items() if path[:2] == ("ema", number) and one.originals]):
+            own = [one for path, one in holders.items() if path[:2] == ("ema", number) and one.originals]
+            if not own:
                 raise UsageError(
                     f"ema: the tensors of {type(average).__name__} do not match the model's: pass the averaged copy "
                     "of the model, or an object that holds such a copy"
@@ -105,7 +106,9 @@ class Inventory:
         self._outdated -= {only}
 
     def _sample(self, holder: Holder) -> torch.Tensor:
-        return self.copies.sample(holder) if holder.originals else _sample_of(holder, parameters=False)
+        if holder.originals:
+            return self.copies.sample(holder)
+        return _sample_of(holder, parameters=False)
 
     def look(self, found: Found, step: int, *, after_steps: bool) -> dict[Path, Holder]:
         """Note what has changed since the last look, either in ordinary steps or at a point that gets a record."""
@@ -126,7 +129,10 @@ class Inventory:
                 has_changed = False
             if not has_changed:
                 continue
-            entry = self.set_moving(path) if after_steps else self.entries.setdefault(path, Entry())
+            if after_steps:
+                entry = self.set_moving(path)
+            else:
+                entry = self.entries.setdefault(path, Entry())
             entry.has_changed = True
             if entry.is_moving and not holder.is_sendable:
                 refuse(
@@ -140,7 +146,7 @@ class Inventory:
         return holders
 
     def _is_trained(self, path: Path, holder: Holder, *, after_steps: bool) -> bool:
-        (identity, before) = self._parameters[path]
+        identity, before = self._parameters[path]
         now = _sample_of(holder, parameters=True)
         if before.shape != now.shape or distance(before, now) <= ROUNDING:
             return False

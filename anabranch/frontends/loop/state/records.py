@@ -85,7 +85,8 @@ class Records:
         elif start < worker.start:
             record = worker.on_rank_0(lambda: worker.facts.awaited(RESUMED, RESUMED_S))
             if record is not None and "built" not in _effects(record):
-                self._schedules.restart_at(start := worker.start)
+                start = worker.start
+                self._schedules.restart_at(start)
                 self._apply(record, start)
         return start
 
@@ -116,7 +117,8 @@ class Records:
         """Record what the script has changed since the last point."""
         if step < self._plan.steps:
             self._schedules.catch_up(step)
-        holders = self.look(step, found := self._variables.find())
+        found = self._variables.find()
+        holders = self.look(step, found)
         copies = {path for path, holder in holders.items() if holder.originals}
         changes, built = self._values.take(found, copies | {("ema", n) for n in range(len(self._plan.averages))})
         before = self._shape
@@ -171,7 +173,9 @@ class Records:
     def can_skip(self, point: str) -> bool | None:
         """Returns False if the record lacks something, and None if no worker has left one."""
         record = self._worker.known(f"passed {point}")
-        return None if record is None else not self._lacking(record)
+        if record is None:
+            return None
+        return not self._lacking(record)
 
     def _lacking(self, record: list[Any]) -> str:
         """Name what this worker can get only from its own script: an object, or a text that is no literal."""
@@ -196,8 +200,10 @@ class Records:
 
     def replay(self, point: str, step: int, stop: int) -> None:
         """The point's scheduler calls come after `step` steps, and its end after `stop`."""
-        if (record := self._worker.known(f"passed {point}")) is not None:
-            if (name := self._lacking(record)) and name not in self._warned:  # No worker passes such a step late.
+        record = self._worker.known(f"passed {point}")
+        if record is not None:
+            name = self._lacking(record)
+            if name and name not in self._warned:  # No worker passes such a step late.
                 self._warned.add(name)
                 log.warning("`%s` has changed in steps that this worker has skipped: declare it in state=", name)
             self._schedules.catch_up(step)
@@ -211,7 +217,10 @@ class Records:
         self._has_replayed, found = True, self._variables.find()
         changes = list(filter(None, map(self._references.revealed_change, effects.get("values", []))))
         self._taken |= dict.fromkeys(map(_variable, self._values.apply(found, changes)))
-        own = plain_state(self._plan, self._inventory.copies.holders(found)) if record[1] else {}
+        if record[1]:
+            own = plain_state(self._plan, self._inventory.copies.holders(found))
+        else:
+            own = {}
         theirs = {key: one for key, one in record[1].items() if ("state", key) not in self._inventory.entries}
         restore_state(self._plan.state, own, theirs, device_of(self._plan.model))
         self._settings.set_trained(effects.get("trained", []))
@@ -229,7 +238,8 @@ class Records:
         if self._has_replayed:
             self._values.note(self._variables.find())
             self._has_replayed, self._passes, self._shape = False, 0, self._settings.shape()
-        if names := [name for name in self._taken if name != "_"]:
+        names = [name for name in self._taken if name != "_"]
+        if names:
             more = f" and {len(names) - NAMED} more" * (len(names) > NAMED)
             show(f"this worker has taken values from the steps that it skipped: {', '.join(names[:NAMED])}{more}")
         self._taken.clear()
@@ -240,4 +250,6 @@ def _variable(path: Path) -> str:
 
 
 def _effects(record: list[Any]) -> dict[str, Any]:
-    return dict(unpack(zlib.decompressobj().decompress(record[2], MOST_BYTES))) if len(record) > 2 else {}
+    if len(record) > 2:
+        return dict(unpack(zlib.decompressobj().decompress(record[2], MOST_BYTES)))
+    return {}

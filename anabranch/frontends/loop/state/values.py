@@ -52,11 +52,15 @@ def _is_small_array(value: Any) -> TypeGuard[torch.Tensor]:
 
 
 def _summary(value: Any) -> Any:
-    if (kind := type(value)) in (list, deque):
+    kind = type(value)
+    if kind in (list, deque):
         whole = encoded(value if kind is list else list(value))
         return _List(len(value), whole, encoded(value[-1]) if value else UNSENT)
-    if (plain := encoded(value)) is not UNSENT or issubclass(kind, _DATA):
-        return _Other() if plain is UNSENT else plain
+    plain = encoded(value)
+    if plain is not UNSENT or issubclass(kind, _DATA):
+        if plain is UNSENT:
+            return _Other()
+        return plain
     if issubclass(kind, torch.nn.Module):
         tensors = (one for one in (*vars(value).values(), *value._buffers.values()) if type(one) is torch.Tensor)
         return _Other(id(value), True, tuple(one.numel() for one in tensors))
@@ -79,7 +83,8 @@ class Values:
         self._before = {path: _summary(value) for path, value in found.items()}
         weights = {one.data_ptr() for one in found["model",].parameters() if type(one) is torch.nn.Parameter}
         for path, shape in self._arrays.items():
-            if _is_small_array(one := found.get(path)) and one.shape == shape and one.data_ptr() not in weights:
+            one = found.get(path)
+            if _is_small_array(one) and one.shape == shape and one.data_ptr() not in weights:
                 self._before[path] = ["tensor", ["list", *one.flatten().tolist()], True]
 
     def has_counted(self, found: Found, first: int, last: int) -> bool:
@@ -124,7 +129,8 @@ class Values:
     def _is_first_flip(self, path: Path, old: Any, now: Any) -> bool:
         """A flag from before the loop may guard what each machine does once, such as creating a folder."""
         is_flag = type(old) is type(now) is bool and path in self._variables.initial and path[-1] != "training"
-        if is_first := is_flag and path[0] in ("local", "generator", "global") and path not in self._flipped:
+        is_first = is_flag and path[0] in ("local", "generator", "global") and path not in self._flipped
+        if is_first:
             self._flipped.add(path)
         return is_first
 
@@ -209,4 +215,6 @@ def _changes(path: Path, old: Any, now: Any) -> list[Change]:
         change = [path, "append", now.last, old.length]
     else:
         change = [path, "replace", now.whole if now.length <= old.length else UNSENT, old.whole]
-    return [] if any(one is UNSENT for one in change) else [change]
+    if any(one is UNSENT for one in change):
+        return []
+    return [change]

@@ -65,7 +65,9 @@ class Variables:
 
     @property
     def file(self) -> str:
-        return self.generator.f_code.co_filename if self.generator else self._file
+        if self.generator:
+            return self.generator.f_code.co_filename
+        return self._file
 
     @property
     def names(self) -> Names:
@@ -149,7 +151,9 @@ def value_at(found: Found, path: Path) -> Any:
     with suppress(ValueError):  # The variable has no value yet.
         if isinstance(parent, CellType):
             return parent.cell_contents
-    return dict.get(parent, path[-1]) if isinstance(parent, dict) else getattr_static(parent, str(path[-1]), None)
+    if isinstance(parent, dict):
+        return dict.get(parent, path[-1])
+    return getattr_static(parent, str(path[-1]), None)
 
 
 def _drop_snapshot(frame: FrameType) -> None:
@@ -177,7 +181,8 @@ class _Search:
         self._visit(path, value, is_declared=is_declared)
 
     def _visit(self, path: Path, value: Any, *, is_declared: bool = False) -> None:
-        if is_module := issubclass(type(value), torch.nn.Module):
+        is_module = issubclass(type(value), torch.nn.Module)
+        if is_module:
             value = unwrapped(value)
         self.found[path] = value
         if type(value) in ATOMS or id(value) in self.seen or len(path) > DEPTH or (self._room < 0 and not is_module):
@@ -195,10 +200,15 @@ class _Search:
     def _children(self, value: Any, *, is_declared: bool) -> Iterable[tuple[Any, Any]]:
         kind = type(value)
         if issubclass(kind, dict):
-            items = list(dict.items(value)) if dict.__len__(value) <= MOST_KEYS else []
+            if dict.__len__(value) <= MOST_KEYS:
+                items = list(dict.items(value))
+            else:
+                items = []
             return [(key, one) for key, one in items if type(key) is str or (type(key) is int and abs(key) < 2**63)]
         if kind in (list, tuple):
-            return list(enumerate(value)) if len(value) <= MOST_ITEMS and not set(map(type, value)) <= ATOMS else ()
+            if len(value) <= MOST_ITEMS and not set(map(type, value)) <= ATOMS:
+                return list(enumerate(value))
+            return ()
         if kind in (FunctionType, MethodType, CellType, ModuleType):
             return self._captured(value)
         if issubclass(kind, torch.Tensor | torch.optim.Optimizer | type | ModuleType):
@@ -220,7 +230,9 @@ class _Search:
             with suppress(ValueError):  # The variable has no value yet.
                 return [("value", value.cell_contents)]
         elif isinstance(value, ModuleType):
-            return _public(vars(value), "__") if _is_own(value.__name__, self._package) else ()
+            if not _is_own(value.__name__, self._package):
+                return ()
+            return _public(vars(value), "__")
         elif _is_own(value.__globals__.get("__name__"), self._package):
             return list(zip(value.__code__.co_freevars, value.__closure__ or (), strict=True))
         return ()
@@ -233,7 +245,8 @@ def _public(names: Mapping[Any, Any], hidden: str) -> list[tuple[str, Any]]:
 @cache
 def _is_own(module: str | None, package: str) -> bool:
     """Whether a module belongs to the script, whose loop is in this `package`, and not to a library."""
-    if (top := str(module).partition(".")[0]) in (package, "__main__"):
+    top = str(module).partition(".")[0]
+    if top in (package, "__main__"):
         return True
     file = getattr(sys.modules.get(str(module)), "__dict__", {}).get("__file__")
     is_installed = not file or "-packages" in file or file.startswith(sysconfig.get_path("stdlib"))

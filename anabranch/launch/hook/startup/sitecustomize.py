@@ -58,7 +58,8 @@ class FilesSeen:
 
     def note(self, file: Any, mode: str) -> None:
         with contextlib.suppress(OSError, TypeError, ValueError):  # The program gets its own error.
-            if not (name := os.fsdecode(file)).lower().endswith(SETTINGS):
+            name = os.fsdecode(file)
+            if not name.lower().endswith(SETTINGS):
                 return
             if any(part in (path := os.path.abspath(name)) for part in LIBRARIES):
                 return
@@ -107,7 +108,10 @@ def _claim_seed(launch: dict[str, Any]) -> str:
     if not launch.get("draw") or launch.get("own_data") or IN_TRAINING in os.environ:
         return ""
     program = _program()
-    rank = os.environ.get("RANK", os.environ["LOCAL_RANK"]) if "LOCAL_RANK" in os.environ else "0"
+    if "LOCAL_RANK" in os.environ:
+        rank = os.environ.get("RANK", os.environ["LOCAL_RANK"])
+    else:
+        rank = "0"
     folder = f"{launch['started']}.{program}.{rank}"
     try:
         start = _claim_start(folder)
@@ -185,7 +189,8 @@ class Finder:
         if name == "torch":
             _note_torch(self._launch)
         specs = (one.find_spec(name, path, target) for one in sys.meta_path if one is not self)
-        if (spec := next((spec for spec in specs if spec is not None), None)) is not None:
+        spec = next((spec for spec in specs if spec is not None), None)
+        if spec is not None:
             spec.loader = _Loader(spec.loader, self.after_import[name])  # type: ignore[assignment]
         return spec
 
@@ -242,7 +247,8 @@ def _install_guards(launch: dict[str, Any], finder: Finder, files: FilesSeen) ->
 def _run_the_hidden_sitecustomize() -> None:
     here = os.path.dirname(os.path.realpath(__file__))
     others = [entry for entry in sys.path if os.path.realpath(entry) != here]
-    if (spec := importlib.machinery.PathFinder.find_spec("sitecustomize", others)) is not None and spec.loader:
+    spec = importlib.machinery.PathFinder.find_spec("sitecustomize", others)
+    if spec is not None and spec.loader:
         sys.modules["sitecustomize"] = module = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(module)
 

@@ -26,7 +26,9 @@ class Task:
 
     @property
     def detail(self) -> str:
-        return f"{self.subject} ({self.note})" if self.note else self.subject
+        if self.note:
+            return f"{self.subject} ({self.note})"
+        return self.subject
 
 
 class Activity:
@@ -36,7 +38,9 @@ class Activity:
 
     @property
     def current(self) -> Task | None:
-        return self._tasks[-1] if self._tasks else None
+        if not self._tasks:
+            return None
+        return self._tasks[-1]
 
     @contextmanager
     def doing(self, stage: MachineStage, subject: str = "") -> Iterator[Task]:

@@ -27,7 +27,8 @@ class Board:
         states = []
         for site in sites:
             own = [worker for worker in workers if worker.site is site]
-            if (task := site.activity.current) is not None:
+            task = site.activity.current
+            if task is not None:
                 stage = task.stage
                 detail = task.detail
             elif own:

@@ -78,7 +78,10 @@ async def _announce_to(
     from anabranch.queue.client.retries import REPLY_S, STALL
     from anabranch.queue.client.visits import Announcer
 
-    name = Announcement.OWNER if url.invitation is None else url.invitation.name
+    if url.invitation is None:
+        name = Announcement.OWNER
+    else:
+        name = url.invitation.name
     async with aclosing(connect(url, name="anabranch-launch", retries=0)) as redis:
         announcer = Announcer(redis, Keys(url.run), f"{name}:{token}")
         is_heard = False

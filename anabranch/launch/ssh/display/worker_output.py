@@ -69,13 +69,15 @@ class Reporter:
         plan = self._launch.plan
         hints = []
         left_out = [*project.ignored, *project.keys]
-        if name := mentioned(left_out, error):
+        name = mentioned(left_out, error)
+        if name:
             hints.append(f"{name} was not sent to the machines. --send {shlex.quote(name)} sends it")
         if worker.has_trained:
             return hints
         if left_out and not name:
             hints.append(f"if the script needs something that was not sent ({some(left_out)}), add --send PATH")
-        if replaced := worker.site.installation.replaced:
+        replaced = worker.site.installation.replaced
+        if replaced:
             hints.append(
                 f"the script got newer versions than {some(replaced)}, because Anabranch needs them. If it fails "
                 "for that reason, upgrade those packages and the ones that are built on them in your environment"
@@ -84,7 +86,8 @@ class Reporter:
             hints.append(f"if the script needs your login ({some(plan.withheld_logins)}), add --send-logins")
         if worker.has_placeholders:
             hints.append(f"if it needs the earlier output {project.placeholders[0]}, add --send for that folder")
-        if missing := [*worker.site.installation.left_out, *plan.packages.local_only]:
+        missing = [*worker.site.installation.left_out, *plan.packages.local_only]
+        if missing:
             hints.append(f"{worker.site.name} lacks {some(missing)}. If the script needs that, {OTHER_WAYS}")
         elif plan.packages.files and not plan.packages.follows_local:
             hints.append(
@@ -97,7 +100,10 @@ class Reporter:
         if site.name in self._of_gpus:
             return
         self._of_gpus.add(site.name)
-        outcome = "so it trains on its CPU" if trains else "so it gets no worker"
+        if trains:
+            outcome = "so it trains on its CPU"
+        else:
+            outcome = "so it gets no worker"
         remedy = "Install a build of torch that suits this driver and GPU, or update the driver"
         if "uv.lock" in self._launch.plan.packages.files:
             remedy += ". --extra chooses among the lock's builds, and with `--packages installed` uv chooses one"
@@ -118,7 +124,8 @@ class Reporter:
 def mentioned(paths: list[str], error: list[str]) -> str:
     """Return the path that an error names, or "". A library may give only its last part, as in "hydra/default"."""
     exception = _exception_in(error)
-    if whole := next((path for path in paths if path.rstrip("/") in exception), ""):
+    whole = next((path for path in paths if path.rstrip("/") in exception), "")
+    if whole:
         return whole
     words = set(re.findall(r"[\w.-]+", " ".join(line for line in error if not line[:1].isspace())))
     return next((path for path in paths if PurePosixPath(path).name in words), "")

@@ -74,7 +74,9 @@ class HostProgram:
 
     @property
     def _place(self) -> str:
-        return str(self._launch.record.path / "host") if self._is_here else self.site.place(NAME)
+        if self._is_here:
+            return str(self._launch.record.path / "host")
+        return self.site.place(NAME)
 
     async def stop(self) -> None:
         """End the host if it can be reached. Otherwise, the caller must still cancel `run`."""
@@ -104,7 +106,8 @@ class HostProgram:
                     self.site.installation = Installation(sys.executable)
                 elif failures or not is_ready:
                     await self.site.ready()
-                if not (problem := await self._attempt()):
+                problem = await self._attempt()
+                if not problem:
                     return
             except ConnectionLost as error:
                 if self._is_ending and not self._launch.plan.is_detached:  # Its keeper ends it.
@@ -132,7 +135,9 @@ class HostProgram:
         if self._is_ending or not (end.status or end.was_stopped):
             return ""
         self._launch.screen.say(f"the host has ended with status {end.status}")
-        return DISK_FULL if end.is_full else next(reversed(self._program.recent), f"status {end.status}")
+        if end.is_full:
+            return DISK_FULL
+        return next(reversed(self._program.recent), f"status {end.status}")
 
     def _is_needed(self) -> bool:
         """Whether the run directory holds a job of which the launcher may have a copy."""

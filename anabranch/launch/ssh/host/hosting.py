@@ -82,21 +82,21 @@ class Hosting:
         host, port = url.hosts[0]
         if site.machine.is_local:
             return url
-        return (
-            url
-            if not routes.is_loopback(host) and await site.ask("reach", hosts=[host], port=port, certificate=url.cert)
-            else None
-        )
+        if not routes.is_loopback(host) and await site.ask("reach", hosts=[host], port=port, certificate=url.cert):
+            return url
+        return None
 
     async def route(self, site: Site) -> tuple[RunUrl, bool]:
         """Return a machine's URL, and whether it leads through the launcher's SSH connection."""
         url = await self.url()
         if url.gateway or len(url.hosts) != 1 or (url.server.startswith("rediss") and not url.cert):
             return url, False  # A proxy, a cluster and a certificate's name all depend on the address.
-        if (direct := await self._direct(site, url)) is not None:
+        direct = await self._direct(site, url)
+        if direct is not None:
             return direct, False
         host, port = url.hosts[0]
-        if (key := (site.name, site.connections, port)) not in self._tunnels:
+        key = (site.name, site.connections, port)
+        if key not in self._tunnels:
             target = f"[{host}]" if ":" in host else host
             self._tunnels[key] = int(await site.machine.forward("-R", f"{LOOPBACK}:0:{target}:{port}"))
         return url.at((LOOPBACK, self._tunnels[key])), True
@@ -149,7 +149,9 @@ class OwnHosting(Hosting):
         return self._host.here or self._host.own
 
     async def current_url(self) -> RunUrl | None:
-        return self._host.here if self._is_up() else None
+        if self._is_up():
+            return self._host.here
+        return None
 
     def _is_up(self) -> bool:
         host = self._host

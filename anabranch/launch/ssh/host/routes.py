@@ -208,7 +208,8 @@ async def read_news(process: Process, key: str) -> dict[str, Any]:
     assert process.stdout is not None
     while line := await process.stdout.readline():
         with suppress(ValueError, TypeError):
-            if key in (news := dict(json.loads(line))):
+            news = dict(json.loads(line))
+            if key in news:
                 return news
     raise ConnectionLost("the connection has ended")
 

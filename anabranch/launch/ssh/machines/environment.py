@@ -48,7 +48,10 @@ class Installation:
 
     def command(self, module: str) -> str:
         """Return the start of a shell command that runs a module of Anabranch."""
-        paths = f"PYTHONPATH={quote(':'.join(self.paths))}${{PYTHONPATH:+:$PYTHONPATH}} " if self.paths else ""
+        if self.paths:
+            paths = f"PYTHONPATH={quote(':'.join(self.paths))}${{PYTHONPATH:+:$PYTHONPATH}} "
+        else:
+            paths = ""
         return f"{paths}exec {quote(self.python)} -P -m {module}"
 
 
@@ -161,7 +164,10 @@ class Installer:
 
     async def _uv(self) -> str:
         name = f"uv-{(version := metadata.version('uv'))}-{_digest(self.survey.system)[:6]}"
-        program = b"" if name in self.survey.installed else await _uv_for(self.survey.system, version)
+        if name in self.survey.installed:
+            program = b""
+        else:
+            program = await _uv_for(self.survey.system, version)
         return await self._made(name, "gzip -d >uv; chmod +x uv", lambda: gzip.compress(program, 1)) + "/uv"
 
     async def _with_uv(self, name: str, what: str, request: Mapping[str, Any], python: str, before: str = "") -> str:

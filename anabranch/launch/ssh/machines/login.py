@@ -71,7 +71,9 @@ def preamble(login_file: str, cache_parent: str) -> str:
 
 def expanded(path: str) -> str:
     """Quote a path for a machine's shell. A relative one begins in the home folder there."""
-    return quote(path) if path.startswith("/") else f'"$HOME"/{quote(path.removeprefix("~").lstrip("/"))}'
+    if path.startswith("/"):
+        return quote(path)
+    return f'"$HOME"/{quote(path.removeprefix("~").lstrip("/"))}'
 
 
 def _restore(quoted_file: str) -> str:

@@ -147,7 +147,9 @@ class Machine:
         return self._ssh("-oControlMaster=no", "-oClearAllForwardings=yes")
 
     def _shell(self, ssh: Sequence[str]) -> list[str]:
-        return list(_SHELL) if self.is_local else [*ssh, *self.address.words, shlex.join(_SHELL)]
+        if self.is_local:
+            return list(_SHELL)
+        return [*ssh, *self.address.words, shlex.join(_SHELL)]
 
     @asynccontextmanager
     async def connected(self, script: str) -> AsyncIterator[str]:
@@ -235,7 +237,9 @@ class Machine:
     async def host_name(self) -> str:
         """Return the name to which the user's configuration resolves the machine."""
         found = re.search("^hostname (.+)", (await output_of("ssh", "-G", *self.address.words))[1], re.MULTILINE)
-        return found[1] if found else self.address.host
+        if found:
+            return found[1]
+        return self.address.host
 
     async def send(self, here: Path, there: str, names: Collection[str], *, follows_links: bool) -> None:
         if not self._uses_rsync:
@@ -281,7 +285,10 @@ class Machine:
         unpack = f"while read -r line && [ \"$line\" != '{_READY}' ]; do :; done && tar -xof -"  # after a greeting
         local, remote = (f"cd {shlex.quote(str(folder))} && " for folder in (here, there))
         ends = [(list(_SHELL), local), (self._shell(self._session()), remote)]
-        (source, at_source), (target, at_target) = ends if sends else reversed(ends)
+        if sends:
+            (source, at_source), (target, at_target) = ends
+        else:
+            (source, at_source), (target, at_target) = reversed(ends)
         target_end, source_end = os.pipe()
         with io.FileIO(target_end) as reader, io.FileIO(source_end, "w") as writer:
             writer.write(_framed(at_target + unpack))
@@ -293,7 +300,8 @@ class Machine:
                 writer.close()
                 request = _framed(at_source + pack) + _listed(names)
                 outcomes = await asyncio.gather(_outcome(unpacking, None), _outcome(packing, request))
-        if statuses := [status for status, _, _ in outcomes if status]:
+        statuses = [status for status, _, _ in outcomes if status]
+        if statuses:
             raise self._failure(max(statuses), "".join(errors for _, _, errors in outcomes))
 
 

@@ -42,7 +42,8 @@ class Launch:
         values = {
             name: variables.value_of(name) if value is None else value for name, value in self.plan.variables.items()
         }
-        if unset := [name for name, value in values.items() if value is None]:
+        unset = [name for name, value in values.items() if value is None]
+        if unset:
             raise MachineFailed(f"the launch passes on {some(unset)}: export that, and run `anabranch attach` again")
         return {name: value or "" for name, value in values.items()}
 
@@ -135,7 +136,10 @@ class Site:
             )
         if not self.survey.login_file and not self.connections:
             self.say("its login shell does not run a command, so the script lacks the variables of a login")
-        cache_parent = "" if plan.remote_dir == DEFAULT_REMOTE_DIR else self.survey.folder
+        if plan.remote_dir == DEFAULT_REMOTE_DIR:
+            cache_parent = ""
+        else:
+            cache_parent = self.survey.folder
         self.machine.preamble = login.preamble(self.survey.login_file, cache_parent)
 
     def _installer(self) -> Installer:

@@ -69,7 +69,8 @@ class Program:
             beating = asyncio.create_task(self._beat(process, request), name=f"signs of life for {self._name}")
             try:
                 async for line in process.stdout:
-                    if "end" in (news := _news(line)):
+                    news = _news(line)
+                    if "end" in news:
                         self._show(b"\n")
                         self._stopping.clear()
                         return Exit(**news["end"])

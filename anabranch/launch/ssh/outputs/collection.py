@@ -62,7 +62,8 @@ def deliver(launch: Launch, names: list[str]) -> bool:
         say(f"the script has written {some(_tops(placed.moved))}")
     elif not names:
         say("the script has written no file in the project folder")
-    if outside := [path for path in paths_in(launch.plan.command[1:]) if _is_outside(record.root, path)]:
+    outside = [path for path in paths_in(launch.plan.command[1:]) if _is_outside(record.root, path)]
+    if outside:
         say(f"any files that the script has written to {some(outside)} stay on the machines")
     if placed.links:
         say(f"links that lead to other places on the machine are left out: {some(placed.links)}")

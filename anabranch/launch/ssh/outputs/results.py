@@ -25,9 +25,8 @@ class Placed:
 
 def is_wanted(name: str) -> bool:
     """A machine must not write outside the project, or into the files from which git runs programs."""
-    if (
-        path := PurePosixPath(name)
-    ).name == "_anabranch.lock":  # A launched Trainer leaves it beside its checkpoints.
+    path = PurePosixPath(name)
+    if path.name == "_anabranch.lock":  # A launched Trainer leaves it beside its checkpoints.
         return False
     return not path.is_absolute() and {"..", ".git", OURS}.isdisjoint(part.lower() for part in path.parts)
 
@@ -75,7 +74,8 @@ def place(names: Collection[str], fetched: Path, root: Path, project: Project, b
             shutil.move(target, spare / name)
             placed.replaced.append(name)
         target.parent.mkdir(parents=True, exist_ok=True)
-        shutil.move(source, partial := target.with_name(f"{OURS}-part"))  # Between two disks, this is not atomic.
+        partial = target.with_name(f"{OURS}-part")
+        shutil.move(source, partial)  # Between two disks, this is not atomic.
         partial.replace(target)
         placed.moved.append(name)
     return placed

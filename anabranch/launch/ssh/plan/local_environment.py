@@ -83,7 +83,9 @@ class Environment(BaseModel):
             return folder.resolve() if folder.exists() else None  # conda records the folders of its own builds.
         if not version and name in self.metadata_folders:  # `setup.py develop` leaves its metadata with the code.
             folder = Path(self.metadata_folders[name]).resolve().parent
-            return None if folder.name.endswith("-packages") else folder
+            if folder.name.endswith("-packages"):
+                return None
+            return folder
         return None
 
 
@@ -98,7 +100,8 @@ def find(root: Path, command: Sequence[str], variables: Mapping[str, str]) -> En
         return describe([own_python], variables)
     for words in _named_by_wrapper(root, command):
         with suppress(UsageError):
-            if "torch" in (found := describe(words, variables)).versions():
+            found = describe(words, variables)
+            if "torch" in found.versions():
                 return found
     return describe([shutil.which("python") or shutil.which("python3") or sys.executable], variables)
 
@@ -166,7 +169,10 @@ def _through(run: runners.Run) -> list[str]:
     """Ask the tool itself. A script with inline dependencies gets an environment of its own from uv."""
     if run.option("--env-file"):
         raise UsageError("the file of --env-file stays on this machine: export its variables, and pass them by --env")
-    script = run.program[1] if run.program[0] == "python" and len(run.program) > 1 else ""
+    if run.program[0] == "python" and len(run.program) > 1:
+        script = run.program[1]
+    else:
+        script = ""
     with suppress(OSError, subprocess.CalledProcessError):
         if Path(run.tool[0]).name == "uv" and b"# /// script" in Path(script).read_bytes():
             subprocess.run([run.tool[0], "sync", "--quiet", "--script", script], check=True)

@@ -145,7 +145,10 @@ class _Choice:
                 f"--packages {self._wishes.file}: expected a requirements file or pyproject.toml. Activate the "
                 "environment that it describes and leave the option out, or name the machines' own with --conda"
             )
-        listed = self._of_pyproject(file) if file.suffix == ".toml" else requirements.read(file)
+        if file.suffix == ".toml":
+            listed = self._of_pyproject(file)
+        else:
+            listed = requirements.read(file)
         self._packages.local_only = []
         self._from_list(self._without_local(listed, file), self._wishes.file)
 
@@ -210,7 +213,8 @@ class _Choice:
         # The file may list packages for other platforms only, such as bitsandbytes for Linux.
         for_others = [line for line in listed.packages if not self._applies(line)]
         for_others = [line for line in for_others if name_of(line) not in self._pins]
-        if overruled := [line for line in listed.packages if self._is_overruled(line)]:
+        overruled = [line for line in listed.packages if self._is_overruled(line)]
+        if overruled:
             self._say(
                 f"the machines get your installed versions, although requirements.txt asks for {some(overruled)}. "
                 "--packages requirements.txt follows the file"
@@ -288,7 +292,10 @@ def _pins(root: Path, here: Environment) -> tuple[dict[str, str], list[str]]:
         if folder is not None:
             local_only.append(name)
         elif vcs := origin.get("vcs_info"):
-            within = f"#subdirectory={origin['subdirectory']}" if "subdirectory" in origin else ""
+            if "subdirectory" in origin:
+                within = f"#subdirectory={origin['subdirectory']}"
+            else:
+                within = ""
             pins[name] = f"{name} @ {vcs['vcs']}+{origin['url']}@{vcs['commit_id']}{within}"
         elif origin.get("url", "").startswith("http"):
             pins[name] = f"{name} @ {origin['url']}"

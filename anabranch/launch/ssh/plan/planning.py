@@ -113,14 +113,16 @@ def _notes(record: Record, plan: Plan) -> list[str]:
     if plan.packages.local_only:
         notes.append(f"left out because only this machine has them: {project.some(plan.packages.local_only)}")
     texts = files.texts(record.snapshot, ".py", ".sh", ".yaml", ".yml", ".toml", "Makefile")
-    if naming := [name for name, text in texts if command.mapped(text, files.root_names, "") != text]:
+    naming = [name for name, text in texts if command.mapped(text, files.root_names, "") != text]
+    if naming:
         notes.append(
             f"the absolute path of the project in {project.some(naming, 3)} leads nowhere on the machines. If the "
             "script uses it, make it relative"
         )
     wrapper = local_environment.wrapper_text(record.root, plan.command)
     environments = local_environment.environments_in(record.root, wrapper)
-    if outside := [folder for folder in environments if not folder.is_relative_to(record.root)]:
+    outside = [folder for folder in environments if not folder.is_relative_to(record.root)]
+    if outside:
         notes.append(
             f"the command uses the environment {outside[0]}, which the machines may lack. There, plain `python` has "
             "its packages, so activate it only if it exists"
@@ -199,7 +201,8 @@ def _fill(
 
 def _check_variables(read: Mapping[str, str], decided: Collection[str]) -> None:
     """Without a variable, the script would use its default, and train another model without an error."""
-    if undecided := sorted(read.keys() - set(decided)):
+    undecided = sorted(read.keys() - set(decided))
+    if undecided:
         first = undecided[0]
         others = f" The same holds for {project.some(undecided[1:])}." * (len(undecided) > 1)
         raise UsageError(

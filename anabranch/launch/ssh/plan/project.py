@@ -284,7 +284,8 @@ class _Walk:
 
     def visit(self, folder: Path, rules: _Rules | None, *, is_named: bool, is_sent: bool) -> None:
         """`rules` is None within an ignored folder."""
-        rules = None if rules is None else rules + _rules_in(folder, folder / ".gitignore")
+        if rules is not None:
+            rules = rules + _rules_in(folder, folder / ".gitignore")
         for path in sorted(folder.iterdir()):
             if path.name not in _NEVER:
                 self._take(

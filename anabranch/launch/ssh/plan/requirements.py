@@ -43,7 +43,9 @@ def text_of(file: Path) -> str:
 def table_of(file: Path) -> dict[str, Any]:
     """Parse a TOML file. A missing one is empty."""
     try:
-        return tomllib.loads(text_of(file)) if file.is_file() else {}
+        if not file.is_file():
+            return {}
+        return tomllib.loads(text_of(file))
     except tomllib.TOMLDecodeError as error:
         raise UsageError(f"{file} is not valid TOML ({error}): correct it, or write it again") from None
 
@@ -79,7 +81,9 @@ def _lines(file: Path, above: tuple[Path, ...], *, is_limit: bool) -> Iterator[t
 def extras_of_the_project(line: str) -> list[str] | None:
     """Return the extras in a line such as `-e .[train]`, or None if the line names anything else."""
     found = _THE_PROJECT.fullmatch(line)
-    return None if found is None else re.findall(r"[\w-]+", found["extras"] or "")
+    if found is None:
+        return None
+    return re.findall(r"[\w-]+", found["extras"] or "")
 
 
 def of_pyproject(file: Path, extras: Sequence[str], groups: Sequence[str]) -> Requirements:

@@ -50,7 +50,8 @@ def named(names: Iterable[str]) -> dict[str, str | None]:
         if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII):
             shown = name.partition("=")[0]
             raise UsageError(f"--env {shown}: give only the name, as in `NAME=VALUE anabranch launch --env NAME`")
-        if (value := value_of(name)) is None:
+        value = value_of(name)
+        if value is None:
             raise UsageError(f"--env {name}: that variable is not set here; export it first")
         values[name] = value
     for name, value in os.environ.items():
@@ -106,7 +107,9 @@ def _stored_wandb_key() -> str | None:
     with suppress(OSError, ValueError, netrc.NetrcParseError):
         # The file's default entry belongs to other services.
         entry = netrc.netrc(os.environ.get("NETRC") or Path.home() / ".netrc").hosts.get(host)
-        return entry[2] if entry else None
+        if not entry:
+            return None
+        return entry[2]
     return None
 
 
@@ -120,5 +123,8 @@ def _stored_wandb_settings(root: Path) -> dict[str, str]:
             parser.read(file, encoding="utf-8-sig")
         except (configparser.Error, UnicodeError):
             raise UsageError(f"{file} cannot be read, and it may keep W&B offline: correct or delete it") from None
-    stored = dict(parser.items("default")) if parser.has_section("default") else {}
+    if parser.has_section("default"):
+        stored = dict(parser.items("default"))
+    else:
+        stored = {}
     return {f"WANDB_{key.upper()}": stored[key] for key in _WANDB_SETTINGS if key in stored}

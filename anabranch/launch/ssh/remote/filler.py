@@ -39,7 +39,8 @@ def echo_rate(connection: socket.socket) -> float:
         if writable:
             sent += connection.send(filler)
         if readable:
-            if not (data := connection.recv(1 << 20)):
+            data = connection.recv(1 << 20)
+            if not data:
                 break
             received += len(data)
     return received / (time.monotonic() - began)

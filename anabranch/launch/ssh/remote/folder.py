@@ -84,7 +84,10 @@ def prepare(place: str, launch: str, project: dict[str, Any], *, keeps_downloads
         marks.clear(place)
         shutil.rmtree(folder / overlay.ENVIRONMENT, ignore_errors=True)
         present = dict(files_in(root))
-        downloads = _downloads(folder, record, present, project) if keeps_downloads else {}
+        if keeps_downloads:
+            downloads = _downloads(folder, record, present, project)
+        else:
+            downloads = {}
         _clean(root, present, project, {name for names in downloads.values() for name in names})
         kept = {top: sum(present[name].st_size for name in names) for top, names in downloads.items()}
         (folder / marks.FIRST_JOIN).unlink(missing_ok=True)

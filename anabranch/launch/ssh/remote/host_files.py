@@ -46,7 +46,10 @@ def _checkpoints(folder: Path) -> list[Path]:
 def needed(run: Path) -> list[Path]:
     """Return no files while the current job is ending or giving way to the next, when they may disagree."""
     jobs = sorted((one for one in run.glob("jobs/*") if one.name.isdecimal()), key=lambda one: int(one.name))
-    current = _read(jobs[-1] / "summary.json") if jobs else {"state": "training"}
+    if jobs:
+        current = _read(jobs[-1] / "summary.json")
+    else:
+        current = {"state": "training"}
     if current.get("state") != "training" or current.get("closed") or current.get("awaits_checkpoints"):
         return []
     files = _checkpoints(run)
@@ -88,7 +91,8 @@ def stop(places: str) -> None:
     """End all programs of a launch at once. Each needs a process, because `end_previous` changes the folder."""
     children = []
     for place in Path(places).glob("*/"):
-        if not (child := os.fork()):
+        child = os.fork()
+        if not child:
             try:
                 end_previous(str(place))
             finally:

@@ -40,13 +40,17 @@ class Failure(Exception):
 def name_of(line: str) -> str:
     """Return the normalized name of a requirement, or "" for a bare URL."""
     found = _NAME.match(line)
-    return re.sub(r"[-_.]+", "-", found[1]).lower() if found else ""
+    if not found:
+        return ""
+    return re.sub(r"[-_.]+", "-", found[1]).lower()
 
 
 def nearby(line: str) -> str:
     """Relax a pin to its minor version, because a nightly or a patched build is on no index."""
     found = re.fullmatch(r"([\w.-]+)\s*==\s*(\d+\.\d+)\S*", line)
-    return f"{found[1]}=={found[2]}.*" if found else line
+    if found:
+        return f"{found[1]}=={found[2]}.*"
+    return line
 
 
 def _installed() -> dict[str, str]:

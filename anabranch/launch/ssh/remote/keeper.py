@@ -100,7 +100,7 @@ def _keep(request: dict[str, Any], listener: socket.socket) -> None:
     kill_at = math.inf
     secrets = re.compile(os.fsencode(request["secrets"]))
     log = os.open(_LOG, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
-    (output, its_end) = os.pipe()
+    output, its_end = os.pipe()
     prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else lambda *_: 0
     child = subprocess.Popen(
         ["sh", "-c", request["script"]], env=os.environ | request["variables"], stdout=its_end, stderr=its_end,
@@ -110,7 +110,10 @@ def _keep(request: dict[str, Any], listener: socket.socket) -> None:
         status = child.poll()
         sources: list[Any] = [output, listener, *followers]
         ready = select.select(sources, [], [], _LOOK_S if status is None else 0)[0]
-        grace_s = None if followers or request["is_detached"] else request["orphan_s"]
+        if followers or request["is_detached"]:
+            grace_s = None
+        else:
+            grace_s = request["orphan_s"]
         if output in ready:
             with suppress(OSError):  # A full disk must not end the training.
                 os.write(log, secrets.sub(b"***", os.read(output, 1 << 20)))
@@ -119,7 +122,8 @@ def _keep(request: dict[str, Any], listener: socket.socket) -> None:
         if listener in ready:
             followers.append(listener.accept()[0])
         for follower in (one for one in list(followers) if one in ready):
-            if STOP in (heard := _hear(follower)):
+            heard = _hear(follower)
+            if STOP in heard:
                 grace_s = request["stop_s"]
             elif not heard:
                 followers.remove(follower)
@@ -151,14 +155,16 @@ def _follow(offset: int, keeper: socket.socket | None, earlier: int = 0) -> None
         _tell(is_running=keeper is not None)
         signal.alarm(SILENT_S)  # It also ends a write that a dead connection blocks.
         while True:
-            if text := log.read(min(left, _READ_BYTES) if (left := earlier - log.tell()) > 0 else _READ_BYTES):
+            text = log.read(min(left, _READ_BYTES) if (left := earlier - log.tell()) > 0 else _READ_BYTES)
+            if text:
                 _tell(output=text.decode("latin-1"), offset=log.tell(), is_old=left > 0)
             elif keeper is None:
                 return _tell(end=_state().get("end", {"status": -signal.SIGKILL}))
             sources: list[Any] = [0, *filter(None, [keeper])]
             ready = select.select(sources, [], [], 0 if text else _LOOK_S)[0]
             if 0 in ready:
-                if not (heard := os.read(0, 4096)):
+                heard = os.read(0, 4096)
+                if not heard:
                     return None
                 signal.alarm(SILENT_S)
                 if keeper is not None:

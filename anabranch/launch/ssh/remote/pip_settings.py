@@ -60,6 +60,7 @@ def _settings(environment: Mapping[str, str]) -> dict[str, str]:
     for section in filter(parser.has_section, ("global", "install")):
         settings |= {option.replace("_", "-"): value for option, value in parser.items(section)}
     for option in _VARIABLES:
-        if value := environment.get(f"PIP_{option.upper().replace('-', '_')}"):
+        value = environment.get(f"PIP_{option.upper().replace('-', '_')}")
+        if value:
             settings[option] = value
     return settings

@@ -148,7 +148,8 @@ class Worker:
         return self._judge(end)
 
     def _judge(self, end: Exit) -> str:
-        if (status := end.status) is None:
+        status = end.status
+        if status is None:
             return ""
         self.has_trained = marks.TRAINED in end.marks
         if marks.NEEDS_OUTPUTS in end.marks and not self._is_stopped:
@@ -166,7 +167,9 @@ class Worker:
             self.problem = DISK_FULL
         elif end.was_stopped or -status in _FROM_OUTSIDE or status - 128 in _FROM_OUTSIDE:
             self.restarts += 1
-            return "its worker was cut off" if end.was_stopped else f"its worker got {_signal_name(status)}"
+            if end.was_stopped:
+                return "its worker was cut off"
+            return f"its worker got {_signal_name(status)}"
         else:
             self.state = "failed"
         return ""
@@ -223,7 +226,9 @@ class Worker:
 def _state_after_success(end: Exit) -> State:
     if marks.JOINED in end.marks and marks.TRAINED not in end.marks:
         return "unfinished"
-    return "helper" if marks.NOT_THE_WRITER in end.marks else "finished"
+    if marks.NOT_THE_WRITER in end.marks:
+        return "helper"
+    return "finished"
 
 
 def _signal_name(status: int) -> str:

@@ -48,7 +48,8 @@ class WorkerFolder:
             if name in variables.MACHINES_CHOICE:
                 lines.append(f'[ -n "${name}" ] || export {name}={quote(value)}')
         # An environment that a wrapper activates by itself has no overlay, so it needs these paths too.
-        if paths := [f"{self.project}/{path}".removesuffix("/.") for path in self._launch.plan.packages.paths]:
+        paths = [f"{self.project}/{path}".removesuffix("/.") for path in self._launch.plan.packages.paths]
+        if paths:
             lines.append(f"export PYTHONPATH={quote(':'.join(paths))}${{PYTHONPATH:+:$PYTHONPATH}}")
         return "\n".join(lines)
 
@@ -58,7 +59,10 @@ class WorkerFolder:
         site = self._site
         async with site.folders_lock:
             project = self._launch.project.model_dump(include=_KNOWN_THERE)
-            project["placeholders"] = [] if plan.sends_outputs else self._launch.project.placeholders
+            if plan.sends_outputs:
+                project["placeholders"] = []
+            else:
+                project["placeholders"] = self._launch.project.placeholders
             self.has_placeholders = bool(project["placeholders"])
             found = await site.ask(
                 "prepare", place=self.place, launch=plan.id, project=project, keeps_downloads=plan.keeps_downloads
@@ -93,7 +97,8 @@ class WorkerFolder:
 
     def _check_paths(self, found: dict[str, Any]) -> None:
         missing = found["missing"]
-        if required := [path for path in missing if path in self._launch.project.required]:
+        required = [path for path in missing if path in self._launch.project.required]
+        if required:
             raise MachineFailed(
                 f"it lacks {some(required)}, which the command uses. Only paths within the project are sent, and "
                 "--send LINK sends a link's target"
@@ -125,15 +130,18 @@ class WorkerFolder:
             return int(found["free"]) - 1024 * int(free_kib.split()[-1])
 
         async with self._site.activity.transferring("sending", subject, size, arrived_bytes):
-            if copied := [name for name in names if name in project.copied]:
+            copied = [name for name in names if name in project.copied]
+            if copied:
                 await machine.send(record.snapshot, self.project, copied, follows_links=False)
-            if others := [name for name in names if name not in project.copied]:
+            others = [name for name in names if name not in project.copied]
+            if others:
                 self._check_unchanged(others)
                 await machine.send(record.root, self.project, others, follows_links=True)
                 self._check_unchanged(others)
 
     def _check_unchanged(self, names: list[str]) -> None:
-        if changed := self._launch.project.changed(self._launch.record.root, names):
+        changed = self._launch.project.changed(self._launch.record.root, names)
+        if changed:
             raise MachineFailed(f"{some(changed)} changed after the launch began, so it would train on other data")
 
     async def _run_setup(self, setup: str) -> None:

@@ -50,7 +50,9 @@ def oversize(batch: int, workers: Mapping[int, Capacity], parts: Mapping[int, in
 def noise(batch: int, workers: Mapping[int, Capacity]) -> float | None:
     """Return the ratio of noise to signal in the squared gradient of the recipe's batch, if it was measured."""
     measured = [one.noise for one in workers.values() if one.noise]
-    return median(measured) / batch if measured else None
+    if not measured:
+        return None
+    return median(measured) / batch
 
 
 def discount(oversize: float, noise: float | None = None) -> float:

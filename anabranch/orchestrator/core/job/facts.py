@@ -29,7 +29,10 @@ def asked(state: State, event: Received, message: Proposal | FactsRequest) -> It
     if member is None or member.capacity is None or (job := state.job) is None:
         return
     if isinstance(message, FactsRequest):
-        page = dict(job.facts[message.page]) if message.page < len(job.facts) else {}
+        if message.page < len(job.facts):
+            page = dict(job.facts[message.page])
+        else:
+            page = {}
         answer = Facts(facts=page, page=message.page, pages=len(job.facts))
         yield Send(f"{member.name} asked for the job's facts", answer)
         return

@@ -38,7 +38,8 @@ def reported(member: Member, message: Progress) -> None:
     """Take the worker's speed and progress from a heartbeat. Without fragments, its other figures mean nothing."""
     member.capacity = message.capacity or member.capacity
     for held in message.leases:
-        if (lease := member.leases.get(held.number)) is not None:
+        lease = member.leases.get(held.number)
+        if lease is not None:
             lease.delivered = max(lease.delivered, min(held.delivered, lease.stop))
 
 
@@ -63,10 +64,12 @@ def review(state: State) -> Iterator[Instruction]:
 def end(state: State) -> Iterator[Instruction]:
     """Note what was trained before the model arrived, for the estimate of the job's speed-up, and recall workers."""
     state.initial = None
-    if (job := state.job) is None:
+    job = state.job
+    if job is None:
         return
     training = (m.capacity for n, m in state.members.items() if m.capacity is not None and n not in job.spares)
-    if (speed := sum(one.items_per_s for one in training)) > 0:
+    speed = sum(one.items_per_s for one in training)
+    if speed > 0:
         job.head_start = _done(job)
         job.head_start_s = job.head_start / speed
     if job.spares:

@@ -49,12 +49,12 @@ def review(state: State, job: JobState, fleet: Mapping[int, Capacity]) -> Iterat
         job.larger_parts = are_needed(state, job, fleet)
     least, most = (_link_factor(state, job, fleet, room) for room in (1.0, ROOM))
     job.link_factor = max(least, min(job.link_factor, most))
-    if (now := factor(job)) > before:
-        merges = (
-            f"merge only every {state.inner_steps} steps"
-            if job.larger_parts
-            else "have links too slow to merge often"
-        )
+    now = factor(job)
+    if now > before:
+        if job.larger_parts:
+            merges = f"merge only every {state.inner_steps} steps"
+        else:
+            merges = "have links too slow to merge often"
         yield Note(
             f"{len(fleet)} workers {merges}, and would drift apart on such small parts of the batch. They now train "
             f"larger parts, which protects the model but takes about {now**0.5:.1f} times the examples and the time. "
@@ -115,11 +115,14 @@ def _on_slow_links(
 
 def _link_factor(state: State, job: JobState, fleet: Mapping[int, Capacity], room: float) -> int:
     found = _on_slow_links(state, job, fleet, room)
-    return 1 if found is None else found[0].factor(found[1])
+    if found is None:
+        return 1
+    return found[0].factor(found[1])
 
 
 def ends_worse(state: State, job: JobState, fleet: Mapping[int, Capacity], room: float) -> bool:
     """Whether these workers would drift too far apart even on the parts that they would get."""
-    if (found := _on_slow_links(state, job, fleet, room)) is None:
+    found = _on_slow_links(state, job, fleet, room)
+    if found is None:
         return False
     return found[0].drifts(max(found[1], found[0].factor(found[1])))

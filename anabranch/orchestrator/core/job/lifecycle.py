@@ -48,7 +48,8 @@ def _stop_early(state: State, job: JobState, reason: str) -> Iterator[Instructio
 
 
 def review(state: State, now: float) -> Iterator[Instruction]:
-    if (job := state.job) is None or state.stopped:
+    job = state.job
+    if job is None or state.stopped:
         return
     if job.stage == "trained":
         yield from _close(state, job, now)
@@ -57,7 +58,8 @@ def review(state: State, now: float) -> Iterator[Instruction]:
     yield from progress.announce(state, job)
     if not job.recipe.steps:
         return
-    if reason := evaluations.out_of_patience(state):
+    reason = evaluations.out_of_patience(state)
+    if reason:
         yield from _stop_early(state, job, reason)
     _note_evaluations(state, now)
     if any(m.live and m.idle and m.incarnation not in job.spares for m in state.members.values()):
@@ -109,7 +111,10 @@ def finish_training(state: State, now: float) -> Iterator[Instruction]:
     job.stage = "trained"
     job.reason = job.reason or f"the job's {job.recipe.steps:,} steps are done"
     left = sum(x.delivered - x.settled for member in state.members.values() for x in member.leases.values())
-    without = f", without the last {left:,} items, whose updates could not be merged" if left else ""
+    if left:
+        without = f", without the last {left:,} items, whose updates could not be merged"
+    else:
+        without = ""
     yield Note(f"the final model is ready{without}: {job.reason}", "job")
     yield from progress.announce(state, job, always=True)
 

@@ -72,12 +72,16 @@ def length(state: State, job: JobState) -> int | None:
     """Return the job's work in items, or None for a task without an end."""
     if job.recipe.steps:
         return job.recipe.steps * job.recipe.batch
-    return None if (epochs := state.spec.data.epochs) is None else epochs * job.dataset_items
+    epochs = state.spec.data.epochs
+    if epochs is None:
+        return None
+    return epochs * job.dataset_items
 
 
 def count(state: State, items: int) -> None:
     """Count the items that a lease had settled when it ended."""
-    if (job := state.job) is not None:
+    job = state.job
+    if job is not None:
         job.settled += job.discount * items
 
 
@@ -115,7 +119,12 @@ def announce(state: State, job: JobState, *, always: bool = False) -> Iterator[I
     oversize = division.oversize(job.recipe.batch, _measured(fleet) if state.revision >= 8 else fleet, batches)
     exact = state.spec.job.exact_epochs or not job.recipe.steps
     noise = division.noise(job.recipe.batch, fleet)
-    discount = 1.0 if exact else division.discount(oversize, noise) if fleet else job.discount
+    if exact:
+        discount = 1.0
+    elif fleet:
+        discount = division.discount(oversize, noise)
+    else:
+        discount = job.discount
     if (discount < 1) != (job.discount < 1) and job.stage == "training" and larger_parts.factor(job) == 1:
         yield Note(_explain(oversize, discount), "job", {"discount": discount})
     if noise is not None and discount < 1 and job.stage == "training":
@@ -189,7 +198,8 @@ def ends_on_a_slow_link(state: State) -> bool:
 def speedup(state: State, job: JobState) -> float | None:
     """Estimate how many times sooner the live workers finish the job than the fastest of them would alone."""
     fleet = _training(state, job).values()
-    if (alone := max((one.alone_per_s for one in fleet), default=0.0)) <= division.SLOWEST:
+    alone = max((one.alone_per_s for one in fleet), default=0.0)
+    if alone <= division.SLOWEST:
         return None
     together = job.discount * sum(one.items_per_s for one in fleet)
     items = length(state, job)

@@ -29,7 +29,8 @@ def begun(state: State, job: JobState, member: Member, step: int) -> Iterator[In
 
 
 def snapshotted(state: State, tokens: int) -> Iterator[Instruction]:
-    if waiting := next((one for one in state.job_end.evaluations if one.tokens is None), None):
+    waiting = next((one for one in state.job_end.evaluations if one.tokens is None), None)
+    if waiting:
         waiting.tokens = tokens
         yield from _record(state)
 

@@ -38,21 +38,34 @@ def review(state: State, job: JobState, hangs: Callable[[Member], bool], now: fl
         if min(one.items_per_s, one.alone_per_s) > division.SLOWEST and not hangs(state.members[number])
     }
     is_allowed = _allows_spares(state, fleet)
-    spares = fleet.keys() - _choose(state, job, fleet).keys() if is_allowed else set()
+    if is_allowed:
+        spares = fleet.keys() - _choose(state, job, fleet).keys()
+    else:
+        spares = set()
     if spares == before.keys() or state.spares_fit_at is None:
         state.spares_fit_at = now
     has_failed = before and (job.batches.keys() - fleet.keys() or fleet.keys() == before.keys())
-    wait_s = 0.0 if has_failed or not is_allowed else RECALL_S if before.keys() - spares else RETIRE_S
+    if has_failed or not is_allowed:
+        wait_s = 0.0
+    elif before.keys() - spares:
+        wait_s = RECALL_S
+    else:
+        wait_s = RETIRE_S
     if spares == before.keys() or now - state.spares_fit_at < wait_s:
         return
     state.spares_fit_at = now
     job.spares = {n: before.get(n) or job.batches.get(n, fleet[n].most) for n in sorted(spares)}
-    if called := before.keys() - spares:
+    called = before.keys() - spares
+    if called:
         yield Note(f"no longer kept as a spare: {_names(state, called)}", "spares")
-    if added := spares - before.keys():
+    added = spares - before.keys()
+    if added:
         later = "so together they would probably reach a given loss later"
         worse = "so together they would merge too rarely, and end with a worse model"
-        why = later if _choose_by_speed(state, job, fleet).keys() != fleet.keys() else worse
+        if _choose_by_speed(state, job, fleet).keys() != fleet.keys():
+            why = later
+        else:
+            why = worse
         yield Note(
             f"the links are too slow for {len(fleet)} workers: an update of the model takes "
             f"{brief(links.update_s(state, fleet))} s, and the fastest machine needs only "
@@ -84,7 +97,9 @@ def _choose(state: State, job: JobState, fleet: Fleet) -> Fleet:
         return chosen
     gain = partial(_speedup, state, job, _alone_s(job, fleet))
     best = max(filter(is_safe, _smaller(state, chosen)), key=gain)
-    return training if training and is_safe(training) and margin * gain(training) >= gain(best) else best
+    if training and is_safe(training) and margin * gain(training) >= gain(best):
+        return training
+    return best
 
 
 def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
@@ -99,7 +114,9 @@ def _choose_by_speed(state: State, job: JobState, fleet: Fleet) -> Fleet:
         return fleet
     training = {number: one for number, one in fleet.items() if number not in job.spares}
     is_settled = job.spares and training and (len(training) == 1 or gain(training) >= 1)
-    return training if is_settled and margin * gain(training) >= gain(best) else best
+    if is_settled and margin * gain(training) >= gain(best):
+        return training
+    return best
 
 
 def _smaller(state: State, fleet: Fleet) -> list[Fleet]:

@@ -62,7 +62,9 @@ def tolerated(state: State) -> list[Member]:
 def _usual(workers: Sequence[Member]) -> float:
     """The median of their running means; 0.0 if too few are known."""
     known = [member.standing.agreement for member in workers if member.standing.measured >= KNOWN]
-    return middle(known) if len(known) >= CROWD else 0.0
+    if len(known) >= CROWD:
+        return middle(known)
+    return 0.0
 
 
 def _clearness(state: State, offer: Offer) -> float:
@@ -70,7 +72,9 @@ def _clearness(state: State, offer: Offer) -> float:
     if not state.usual_batch or not state.usual_step_s:
         return 1.0
     usual_tokens = state.usual_batch * state.averages.sync_period_s(state.pacing) / state.usual_step_s
-    return min(1.0, math.sqrt(offer.tokens / usual_tokens)) if usual_tokens else 1.0
+    if not usual_tokens:
+        return 1.0
+    return min(1.0, math.sqrt(offer.tokens / usual_tokens))
 
 
 def _learn(standing: Standing, cosine: float, usual: float) -> None:
@@ -84,7 +88,9 @@ def _complaint(standing: Standing) -> str | None:
     """Describe how a worker's updates disagree, if they do."""
     if standing.agreement < 0:
         return "oppose the others'"
-    return "are uncorrelated with the others'" if standing.idle >= KNOWN else None
+    if standing.idle >= KNOWN:
+        return "are uncorrelated with the others'"
+    return None
 
 
 def _look(state: State) -> Iterator[Instruction]:
@@ -96,9 +102,10 @@ def _look(state: State) -> Iterator[Instruction]:
         complaint = _complaint(member.standing)
         if standing.aside and state.merges >= standing.until:
             if complaint is None or standing.measured < KNOWN:
-                why = (
-                    "its updates agree with the others' again" if complaint is None else "its quarantine has expired"
-                )
+                if complaint is None:
+                    why = "its updates agree with the others' again"
+                else:
+                    why = "its quarantine has expired"
                 yield let_in(state, member, why)
             else:
                 _pause(state, standing)

@@ -12,7 +12,10 @@ SIZE_CAP = 100  # A dataset counts as at most this many times the median size.
 
 def must_agree(state: State, member: Member) -> bool:
     """Whether disagreement with other workers is evidence against this one (`limits.quarantine`)."""
-    scope = state.spec.limits.quarantine if state.revision >= 2 else "all"
+    if state.revision >= 2:
+        scope = state.spec.limits.quarantine
+    else:
+        scope = "all"
     if scope == "shared-data":
         return member.shares_data or member.standing.shared
     return scope == "all"
@@ -23,7 +26,10 @@ def sizes(state: State) -> dict[int, float]:
     sharing = sum(member.live and member.shares_data for member in state.members.values())
     found = {}
     for incarnation, member in state.members.items():
-        size = member.report.logged.get(DATASET_SIZE) if member.report is not None else None
+        if member.report is not None:
+            size = member.report.logged.get(DATASET_SIZE)
+        else:
+            size = None
         if member.shares_data and state.data is not None:
             found[incarnation] = state.data.items / max(1, sharing)
         elif member.is_worker and size is not None and 1 <= size <= MOST_TOKENS:

@@ -93,7 +93,10 @@ def observe(
     serving.known = pressure is not None
     if pressure is None:
         return
-    share = 1.0 - 0.5 ** (passed_s / settings.smoothing_s) if serving.usual else 1.0
+    if serving.usual:
+        share = 1.0 - 0.5 ** (passed_s / settings.smoothing_s)
+    else:
+        share = 1.0
     serving.expected += share * (pressure - serving.expected)
     serving.quiet_s = 0.0 if pressure > 0 else serving.quiet_s + passed_s
     if serving.stage != "synchronizing":  # Exclude the load that synchronizing itself causes.
@@ -104,7 +107,10 @@ def observe(
 
 def _place(pressure: float) -> tuple[int, float]:
     """Return the histogram bin of a pressure and its position in the bin, from 0 to 1."""
-    place = PARTS * min(1.0, max(0.0, 1 + math.log10(pressure) / DECADES)) if pressure > 0 else 0.0
+    if pressure > 0:
+        place = PARTS * min(1.0, max(0.0, 1 + math.log10(pressure) / DECADES))
+    else:
+        place = 0.0
     part = min(PARTS - 1, int(place))
     return part, place - part
 
@@ -112,8 +118,10 @@ def _place(pressure: float) -> tuple[int, float]:
 def rank(serving: Serving) -> float:
     """Return the share of the last minutes with less pressure than is expected now."""
     total = sum(serving.usual)
-    (part, within) = _place(serving.expected)
-    return (sum(serving.usual[:part]) + within * serving.usual[part]) / total if total > 0 else 0.0
+    part, within = _place(serving.expected)
+    if total > 0:
+        return (sum(serving.usual[:part]) + within * serving.usual[part]) / total
+    return 0.0
 
 
 def opportunity(serving: Serving, period_s: float, passed_s: float, draw: float) -> Opportunity:
@@ -143,7 +151,8 @@ def look(state: State, member: Member, earlier: Load | None, passed_s: float, no
     if load is None or not state.initialized:
         member.serving = None
         return
-    if (serving := member.serving) is None:
+    serving = member.serving
+    if serving is None:
         serving = member.serving = Serving(steps=member.steps)
     budget_s = period_s(state)
     observe(serving, load.pressure, settings, budget_s, passed_s)
@@ -151,7 +160,8 @@ def look(state: State, member: Member, earlier: Load | None, passed_s: float, no
         _count(serving, load, earlier, passed_s)
         if not all(member.synchronized(fragment.index) for fragment in state.fragments):
             return
-    if (why := like_any_other(serving, state)) is not None:
+    why = like_any_other(serving, state)
+    if why is not None:
         if serving.stage != "free":
             yield _recall(member, f"{member.name} synchronizes like any other worker: {why}", "free")
         serving.credit = 0.0  # No credit accrues meanwhile.
@@ -251,11 +261,13 @@ def _pressure(member: Member) -> tuple[float, int]:
 
 def explain(member: Member, state: State) -> str | None:
     """Describe the member's deferral state, if its machine serves requests."""
-    if (serving := member.serving) is None:
+    serving = member.serving
+    if serving is None:
         return None
     if serving.stage == "synchronizing":
         return "synchronizing now"
-    if (why := like_any_other(serving, state)) is not None:
+    why = like_any_other(serving, state)
+    if why is not None:
         return f"synchronizes like any other worker: {why}"
     often = f"a synchronization every {period_s(state):.0f} s on average (serving.every_s)"
     return f"deferred: {_situation(serving)}; {often}"

@@ -113,7 +113,10 @@ def _take_steps(state: State, member: Member, message: Progress, before: float, 
         member.stepped_at = now
     elif (member.evaluating or (member.idle and state.is_spare(member))) and member.stepped_at is not None:
         member.stepped_at = now  # Such a pause is neither a long step nor a sign of being stuck.
-    member.step_s = message.step_s if member.observed_s is None else _credible(message.step_s, member.observed_s)
+    if member.observed_s is None:
+        member.step_s = message.step_s
+    else:
+        member.step_s = _credible(message.step_s, member.observed_s)
 
 
 def _credible(claimed: float, observed: float) -> float:

@@ -82,7 +82,8 @@ def ready(state: State, event: InitReady) -> Iterator[Instruction]:
         for index, (size, digest) in enumerate(zip(event.sizes, event.digests, strict=True))
     ]
     reason = f"version 0 of {len(state.fragments)} fragments, {sum(event.sizes):,} parameters"
-    if (wished := state.spec.rounds.fragments) > len(state.fragments):
+    wished = state.spec.rounds.fragments
+    if wished > len(state.fragments):
         reason += f" (rounds.fragments = {wished}, but the model has only {len(state.fragments)} tensors)"
     yield Birth(reason, state.timeline)
     yield from joining.model_initialized(state)  # Expel mismatched members before they fetch the model.

@@ -26,7 +26,8 @@ def join(state: State, event: Received, message: messages.Register, now: float) 
         again.seen_at = now
         yield _welcome("registered again", again)
         return
-    if (refusal := _refusal(state, message, namesakes)) is not None:
+    refusal = _refusal(state, message, namesakes)
+    if refusal is not None:
         reason, retry = refusal
         yield _turn_away(reason, message, retry=retry)
         if not namesakes:
@@ -113,8 +114,13 @@ def _admit(state: State, message: messages.Register, now: float) -> Member:
 def _standing(state: State, name: str) -> Standing:
     """Carry a quarantine over to the worker's next incarnation."""
     before = [member.standing for member in state.members.values() if member.name == name]
-    last = before[-1] if before else state.doubted.get(name, Standing())
-    return replace(last) if last.aside else Standing(times=last.times)
+    if before:
+        last = before[-1]
+    else:
+        last = state.doubted.get(name, Standing())
+    if last.aside:
+        return replace(last)
+    return Standing(times=last.times)
 
 
 def _away_s(state: State, name: str, now: float) -> float:
@@ -122,7 +128,9 @@ def _away_s(state: State, name: str, now: float) -> float:
     everybody: list[Member | Departed] = [*state.members.values(), *state.departed]
     before = [m for m in everybody if m.name == name]
     last = max(before, key=lambda m: m.incarnation, default=None)
-    return 0.0 if last is None or last.left else max(0.0, now - last.seen_at)
+    if last is None or last.left:
+        return 0.0
+    return max(0.0, now - last.seen_at)
 
 
 def model_initialized(state: State) -> Iterator[Instruction]:

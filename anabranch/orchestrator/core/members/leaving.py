@@ -114,7 +114,8 @@ def _drop_contributions(state: State, member: Member) -> Iterator[Instruction]:
     """Discard contributions that missed the run's last round."""
     for fragment in state.fragments:
         fragment.refused.pop(member.incarnation, None)
-        if (offer := fragment.in_hand.pop(member.incarnation, None)) is not None:
+        offer = fragment.in_hand.pop(member.incarnation, None)
+        if offer is not None:
             yield Consume("the run is over", member.name, (offer.entry,))
             yield Drop("the run is over", member.name, offer.entry)
 

@@ -26,7 +26,10 @@ def asked(state: State, event: Received, message: StateRequest, now: float) -> I
     longest_s = eligibility.longest_step_s(state, now)
     peers = [m for m in peers if _can_give(m, eligibility.condition(m, state, now, longest_s))]
     if state.full or not peers:
-        reason = "the server is full" if state.full else "no other worker has a warm optimizer"
+        if state.full:
+            reason = "the server is full"
+        else:
+            reason = "no other worker has a warm optimizer"
         yield Send(reason, PeerState(to=joiner.incarnation, incarnation=0, reason=reason), "state given")
         return
     peer = max(peers, key=lambda m: (m.steps, -m.incarnation))

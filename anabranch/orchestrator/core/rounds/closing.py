@@ -58,7 +58,10 @@ def review_all(state: State, now: float) -> Iterator[Instruction]:
 
 def _wait_for_more(state: State, round_: Round, now: float) -> Iterator[Instruction]:
     assert round_.quorum_at is not None
-    window = state.averages.grace_s if state.revision > 1 else state.averages.published_grace_s
+    if state.revision > 1:
+        window = state.averages.grace_s
+    else:
+        window = state.averages.published_grace_s
     round_.grace_s = max(window(state.pacing), short_interval.grace_s(state, eligibility.missing(round_, state)))
     left = round_.grace_s - (now - round_.quorum_at)
     if left > 0:
@@ -81,7 +84,8 @@ def grace_over(state: State, number: int, now: float) -> Iterator[Instruction]:
 
 
 def deadline_over(state: State, number: int, now: float) -> Iterator[Instruction]:
-    if (round_ := state.rounds.get(number)) is not None:
+    round_ = state.rounds.get(number)
+    if round_ is not None:
         yield from review(state, round_, now, "deadline")
 
 
@@ -174,7 +178,10 @@ def merged(state: State, event: MergeFinished, now: float) -> Iterator[Instructi
     weights = [
         [offer.message.incarnation, offer.tokens, offer.message.steps, weight] for offer, weight in round_.parts
     ]
-    quorum_at = round_.quorum_at if round_.quorum_at is not None else round_.closed_at
+    if round_.quorum_at is not None:
+        quorum_at = round_.quorum_at
+    else:
+        quorum_at = round_.closed_at
     lasted = {
         "quorum_s": round(quorum_at - round_.opened_at, 4),
         "waited_s": round(round_.closed_at - quorum_at, 4),  # the grace window
@@ -195,7 +202,8 @@ def _cannot_merge(state: State, round_: Round, event: MergeFinished, now: float)
         incarnation = offer.message.incarnation
         if unread and (offer.sender, offer.entry) not in unread:
             continue
-        if (held := fragment.in_hand.get(incarnation)) is not None and held.is_same(offer):
+        held = fragment.in_hand.get(incarnation)
+        if held is not None and held.is_same(offer):
             del fragment.in_hand[incarnation]
             yield Drop(reason, offer.sender, offer.entry)
             if unread.get((offer.sender, offer.entry)):

@@ -43,7 +43,8 @@ def excessive_norm(state: State, member: Member, offer: Offer, now: float) -> st
     fragment.lengths[member.incarnation] = offer.length, stride
     if offer.length <= MAX_NORM_RATIO * fragment.length or stride <= MAX_NORM_RATIO * fragment.stride:
         return None
-    if (found := _usual(state, fragment)) is None:
+    found = _usual(state, fragment)
+    if found is None:
         return None
     usual = max(found[0], fragment.length)
     usual_stride = max(found[1], fragment.stride)
@@ -78,12 +79,20 @@ def compare(state: State) -> None:
     observed step time are excluded, because their first step may include compilation."""
     workers = [m for m in state.members.values() if m.live and m.is_worker and m.observed_s and m.processed]
     crowd = len(workers) >= CROWD
-    state.usual_batch = middle([member.processed / member.steps for member in workers]) if crowd else 0.0
-    state.usual_step_s = middle([member.step_s for member in workers]) if crowd else 0.0
+    if crowd:
+        state.usual_batch = middle([member.processed / member.steps for member in workers])
+    else:
+        state.usual_batch = 0.0
+    if crowd:
+        state.usual_step_s = middle([member.step_s for member in workers])
+    else:
+        state.usual_step_s = 0.0
 
 
 def speed(member: Member) -> float:
-    return member.processed / max(1, member.steps) / member.step_s if member.step_s > 0 else 0.0
+    if member.step_s > 0:
+        return member.processed / max(1, member.steps) / member.step_s
+    return 0.0
 
 
 def most_speed(state: State) -> float:
@@ -98,7 +107,9 @@ def shortest_step_s(state: State) -> float:
     """Return the shortest credible step time."""
     factor = state.spec.limits.speed_factor
     least_s = state.spec.workers.min_step_s
-    return least_s if factor is None else max(least_s, state.usual_step_s / factor)
+    if factor is None:
+        return least_s
+    return max(least_s, state.usual_step_s / factor)
 
 
 def tokens(state: State, member: Member, offer: Offer, now: float) -> int | None:
@@ -112,9 +123,14 @@ def tokens(state: State, member: Member, offer: Offer, now: float) -> int | None
     if not state.usual_batch:
         return None
     steps = _possible(state, member, offer, now)
-    slower = member.step_s / state.usual_step_s if member.step_s and state.usual_step_s else 1.0
+    if member.step_s and state.usual_step_s:
+        slower = member.step_s / state.usual_step_s
+    else:
+        slower = 1.0
     counted = max(1, int(min(steps * slower * factor * state.usual_batch, message.tokens)))
-    return counted if counted < message.tokens else None
+    if counted < message.tokens:
+        return counted
+    return None
 
 
 def noted(state: State, member: Member, offer: Offer) -> Iterator[Instruction]:
@@ -141,7 +157,10 @@ def averages(state: State) -> bool:
 def weights(state: State, offers: Sequence[Offer]) -> list[float]:
     """The weights by `merge.weighting`; zero for a quarantined worker. A pushed update may hold the tokens of many
     versions, so its token weight is capped at that of the heaviest answer."""
-    sizes = datasets.weights(state) if state.spec.merge.weighting == "dataset" else {}
+    if state.spec.merge.weighting == "dataset":
+        sizes = datasets.weights(state)
+    else:
+        sizes = {}
     found = [_weight(state, offer, sizes) for offer in offers]
     usual = _usual_weight(offers, found)
     found = [min(w, _most(state, offer) * usual) for w, offer in zip(found, offers, strict=True)]
@@ -156,7 +175,8 @@ def merged(state: State, fragment: FragmentState, parts: Sequence[tuple[Offer, f
     if all(offer.length is None for offer, _ in parts):
         return
     fragment.lengths = {i: length for i, length in fragment.lengths.items() if i in state.members}
-    if (usual_norm := _usual(state, fragment)) is not None:
+    usual_norm = _usual(state, fragment)
+    if usual_norm is not None:
         fragment.length, fragment.stride = usual_norm
     compare(state)
     usual = _usual_weight([offer for offer, _ in parts], [weight for _, weight in parts])
@@ -172,7 +192,9 @@ def _weight(state: State, offer: Offer, sizes: Mapping[int, float]) -> float:
         return 0.0
     match state.spec.merge.weighting:
         case "auto" | "tokens":
-            return float(offer.tokens) if averages(state) else token_weight(offer.tokens, offer.message.steps)
+            if averages(state):
+                return float(offer.tokens)
+            return token_weight(offer.tokens, offer.message.steps)
         case "dataset":
             return sizes[incarnation]
         case "equal":
@@ -182,7 +204,9 @@ def _weight(state: State, offer: Offer, sizes: Mapping[int, float]) -> float:
 def _usual_weight(offers: Sequence[Offer], found: Sequence[float]) -> float:
     """Return the median weight, or infinity for too few updates, as when a fast worker merges with one straggler."""
     known = [weight for weight, offer in zip(found, offers, strict=True) if weight and offer.length is not None]
-    return middle(known) if len(known) >= CROWD else math.inf
+    if len(known) >= CROWD:
+        return middle(known)
+    return math.inf
 
 
 def _most(state: State, offer: Offer) -> float:

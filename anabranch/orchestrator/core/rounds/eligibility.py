@@ -38,7 +38,9 @@ def condition(member: Member, state: State, now: float, longest_s: float) -> Con
     if member.evaluating:
         return "evaluating"
     if member.idle:
-        return "waits for a merge" if waits_for_merge(member) else "out of data"
+        if waits_for_merge(member):
+            return "waits for a merge"
+        return "out of data"
     if member.stepped_at is None:
         return "joining"  # or it has not reported since this leader began
     if now - member.stepped_at > stuck_after_s(member, state):
@@ -47,7 +49,9 @@ def condition(member: Member, state: State, now: float, longest_s: float) -> Con
         return "deferred"
     if member.standing.aside:
         return "set aside"
-    return "live" if member.step_s <= longest_s else "step too long for H"
+    if member.step_s <= longest_s:
+        return "live"
+    return "step too long for H"
 
 
 def is_expired(member: Member, state: State, now: float) -> bool:
@@ -153,7 +157,10 @@ def deadline_s(state: State) -> float:
     rounds = state.pacing
     workers = [member for member in state.members.values() if member.is_worker and member.live]
     workers.sort(key=lambda member: member.step_s + member.transfer_s)
-    first = workers if rounds.quorum == "all" else workers[: rounds.quorum]
+    if rounds.quorum == "all":
+        first = workers
+    else:
+        first = workers[: rounds.quorum]
     needed_s = PATIENCE * rounds.in_flight * max((member.transfer_s for member in first), default=0.0)
     return max(state.averages.deadline_s(rounds), needed_s)
 

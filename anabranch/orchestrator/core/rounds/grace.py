@@ -15,7 +15,9 @@ LEAST_S = 0.1  # unless it took less than this.
 
 def average(old: float | None, value: float) -> float:
     """Exponential moving average with `FACTOR`; the first value counts whole."""
-    return value if old is None else old + FACTOR * (value - old)
+    if old is None:
+        return value
+    return old + FACTOR * (value - old)
 
 
 @dataclass
@@ -29,7 +31,10 @@ class Averages:
 
     def committed(self, took_s: float) -> None:
         """Record a commit's duration. Stalls are clipped, or one lost merger would shrink later grace windows."""
-        most_s = math.inf if self.sync_s is None else max(STALL * self.sync_s, LEAST_S)
+        if self.sync_s is None:
+            most_s = math.inf
+        else:
+            most_s = max(STALL * self.sync_s, LEAST_S)
         self.sync_s = average(self.sync_s, min(took_s, most_s))
 
     def interval_s(self, rounds: RoundsSpec) -> float:
@@ -51,7 +56,9 @@ class Averages:
 
     def least_steps(self, rounds: RoundsSpec) -> float:
         """Steps between two versions of a fragment when every round opens as soon as it can."""
-        return rounds.fragments * self.takes_s / (rounds.in_flight * self.step_s) if self.step_s else 0.0
+        if not self.step_s:
+            return 0.0
+        return rounds.fragments * self.takes_s / (rounds.in_flight * self.step_s)
 
     def keeps_up(self, rounds: RoundsSpec, room: float = 1.0) -> bool:
         """Whether there is time to wait for others, even if rounds take `room` times as long."""
@@ -68,12 +75,18 @@ class Averages:
 
         Without slack the published window is zero, and each slow merge would be spent on the quorum alone.
         """
-        cap = math.inf if rounds.grace_cap_s is None else rounds.grace_cap_s
+        if rounds.grace_cap_s is None:
+            cap = math.inf
+        else:
+            cap = rounds.grace_cap_s
         return max(self.published_grace_s(rounds), min(rounds.grace_factor * self.takes_s, cap))
 
     def published_grace_s(self, rounds: RoundsSpec) -> float:
         """clamp(γ·slack, 0, cap), cap = (H/P)·ξ_step unless given. With H = P this is the published rule."""
-        cap = self.interval_s(rounds) if rounds.grace_cap_s is None else rounds.grace_cap_s
+        if rounds.grace_cap_s is None:
+            cap = self.interval_s(rounds)
+        else:
+            cap = rounds.grace_cap_s
         return max(0.0, min(rounds.grace_factor * self.slack_s(rounds), cap))
 
     def deadline_s(self, rounds: RoundsSpec) -> float:

@@ -39,7 +39,10 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
     settled = CYCLES * rounds.fragments
     # A new run reconsiders after 2, 4, 8, … merges, and takes back an early choice at once.
     starting = state.revision > 1 and state.merges < settled
-    wait = min(settled, max(2, state.adapted_at)) if state.revision > 1 else settled
+    if state.revision > 1:
+        wait = min(settled, max(2, state.adapted_at))
+    else:
+        wait = settled
     if state.revision >= 11 and _has_a_large_fragment(state):  # Its round says little about a whole cycle.
         wait = max(wait, len(state.fragments))
     if not rounds.adaptive or state.merges < state.adapted_at + wait:
@@ -58,7 +61,10 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
     better = progress[best] >= progress[rounds.inner_steps] + LEAST_GAIN
     if starting and rounds.inner_steps < best < CLEAR * rounds.inner_steps:
         return
-    state.fewer_steps = state.fewer_steps + 1 if better and best < rounds.inner_steps else 0
+    if better and best < rounds.inner_steps:
+        state.fewer_steps = state.fewer_steps + 1
+    else:
+        state.fewer_steps = 0
     if not better or (0 < state.fewer_steps < SURE and not starting):
         return
     state.fewer_steps = 0
@@ -81,17 +87,27 @@ def _useful_share(rounds: RoundsSpec, workers: list[Member], state: State, now: 
     called = [speeds[m.incarnation] for m in workers if limit_s is None or m.transfer_s <= limit_s]
     far = [m for m in workers if limit_s and m.transfer_s > limit_s]
     helping = [speeds[m.incarnation] * _stale_value(m.transfer_s / period_s, state) for m in far]
-    room = RESERVE if rounds.inner_steps < state.pacing.inner_steps else 1.0
-    answers = len(called) if rounds.quorum == "all" or state.averages.keeps_up(rounds, room) else rounds.quorum
+    if rounds.inner_steps < state.pacing.inner_steps:
+        room = RESERVE
+    else:
+        room = 1.0
+    if rounds.quorum == "all" or state.averages.keeps_up(rounds, room):
+        answers = len(called)
+    else:
+        answers = rounds.quorum
     work = sum(sorted(called, reverse=True)[:answers]) + sum(helping)
     steps = max(rounds.inner_steps, state.averages.least_steps(rounds))  # Round duration bounds the effective H.
-    return math.log2(work) - COST * math.log2(steps) if work > 0 else -math.inf
+    if work > 0:
+        return math.log2(work) - COST * math.log2(steps)
+    return -math.inf
 
 
 def update_value(member: Member, state: State) -> float:
     """Return the value of a worker's updates relative to a fast link."""
     period_s = state.averages.sync_period_s(state.pacing)
-    return _stale_value(member.transfer_s / period_s, state) if member.distant and period_s else 1.0
+    if member.distant and period_s:
+        return _stale_value(member.transfer_s / period_s, state)
+    return 1.0
 
 
 def _stale_value(periods: float, state: State) -> float:

@@ -43,7 +43,8 @@ def _accept(state: State, member: Member, fragment: FragmentState, offer: Offer)
     """Fetch an answer on the current version or a pushed update, unless it is a duplicate or invalid."""
     who = member.incarnation
     message = offer.message
-    if (known := member.outcome(message)) is not None:  # refused when the base was still unknown
+    known = member.outcome(message)
+    if known is not None:  # refused when the base was still unknown
         yield Consume("already settled", member.name, (offer.entry,))
         yield outcomes.repeat_outcome(member, message, known)
         return
@@ -96,16 +97,19 @@ def fetched(state: State, event: Fetched, now: float) -> Iterator[Instruction]:
     else:
         member.twins[fragment.index] = event.twin
     offer = replace(offer, length=event.length, agreement=event.agreement)
-    if (reason := credit.excessive_norm(state, member, offer, now)) is not None:
+    reason = credit.excessive_norm(state, member, offer, now)
+    if reason is not None:
         yield Drop(reason, offer.sender, offer.entry)
         yield from outcomes.refuse(state, member, fragment, offer, reason)
     else:
-        if (counted := credit.tokens(state, member, offer, now)) is not None:
+        counted = credit.tokens(state, member, offer, now)
+        if counted is not None:
             offer = replace(offer, counted=counted)
         yield from credit.noted(state, member, offer)
         fragment.in_hand[member.incarnation] = offer
         member.refused_for = ""
-    if (round_ := state.round_of(fragment.index)) is not None:
+    round_ = state.round_of(fragment.index)
+    if round_ is not None:
         yield from closing.review(state, round_, now)
 
 
@@ -120,7 +124,8 @@ def fetch_failed(state: State, event: FetchFailed, now: float) -> Iterator[Instr
         yield from outcomes.ask_again(member, offer, event.reason)
     else:
         yield from outcomes.refuse(state, member, fragment, offer, event.reason)
-        if (round_ := state.round_of(fragment.index)) is not None:
+        round_ = state.round_of(fragment.index)
+        if round_ is not None:
             yield from closing.review(state, round_, now)
 
 

@@ -38,7 +38,10 @@ def open_due(state: State, now: float) -> Iterator[Instruction]:
         made = pacer.steps - pacer.mark
         interval = state.interval_steps
         _restart_interval(state, pacer, now)
-        why = "synchronizes" if pacer.synchronizing else f"made {made:.0f} steps (H/P = {interval:g})"
+        if pacer.synchronizing:
+            why = "synchronizes"
+        else:
+            why = f"made {made:.0f} steps (H/P = {interval:g})"
         yield from _open(state, *choice, f"{pacer.name} {why}", now)
 
 
@@ -139,7 +142,8 @@ def _call_also(state: State, round_: Round, members: Iterable[Member], now: floa
     fragment = state.fragments[round_.fragment]
     answered = fragment.in_hand.keys() | eligibility.refused_in(round_, state)
     new = [m for m in members if m.incarnation not in round_.called | round_.declined | answered]
-    if new := [m for m in new if eligibility.holds(m, fragment)]:
+    new = [m for m in new if eligibility.holds(m, fragment)]
+    if new:
         able = {m.incarnation for m in eligibility.callable_for(fragment, state, now)}
         new = [m for m in new if m.incarnation in able]
     if new:
@@ -154,7 +158,10 @@ def _open_for_what_is_left(state: State, now: float) -> Iterator[Instruction]:
     for member in state.members.values():
         if member.is_worker and eligibility.condition(member, state, now, longest_s) == "joining":
             return  # it has not reported since this leader began, or has yet to adopt
-    needed = 1 if state.spec.rounds.quorum == "all" else state.spec.rounds.quorum
+    if state.spec.rounds.quorum == "all":
+        needed = 1
+    else:
+        needed = state.spec.rounds.quorum
     verifying = {fragment for _, fragment in state.verifying}
     for fragment in state.fragments:
         if len(state.rounds) >= state.spec.rounds.in_flight:

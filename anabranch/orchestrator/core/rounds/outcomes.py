@@ -90,7 +90,10 @@ def superseded(state: State, member: Member, fragment: FragmentState, offer: Off
         yield Consume("its base is superseded", member.name, (offer.entry,))
         yield repeat_outcome(member, message, known)
         return
-    why = Rejection.LATE if (message.round, message.base) in fragment.recent else Rejection.STALE
+    if (message.round, message.base) in fragment.recent:
+        why = Rejection.LATE
+    else:
+        why = Rejection.STALE
     reason = f"{why}: based on version {message.base}, the run is at {fragment.version}"
     yield from _turn_down(state, member, offer, reason, f"contributions {why}", "its base is superseded")
     yield from _book_rejected(state, member, offer, reason)
@@ -162,7 +165,8 @@ def speaker(state: State, incarnation: int, sender: str) -> Generator[Instructio
 
 def unknown_sender(state: State, incarnation: int, sender: str) -> Iterator[Instruction]:
     """Tell a sender that its incarnation has ended. If that belongs to another member, only refuse the message."""
-    if (owner := state.members.get(incarnation)) is None:
+    owner = state.members.get(incarnation)
+    if owner is None:
         reason = f"{sender} sent a message as incarnation {incarnation}, which has ended"
         yield Send(reason, Closed(incarnations=[incarnation], reason=reason), "told closed")
         return
@@ -197,7 +201,9 @@ def _book_rejected(state: State, member: Member, offer: Offer, reason: str) -> I
 
 def _dropped(state: State, message: Contribution) -> int:
     """Return the tokens lost with an unmerged contribution. Late answers can carry over; pushed updates cannot."""
-    return message.tokens if message.parcel or state.spec.workers.adoption == "overwrite" else 0
+    if message.parcel or state.spec.workers.adoption == "overwrite":
+        return message.tokens
+    return 0
 
 
 def _settle(state: State, verdict: Verdict, reason: str, counted: int | None = None) -> Iterator[Book]:
@@ -211,7 +217,8 @@ def _settle(state: State, verdict: Verdict, reason: str, counted: int | None = N
     state.unmarked.append((member.incarnation, fragment))
     state.changed.add(member.incarnation)
     yield Book(reason, member.incarnation, fragment, column, tokens)
-    if (beyond := verdict.tokens - tokens) > 0:
+    beyond = verdict.tokens - tokens
+    if beyond > 0:
         member.account.add("rejected", fragment, beyond)
         yield Book("tokens above the cap", member.incarnation, fragment, "rejected", beyond)
 

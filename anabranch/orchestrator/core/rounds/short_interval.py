@@ -37,7 +37,8 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
         return
     workers = [m for m in state.members.values() if m.step_s and eligibility.advances(m, state, now)]
     before = state.inner_steps
-    if obstacle := _obstacle(state, job):
+    obstacle = _obstacle(state, job)
+    if obstacle:
         chosen = 0
         why = obstacle
     elif len(workers) > 1:
@@ -45,7 +46,8 @@ def adapt(state: State, now: float) -> Iterator[Instruction]:
     else:
         return  # The others are starting, evaluating or out of data.
     job.inner_steps = chosen
-    if (steps := state.inner_steps) != before:
+    steps = state.inner_steps
+    if steps != before:
         if steps > before and not obstacle:
             job.raised_at = state.merges
             for member in workers:
@@ -82,7 +84,12 @@ def _choose(state: State, job: JobState, workers: list[Member]) -> tuple[int, st
     is_calm = state.merges - job.raised_at >= min(max(job.raised_at, least), most)
     for steps in CHOICES:
         returns = steps < state.inner_steps and job.raised_at > 0
-        room = TOLERANCE if returns else 1 / TOLERANCE if steps == job.inner_steps else 1.0
+        if returns:
+            room = TOLERANCE
+        elif steps == job.inner_steps:
+            room = 1 / TOLERANCE
+        else:
+            room = 1.0
         fits = steps * step_s >= room * period_s and (is_calm or not returns)
         if fits and steps >= state.spec.job.min_inner_steps:
             return steps, why
@@ -105,7 +112,8 @@ def cycle_s(rounds: RoundsSpec, link_s: float, merge_s: float) -> float:
 def _step_s(workers: list[Member], job: JobState) -> float:
     """Return the time that their parts take at their measured speeds, or 0 if none is known."""
     known = [(job.batches.get(m.incarnation, 0), m.capacity.items_per_s) for m in workers if m.capacity is not None]
-    if known := [(part, speed) for part, speed in known if part and speed]:
+    known = [(part, speed) for part, speed in known if part and speed]
+    if known:
         return sum(part for part, _ in known) / sum(speed for _, speed in known)
     return 0.0
 

@@ -65,12 +65,21 @@ def _patience_s(state: State) -> float:
     averages = state.averages
     pacing = state.pacing
     steps_s = sorted(member.step_s for member in _live(state)) or [0.0]
-    quorum = len(steps_s) if pacing.quorum == "all" else min(pacing.quorum, len(steps_s))
+    if pacing.quorum == "all":
+        quorum = len(steps_s)
+    else:
+        quorum = min(pacing.quorum, len(steps_s))
     step_s = max(averages.step_s or steps_s[-1], steps_s[quorum - 1])  # The pacing worker may have left.
     interval_s = pacing.interval_steps * step_s
-    grace_s = interval_s if pacing.grace_cap_s is None else pacing.grace_cap_s
+    if pacing.grace_cap_s is None:
+        grace_s = interval_s
+    else:
+        grace_s = pacing.grace_cap_s
     merge_s = averages.sync_s
     if merge_s is None:
-        merge_s = FIRST_MERGE_S + max(state.sizes) / SLOW_PARAMETERS if _merges(state) else 0.0
+        if _merges(state):
+            merge_s = FIRST_MERGE_S + max(state.sizes) / SLOW_PARAMETERS
+        else:
+            merge_s = 0.0
     needed_s = 2 * interval_s + eligibility.deadline_s(state) + grace_s + 2 * merge_s + SLACK_S
     return max(needed_s, LONGER * (averages.merged_s or 0.0))

@@ -36,4 +36,6 @@ class SyncCost:
     @property
     def cycle_s(self) -> float:
         """The cost of synchronizing the whole model once, or 0 if it is unknown."""
-        return sorted(self.samples)[(len(self.samples) - 1) // 2] if len(self.samples) >= ENOUGH else 0.0
+        if len(self.samples) >= ENOUGH:
+            return sorted(self.samples)[(len(self.samples) - 1) // 2]
+        return 0.0

@@ -35,5 +35,8 @@ def own(member: Member, state: State) -> Own:
         for number, applied, tokens in outcomes
     ]
     data = state.data
-    leases = [ranges.to_message(lease, data) for lease in member.leases.values()] if data is not None else []
+    if data is not None:
+        leases = [ranges.to_message(lease, data) for lease in member.leases.values()]
+    else:
+        leases = []
     return Own(nonce=member.register.nonce, outcomes=verdicts, leases=leases, leave=member.leave)

@@ -39,9 +39,11 @@ def dataset_size(state: State, now: float) -> Finding | None:
     sizes = datasets.sizes(state)
     weights = datasets.weights(state)
     problems = []
-    if missing := [m for m in workers if m.incarnation not in sizes]:
+    missing = [m for m in workers if m.incarnation not in sizes]
+    if missing:
         problems.append(f"the dataset size of {_names(missing)} is missing or invalid and counts as the median")
-    if capped := [m for m in workers if sizes.get(m.incarnation, 0) > weights[m.incarnation]]:
+    capped = [m for m in workers if sizes.get(m.incarnation, 0) > weights[m.incarnation]]
+    if capped:
         problems.append(f"the dataset size of {_names(capped)} is capped at {datasets.SIZE_CAP} times the median")
     if not problems:
         return None

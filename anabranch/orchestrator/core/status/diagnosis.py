@@ -29,7 +29,8 @@ TRAINING = "training"
 
 def findings(state: State, now: float) -> list[Finding]:
     """Return all findings, most important first."""
-    found = [] if (stands := standing(state, now)) is None else [stands]
+    stands = standing(state, now)
+    found = [] if stands is None else [stands]
     if state.initialized and not state.stopped:
         checks = (_no_checkpoint,) if _is_finished(state) else _CHECKS
         found += [finding for check in checks if (finding := check(state, now)) is not None]
@@ -39,7 +40,9 @@ def findings(state: State, now: float) -> list[Finding]:
 def phase(state: State, now: float) -> str:
     """Return "training", or a short reason why the run is blocked."""
     stands = standing(state, now)
-    return stands.says if stands is not None else TRAINING
+    if stands is not None:
+        return stands.says
+    return TRAINING
 
 
 def is_for_scripts(state: State) -> bool:
@@ -50,7 +53,9 @@ def is_for_scripts(state: State) -> bool:
 
 
 def _join_command(state: State) -> str:
-    return JOIN_WITH_SCRIPT if is_for_scripts(state) else "anabranch worker URL"
+    if is_for_scripts(state):
+        return JOIN_WITH_SCRIPT
+    return "anabranch worker URL"
 
 
 def _is_finished(state: State) -> bool:
@@ -157,7 +162,8 @@ def _may_yet_step(member: Member, state: State, now: float) -> bool:
 
 def _merges_nothing(state: State, now: float, waits: Finding | None, silent: Finding | None) -> Finding | None:
     """Report a standstill, explained by a round that cannot open (`waits`) or missing answers (`silent`)."""
-    if (reason := standstill.reason(state, now)) is None:
+    reason = standstill.reason(state, now)
+    if reason is None:
         return None
     remedy = "anabranch events URL --all shows the outcome of each round"
     if waits is not None:
@@ -176,7 +182,12 @@ def _waits_for_answers(state: State, now: float) -> Finding | None:
     for fragment in state.fragments:
         round_ = state.round_of(fragment.index)
         answered = eligibility.counting(fragment, state)
-        passed_s = math.inf if state.failure else now - round_.opened_at if round_ is not None else 0.0
+        if state.failure:
+            passed_s = math.inf
+        elif round_ is not None:
+            passed_s = now - round_.opened_at
+        else:
+            passed_s = 0.0
         if passed_s <= REPORT_AFTER_S or not answered or (quorum != "all" and len(answered) >= quorum):
             continue
         replied = fragment.in_hand.keys() | fragment.refused.keys()
@@ -211,7 +222,10 @@ def _waits_to_open(state: State, now: float) -> Finding | None:
     able = max(len(eligibility.able_for(fragment, state, now)) for fragment in state.fragments)
     why = {member.name: eligibility.condition(member, state, now, longest_s) for member in _live(state)}
     others = [f"{name}: {condition}" for name, condition in sorted(why.items()) if condition != "live"]
-    reason = f" ({several(others)})" if others else ": the others have not applied the latest version yet"
+    if others:
+        reason = f" ({several(others)})"
+    else:
+        reason = ": the others have not applied the latest version yet"
     return Finding(
         "below quorum", f"quorum {able}/{wanted}{reason}", "a round opens once enough workers can contribute"
     )
@@ -301,7 +315,10 @@ def _doubtful_work(state: State, now: float) -> Finding | None:
         return None
     member, message = found[0]
     others = len(found) - 1
-    more = f" (and {others} other{'s' * (others > 1)})" if others else ""
+    if others:
+        more = f" (and {others} other{'s' * (others > 1)})"
+    else:
+        more = ""
     if member.standing.aside:
         remedy = f"check its data; anabranch admit URL {member.name} releases it immediately"
     else:
@@ -321,7 +338,10 @@ def _wasted_work(state: State, now: float) -> Finding | None:
         return None
     message, remedy = found[0][1]
     others = len(found) - 1
-    more = f" (and {others} other{'s' * (others > 1)})" if others else ""
+    if others:
+        more = f" (and {others} other{'s' * (others > 1)})"
+    else:
+        more = ""
     return Finding("wasted work", message + more, remedy)
 
 
@@ -335,7 +355,10 @@ def complaint(member: Member, state: State) -> str | None:
         return doubt
     if member.live and not eligibility.helps(member, state):
         return "; ".join(_too_late(member, state))
-    return "; ".join(problem) if (problem := wasted(member, state) or unsettled(member, state)) is not None else None
+    problem = wasted(member, state) or unsettled(member, state)
+    if problem is None:
+        return None
+    return "; ".join(problem)
 
 
 def wasted(member: Member, state: State) -> tuple[str, str] | None:
@@ -348,7 +371,8 @@ def wasted(member: Member, state: State) -> tuple[str, str] | None:
         message = (
             f"{of}: {parts['rejected']:.0%} arrived after their round had closed or were refused (see the event log)"
         )
-        if (steps := state.averages.steps_needed(state.pacing)) is not None:
+        steps = state.averages.steps_needed(state.pacing)
+        if steps is not None:
             return message, f"rounds can wait for this straggler with rounds.inner_steps={steps}"
         return message, "a larger rounds.grace_factor waits longer"
     message = f"{of}: {parts['discarded']:.0%} were discarded when a newer version overwrote that work"
@@ -387,7 +411,10 @@ def _slow_network(state: State, now: float) -> Finding | None:
         return None
     message, remedy = _too_late(found[0], state)
     others = len(found) - 1
-    more = f" (and {others} other{'s' * (others > 1)})" if others else ""
+    if others:
+        more = f" (and {others} other{'s' * (others > 1)})"
+    else:
+        more = ""
     return Finding("slow network", message + more, remedy)
 
 
@@ -400,7 +427,10 @@ def _too_late(member: Member, state: State) -> tuple[str, str]:
         f"{member.name}'s link takes {brief(member.transfer_s)} s per fragment, and the model changes every "
         f"{brief(averages.sync_period_s(pacing))} s: its updates are too stale to help much"
     )
-    smaller = "" if codec in COARSE else ', or start a new run with workers.codec = "int4"'
+    if codec in COARSE:
+        smaller = ""
+    else:
+        smaller = ', or start a new run with workers.codec = "int4"'
     if pacing.adaptive:
         best = f"H = {pacing.inner_steps} is best for the fleet as a whole"
         return message, f"{best}; a faster link would help{smaller}"
@@ -471,11 +501,10 @@ def _no_evaluator(state: State, now: float) -> Finding | None:
     if state.spec.checkpoint.every_s is not None and evaluations.choose(state) is not None:
         return None
     known = any(member.register.task for member in _live(state))
-    by = (
-        "start one: anabranch evaluator URL"
-        if known
-        else "start one in a separate script: anabranch.evaluator(url, model, loss)"
-    )
+    if known:
+        by = "start one: anabranch evaluator URL"
+    else:
+        by = "start one in a separate script: anabranch.evaluator(url, model, loss)"
     return Finding("no evaluator", "no evaluator measures the held-out loss", by)
 
 

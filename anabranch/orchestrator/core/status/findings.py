@@ -172,7 +172,8 @@ def at(text: str, address: str) -> str:
     """Replace `URL` in commands with the address, or remove it if the address is empty and may be omitted."""
     if _LAUNCH_FOLDER.fullmatch(address):  # Only its launcher has the key that a further worker needs.
         text = text.replace(JOIN_WITH_SCRIPT, "anabranch attach --add MACHINE")
-    text = text if address else text.replace("export URL", "export DIR")
+    if not address:
+        text = text.replace("export URL", "export DIR")
     return re.sub(r"( ?)\bURL\b", lambda found: address and found[1] + address, text)
 
 

@@ -29,7 +29,9 @@ def goodput(state: State) -> float | None:
     """
     shares = list(_shares(state))
     allotted = sum(share.allotted for share in shares)
-    return min(1.0, sum(share.useful for share in shares) / allotted) if allotted > 0 else None
+    if allotted > 0:
+        return min(1.0, sum(share.useful for share in shares) / allotted)
+    return None
 
 
 def _shares(state: State) -> Iterator[_Share]:

@@ -21,7 +21,10 @@ def rare_merges(state: State, now: float) -> Finding | None:
     usual = sum(part**2 for part in parts) / sum(parts)  # A small part has little weight in a merge.
     if not HARMFUL.is_reached(job.recipe.batch / usual, state.inner_steps, job.recipe.steps):
         return None
-    rounds = "" if state.spec.rounds.adaptive else "lower rounds.inner_steps, "
+    if state.spec.rounds.adaptive:
+        rounds = ""
+    else:
+        rounds = "lower rounds.inner_steps, "
     return Finding(
         "rare merges",
         f"the model may end worse than on one machine: {len(fleet)} workers merge only every "

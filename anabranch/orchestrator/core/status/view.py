@@ -61,7 +61,9 @@ def quorum_line(state: State, round_: Round) -> str | None:
     """`quorum 1/2` while a round is below its quorum, else None."""
     arrived = len(eligibility.counting(state.fragments[round_.fragment], state))
     quorum = eligibility.quorum_of(round_, state)
-    return f"quorum {arrived}/{quorum}" if arrived < quorum else None
+    if arrived < quorum:
+        return f"quorum {arrived}/{quorum}"
+    return None
 
 
 def _trains(state: State) -> str:
@@ -171,7 +173,8 @@ def member_ledger(member: Member, sizes: Sequence[int]) -> dict[str, float]:
 
 
 def _serving(state: State, member: Member) -> dict[str, Any] | None:
-    if (serving := member.serving) is None or (load := member.load) is None:
+    serving = member.serving
+    if serving is None or (load := member.load) is None:
         return None
     return {
         "pressure": load.pressure,
@@ -193,9 +196,11 @@ def _serving(state: State, member: Member) -> dict[str, Any] | None:
 
 def _progress(state: State) -> float | None:
     """Return the share of the job that workers have taken. Ranges count as done only a cycle later."""
-    if (job := state.job) is not None and (length := progress.length(state, job)):
+    job = state.job
+    if job is not None and (length := progress.length(state, job)):
         return min(1.0, job.done / length)
-    if (data := state.data) is None or (epochs := state.spec.data.epochs) is None:
+    data = state.data
+    if data is None or (epochs := state.spec.data.epochs) is None:
         return None
     begun = sum(lease.delivered / lease.stop for member in state.members.values() for lease in member.leases.values())
     return min(1.0, (data.done + begun) / (data.ranges * epochs))
@@ -203,7 +208,8 @@ def _progress(state: State) -> float | None:
 
 def _job(state: State) -> dict[str, Any] | None:
     """Summarize the shared job. A task's job has no `steps`, because `data` describes its length."""
-    if (job := state.job) is None:
+    job = state.job
+    if job is None:
         return None
     recipe = job.recipe
     members = state.members
@@ -221,7 +227,8 @@ def _job(state: State) -> dict[str, Any] | None:
 
 def _data(state: State) -> dict[str, Any] | None:
     """Summarize the shared dataset's queue, or return None if the run has none."""
-    if (data := state.data) is None or data.in_order:
+    data = state.data
+    if data is None or data.in_order:
         return None
     leased = [lease for member in state.members.values() for lease in member.leases.values()]
     return {

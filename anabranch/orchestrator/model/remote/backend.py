@@ -27,13 +27,15 @@ class RemoteBackend(MergeBackend):
 
     async def fetch(self, fragment: Fragment, offer: Offer) -> Fetched:
         request = protocol.FetchRequest(offer.sender, offer.entry, offer.message)
-        if (result := await self._roster.ask(fragment.index, request)) is None:
+        result = await self._roster.ask(fragment.index, request)
+        if result is None:
             return await self._local.fetch(fragment, offer)
         self._delegated[offer.sender, offer.entry] = offer
         return Fetched(offer.message.incarnation, offer.sender, offer.entry, *result)
 
     def drop(self, sender: str, entry: bytes) -> None:
-        if (offer := self._delegated.pop((sender, entry), None)) is not None:
+        offer = self._delegated.pop((sender, entry), None)
+        if offer is not None:
             self._roster.notify(offer.message.fragment, protocol.DropRequest(sender, entry))
         self._local.drop(sender, entry)
 
@@ -42,14 +44,17 @@ class RemoteBackend(MergeBackend):
         before = model.versions[order.fragment].claims
         request = protocol.MergeRequest(order.round, order.fragment, order.base, parts, before, *order.flags)
         try:
-            if (result := await self._roster.ask(order.fragment, request)) is None:
+            result = await self._roster.ask(order.fragment, request)
+            if result is None:
                 return await self._local.merge(model, order)
         except PayloadError as error:  # The base version is unreadable, and no process has it in memory.
             raise ServerChanged(f"the stored model is damaged ({error})") from None
         claims, reason, unread = protocol.decode_merge_result(result)
         if unread:
             raise PartsUnread(reason, unread)
-        return reason if claims is None else Version.stored(claims, model.layout.fragments[order.fragment].exact)
+        if claims is None:
+            return reason
+        return Version.stored(claims, model.layout.fragments[order.fragment].exact)
 
     def committed(self, fragment: int, round_number: int, base: int) -> None:
         for key, offer in list(self._delegated.items()):

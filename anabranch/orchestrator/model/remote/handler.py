@@ -37,7 +37,8 @@ class RequestHandler:
                 self._rebase(fragment, Version.stored({}, versions[fragment].exact))
                 self.backend.drop_where(lambda offer: offer.message.fragment == fragment)
             case protocol.UploadRequest(claims, only):
-                if (version := self._cached(claims)) is not None:
+                version = self._cached(claims)
+                if version is not None:
                     await self.backend.upload_again(version, only)
                 return version is not None
         return None

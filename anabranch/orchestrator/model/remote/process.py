@@ -164,7 +164,8 @@ class MergerProcess:
 
     def _payloads(self, record: RunRecord) -> Payloads | None:
         """Return the store for contributions, if they use a separate server."""
-        if not (address := record.payloads):
+        address = record.payloads
+        if not address:
             return None
         if self._second is None or self._second[0] != address:
             redis = connect(self._url.beside(address), name="anabranch-payloads", connections=4, retries=0)

@@ -113,7 +113,10 @@ def decode_request(fields: Mapping[bytes, bytes]) -> tuple[str, int, Request]:
 
 def encode_report(name: str, release: str, report: Report) -> bytes:
     if not isinstance(report, Reply):
-        report = Reply(_HEARTBEAT, report.busy) if isinstance(report, Heartbeat) else Reply(_LEAVING, ())
+        if isinstance(report, Heartbeat):
+            report = Reply(_HEARTBEAT, report.busy)
+        else:
+            report = Reply(_LEAVING, ())
     return pack([name, release, *_plain(report)])
 
 

@@ -68,7 +68,9 @@ class Roster:
         """The finding about recently lost mergers, if any."""
         now = time.monotonic()
         self._missed = {name: until for name, until in self._missed.items() if now < until}
-        return findings.lost_merger(sorted(self._missed), len(self._seen_at)) if self._missed else None
+        if not self._missed:
+            return None
+        return findings.lost_merger(sorted(self._missed), len(self._seen_at))
 
     async def begin(self) -> None:
         """Discover the live mergers and start listening."""
@@ -103,7 +105,8 @@ class Roster:
 
     def notify(self, fragment: int, request: Request) -> None:
         """Send a request that needs no reply."""
-        if (name := self._places.get(fragment)) is not None:
+        name = self._places.get(fragment)
+        if name is not None:
             self._context.spawn(self._send(name, 0, request), "tell a merger")
 
     async def ask_any(self, request: Request) -> bool:
@@ -229,7 +232,8 @@ class Roster:
         least = min(loads.values())
         least += sum(size for fragment, size in enumerate(self.sizes) if fragment not in self._places)  # pending
         own = [f for f, name in self._places.items() if name == most and f not in busy]
-        if (smallest := min(own, key=lambda f: self.sizes[f], default=None)) is None:
+        smallest = min(own, key=lambda f: self.sizes[f], default=None)
+        if smallest is None:
             return
         if least + self.sizes[smallest] < loads[most]:
             del self._places[smallest]

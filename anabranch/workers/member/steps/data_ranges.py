@@ -133,7 +133,7 @@ class DataFeed:
     def _measure(self) -> None:
         """Update the time per item, assuming that the previous batch has just been trained."""
         now = self.clock()
-        (at, items) = self._taken
+        at, items = self._taken
         if items and (item_s := (now - at) / items) > 0:
             self._item_s += (FACTOR if self._item_s else 1.0) * (item_s - self._item_s)
 
@@ -171,7 +171,9 @@ class DataFeed:
         with self._changed:
             if not self._open and not self._refused:
                 self._changed.wait(timeout_s)
-            return self._open[0].lease.first + self._open[0].position if self._open else None
+            if not self._open:
+                return None
+            return self._open[0].lease.first + self._open[0].position
 
     def next(self, count: int, timeout_s: float, *, reserve: bool = False) -> Items | None:
         """Take up to `count` items of one epoch, or None on timeout. Raises `DatasetMismatch`.
@@ -199,7 +201,9 @@ class DataFeed:
         if is_low:
             self.on_low()
         indices = np.concatenate(taken) if taken else np.empty(0, np.int64)
-        return Items(epoch, indices, tuple(reserved)) if indices.size else None
+        if not indices.size:
+            return None
+        return Items(epoch, indices, tuple(reserved))
 
     def deliver(self, items: Items) -> None:
         for number, position in items.reserved:

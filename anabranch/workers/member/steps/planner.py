@@ -49,14 +49,19 @@ class StepPlanner:
 
     @property
     def status(self) -> JobStatus | None:
-        if (status := self._status()) is not None and status is not self._seen:
+        status = self._status()
+        if status is not None and status is not self._seen:
             self._done = max(self._done, status.done if self._seen is None else 0.0)
             before_step = status.done - self._step
-            self._certain = max(self._certain, before_step) if self._continues_alone(status) else before_step
+            if self._continues_alone(status):
+                self._certain = max(self._certain, before_step)
+            else:
+                self._certain = before_step
             self._seen = status
             self._since = 0.0
             self._own_since = 0.0
-            if (incarnation := self._incarnation()) in status.incarnations:
+            incarnation = self._incarnation()
+            if incarnation in status.incarnations:
                 place = status.incarnations.index(incarnation)
                 self._part = status.batches[place]
                 self._gain = status.gains[place]
@@ -65,7 +70,8 @@ class StepPlanner:
 
     def _continues_alone(self, status: JobStatus) -> bool:
         """Whether only this worker has trained since the last announcement, and no work was taken back."""
-        if (seen := self._seen) is None or status.done < seen.done:
+        seen = self._seen
+        if seen is None or status.done < seen.done:
             return False
         return {*seen.incarnations, *status.incarnations} <= {self._incarnation()}
 
@@ -77,7 +83,8 @@ class StepPlanner:
     @property
     def has_company(self) -> bool:
         """Whether the job has other workers, or had them when it ended."""
-        return (status := self.status) is not None and any(one != self._incarnation() for one in status.incarnations)
+        status = self.status
+        return status is not None and any(one != self._incarnation() for one in status.incarnations)
 
     @property
     def boost(self) -> float:
@@ -112,7 +119,8 @@ class StepPlanner:
 
     @property
     def is_training(self) -> bool:
-        return (status := self.status) is None or status.stage == "training"
+        status = self.status
+        return status is None or status.stage == "training"
 
     @property
     def idle(self) -> bool:
@@ -121,14 +129,18 @@ class StepPlanner:
     @property
     def done(self) -> float:
         """The job's trained work in items. It never falls, although the run takes back a dead worker's work."""
-        if (status := self.status) is not None:  # Announcements include the steps that are under way.
+        status = self.status
+        if status is not None:  # Announcements include the steps that are under way.
             self._done = max(self._done, status.done - (self._step if status.stage == "training" else 0.0))
         return self._done
 
     def reserve(self, timeout_s: float) -> Items | None:
         """Take the items of a later step, or None if there are none yet. Raises `DatasetMismatch`."""
         position = self.feed.next_position(timeout_s)
-        size = self._size_at(position) if position is not None and self.is_admitted and self.is_training else 0
+        if position is not None and self.is_admitted and self.is_training:
+            size = self._size_at(position)
+        else:
+            size = 0
         items = self.feed.next(size, 0, reserve=True)
         return items and replace(items, shape=self.sizes.shapes.holding(items.indices.size))
 
@@ -141,7 +153,9 @@ class StepPlanner:
             return self.sizes.next(part)
         size = self.sizes.next(part, room := micro - position % micro)
         # An epoch's short last batch stays whole, because each of its pieces could be another shape.
-        return micro if size < room == micro and self.is_ragged(position) else size
+        if size < room == micro and self.is_ragged(position):
+            return micro
+        return size
 
     def begin(self, items: Items) -> float:
         """Begin a step, and return its `boost`."""
@@ -155,7 +169,8 @@ class StepPlanner:
         """Count a step. `seconds` is None for a step that says nothing about the worker's speed."""
         if seconds is not None:
             self.sizes.record(items.indices.size, seconds)
-        announced = status.done if (status := self.status) is not None else 0.0
+        status = self.status
+        announced = status.done if status is not None else 0.0
         self._step = self._gain * items.indices.size
         self._since += self._step
         own = min(self._step, items.indices.size)

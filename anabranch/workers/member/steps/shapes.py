@@ -32,7 +32,9 @@ class Shapes:
         self._wished = 0
 
     def _with(self, shape: int) -> set[int]:
-        return self.known if shape in self.known else self.known | {shape, self._micro % shape or shape}
+        if shape in self.known:
+            return self.known
+        return self.known | {shape, self._micro % shape or shape}
 
     def available(self, least: int = 1) -> Iterator[int]:
         """Yield the shapes that are in use or may still be added, from the smallest."""
@@ -51,11 +53,15 @@ class Shapes:
         if self._current >= least and KEPT[0] <= self._current / part <= KEPT[1]:
             self._wished = 0
             return self._current
-        wish = _nearest(available := list(self.available(least)), part)
+        available = list(self.available(least))
+        wish = _nearest(available, part)
         self._wish, self._wished = wish, 1 + self._wished * (wish == self._wish)
         if len(self.known) == 1 or self._wished >= PATIENCE:
             self.add(wish)
-        self._current = wish if wish in self.known else _nearest([s for s in available if s in self.known], part)
+        if wish in self.known:
+            self._current = wish
+        else:
+            self._current = _nearest([s for s in available if s in self.known], part)
         return self._current
 
     def piece(self, size: int, room: int) -> int:

@@ -88,11 +88,13 @@ class StepSizes:
         """Return the size of the next step, given the `part` that the run has assigned, and the items that are left
         of the script's current micro-batch."""
         size = self.shapes.size_for(max(part, self._least), self._least)
-        if (trial := self._trial) is not None and size != (trial.small if trial.rising else trial.large):
+        trial = self._trial
+        if trial is not None and size != (trial.small if trial.rising else trial.large):
             self._trial = None
         if self._trial is None and self._steps:
             self._trial = self._due_trial(size)
-        if (trial := self._trial) is not None:
+        trial = self._trial
+        if trial is not None:
             size = trial.large if self._last == trial.small else trial.small
         self._last = size if room is None else self.shapes.piece(size, room)
         return self._last
@@ -101,8 +103,12 @@ class StepSizes:
         repeat = self._steps >= self._repeat_at
         if repeat and self._tested < size == self._least:
             smaller = [shape for shape in self.shapes.known if shape < UNTESTED * size]
-            return _Trial(max(smaller), size, rising=False) if smaller else None
-        return self._rising_trial(size) if repeat or size < UNTESTED * self._tested else None
+            if not smaller:
+                return None
+            return _Trial(max(smaller), size, rising=False)
+        if repeat or size < UNTESTED * self._tested:
+            return self._rising_trial(size)
+        return None
 
     def _rising_trial(self, small: int) -> _Trial | None:
         larger = [shape for shape in self.shapes.available() if small / UNTESTED < shape <= WIDEST * small]
@@ -114,14 +120,16 @@ class StepSizes:
 
     def record(self, size: int, seconds: float) -> None:
         self._steps += 1
-        if (shape := min(size, self.micro)) not in self._warm or seconds <= 0:
+        shape = min(size, self.micro)
+        if shape not in self._warm or seconds <= 0:
             self._warm.add(shape)  # Its first step allocates memory, and may compile the model.
             return
         self._window.append((size, seconds))
         self._unmeasured_s += seconds
         if len(self._window) < WINDOW or self._unmeasured_s >= MEASURE_S:
             self._measure()
-        if (trial := self._trial) is None:
+        trial = self._trial
+        if trial is None:
             return
         if size == trial.small:
             trial.small_s = seconds

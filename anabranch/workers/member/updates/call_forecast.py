@@ -35,7 +35,10 @@ class CallForecast:
         if self._called_at is not None:
             spacing = now - self._called_at
             old = self._spacing_s
-            self._spacing_s = spacing if old is None else old + SPACING_FACTOR * (spacing - old)
+            if old is None:
+                self._spacing_s = spacing
+            else:
+                self._spacing_s = old + SPACING_FACTOR * (spacing - old)
         self._called_at = now
         self._next_fragment = call.fragment + 1
         self._calls += 1

@@ -312,7 +312,9 @@ class Ledger:
         """Tokens of ours on the current base that were merged; 0 if none were, or it is not known yet."""
         with self._lock:
             page = self._pages[fragment]
-            return (page.settled or 0) if page.applied else 0
+            if not page.applied:
+                return 0
+            return page.settled or 0
 
     def refused(self, fragment: int) -> bool:
         """Whether the current work was rejected as non-finite or too large, and so must not be carried over."""
@@ -368,7 +370,8 @@ class Ledger:
         """Do not wait for a contribution that is not sent any more, because its base is superseded."""
         with self._lock:
             page = self._pages[fragment]
-            if (sent := page.in_flight.pop(base, None)) is not None:
+            sent = page.in_flight.pop(base, None)
+            if sent is not None:
                 page.discarded += sent.tokens
 
     def has_outcome(self, fragment: int, base: int, push: int = 0) -> bool:

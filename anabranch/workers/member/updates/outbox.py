@@ -53,7 +53,8 @@ class Outbox:
         if isinstance(item, DeclinedCall):
             self._queue.put_nowait(item)
             return
-        if (earlier := self._waiting.get(item.fragment)) is None:
+        earlier = self._waiting.get(item.fragment)
+        if earlier is None:
             self._queue.put_nowait(item.fragment)
         elif (base := earlier.snapshot.base) != item.snapshot.base and not self._was_sent(item.fragment, base):
             self.ledger.withdraw(item.fragment, base)
@@ -121,10 +122,14 @@ class Outbox:
                 continue
             key = verdict.fragment, verdict.base, verdict.parcel
             if not verdict.applied and not self.ledger.has_outcome(*key):
-                level = logging.DEBUG if messages.Rejection.of(verdict.reason).is_routine else logging.WARNING
+                if messages.Rejection.of(verdict.reason).is_routine:
+                    level = logging.DEBUG
+                else:
+                    level = logging.WARNING
                 log.log(level, "fragment %d rejected: %s", verdict.fragment, verdict.reason)
             self.ledger.outcome(verdict)
-            if (sent := self._unsettled.pop(key, None)) is not None:
+            sent = self._unsettled.pop(key, None)
+            if sent is not None:
                 done.append(sent[0].claim)
         return done
 
@@ -140,7 +145,8 @@ class Outbox:
 
     async def send_again(self, fragment: int, base: int, push: int = 0) -> None:
         """Resend a contribution that the synchronizer could not read, this time through the main server."""
-        if (sent := self._unsettled.get((fragment, base, push))) is None:
+        sent = self._unsettled.get((fragment, base, push))
+        if sent is None:
             return
         message, data = sent
         own = self.payloads.own

@@ -44,7 +44,10 @@ class EncodedDelta:
                 self._delta = None
             elif self._data is None:
                 assert self._delta is not None
-                delta = self._delta.wait() if isinstance(self._delta, ComingDelta) else self._delta
+                if isinstance(self._delta, ComingDelta):
+                    delta = self._delta.wait()
+                else:
+                    delta = self._delta
                 self._data = encode(self.codec, delta, self.exact)
                 self._delta = None
             return self._data
@@ -60,12 +63,16 @@ class EncodedDelta:
 
 def work_of(pushes: Sequence[EncodedDelta]) -> Float32 | None:
     """Sum the decoded updates, or return None if there are none. The result may be read-only."""
-    return reduce(add, (push.as_sent() for push in pushes)) if pushes else None
+    if not pushes:
+        return None
+    return reduce(add, (push.as_sent() for push in pushes))
 
 
 def finite(loss: float | None) -> float | None:
     """Map a non-finite loss to None, so that a diverged worker can still send valid messages."""
-    return loss if loss is not None and math.isfinite(loss) else None
+    if loss is not None and math.isfinite(loss):
+        return loss
+    return None
 
 
 @dataclass(frozen=True)
@@ -90,7 +97,9 @@ class Outgoing:
         encoded = self.encoded
         boost = self.snapshot.boost
         data = encoded.data()
-        return data if boost == 1 else scaled(encoded.codec, data, encoded.size, encoded.exact, 1 / boost)
+        if boost == 1:
+            return data
+        return scaled(encoded.codec, data, encoded.size, encoded.exact, 1 / boost)
 
     def message(self, incarnation: int, claim: messages.Claim) -> messages.Contribution:
         """Build the message for the uploaded payload `claim`."""

@@ -53,4 +53,6 @@ class Transfers:
 
     def _takes_s(self, way: Way) -> float:
         samples = self._samples[way]
-        return min(samples) if len(samples) >= ENOUGH else 0.0
+        if len(samples) >= ENOUGH:
+            return min(samples)
+        return 0.0

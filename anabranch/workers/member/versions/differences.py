@@ -33,7 +33,9 @@ class HeldVersion:
         known = {r.version: r.difference for r in announced if r.timeline == wanted.timeline and r.difference}
         claims = [known[version] for version in sorted(known) if self.record.version < version <= wanted.version]
         complete = len(claims) == wanted.version - self.record.version
-        return claims if complete and sum(claim.bytes for claim in claims) < wanted.theta.bytes else []
+        if complete and sum(claim.bytes for claim in claims) < wanted.theta.bytes:
+            return claims
+        return []
 
     async def advance(
         self,

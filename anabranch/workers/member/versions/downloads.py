@@ -91,7 +91,8 @@ class Fetcher:
 
     def is_fetching(self, fragment: int) -> bool:
         """Thread-safe."""
-        return (running := self._running.get(fragment)) is not None and not running.done()
+        running = self._running.get(fragment)
+        return running is not None and not running.done()
 
     def _begin(self, fragment: int) -> None:
         if not self.is_fetching(fragment):
@@ -102,7 +103,8 @@ class Fetcher:
         while fragment in self._wanted:
             # Parallel downloads are faster, but would starve uploads on a slow link.
             async with self._turn if fragment in self._there else nullcontext():
-                if (record := self._wanted.pop(fragment, None)) is not None:
+                record = self._wanted.pop(fragment, None)
+                if record is not None:
                     self.coming = fragment
                     await self._fetch(fragment, record)
                     self.coming = None
@@ -115,14 +117,18 @@ class Fetcher:
             record = self._wanted.pop(fragment, record)
             try:
                 codec = codec_named(record.theta.codec)
-                if (own := await self._own_version(fragment, record, codec)) is not None:
+                own = await self._own_version(fragment, record, codec)
+                if own is not None:
                     # This is not measured: it would make a slow link look fast.
                     repair = partial(self.connection.blobs.repair, record.theta, own, self.superseded_ttl_s)
                     followed, data = None, await self.connection.persist(repair, "fetch a fragment", bounded=False)
                     break
                 with self.transfers.measured("down", size):
                     followed = await self._follow(fragment, record)
-                    data = followed.data if followed else await self._get(record.theta, codec, size, exact)
+                    if followed:
+                        data = followed.data
+                    else:
+                        data = await self._get(record.theta, codec, size, exact)
                 break
             except BlobMissing:  # superseded meanwhile: `state` names the newer one
                 newest = await self.newest(fragment)
@@ -152,13 +158,16 @@ class Fetcher:
 
     async def _own_version(self, fragment: int, record: FragmentRecord, codec: Codec) -> memoryview | None:
         """Encode the joiner's weights as the run encodes version 0. Later versions differ in nearly every chunk."""
-        if (own := self.own) is None or record.version > 0 or fragment in self._there:
+        own = self.own
+        if own is None or record.version > 0 or fragment in self._there:
             return None
         exact = self.fragments[fragment].exact
         async with self._encoding:  # A sharded model may not fit on one host in float32.
             # It may wait for ranks that are gone.
             data = await in_daemon_thread(lambda: as_version(own(fragment), codec, exact))
-        return data if data.nbytes == record.theta.bytes and not data.readonly else None
+        if data.nbytes == record.theta.bytes and not data.readonly:
+            return data
+        return None
 
     async def _get(self, claim: Claim, codec: Codec, size: int, exact: int) -> memoryview:
         fetch = partial(self.connection.blobs.get, claim, encoded_bytes(codec, size, exact), self.superseded_ttl_s)

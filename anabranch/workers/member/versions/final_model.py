@@ -82,9 +82,10 @@ def final_fragments(
 
     if left is not None and not in_thread(partial(connected, partial(_await_merge, left, MERGE_SHARE * within_s))):
         log.warning("this worker's last contributions are not merged yet: loading the global model without them")
-    fetch = (
-        partial(fetch_fragment, leftovers=leftovers) if published is None else partial(_fetch_published, published)
-    )
+    if published is None:
+        fetch = partial(fetch_fragment, leftovers=leftovers)
+    else:
+        fetch = partial(_fetch_published, published)
     for fragment in layout.fragments:
         yield fragment.index, in_thread(partial(connected, partial(fetch, fragment)))
 
@@ -133,8 +134,14 @@ async def _from_halves(
     size = fragment.size
     exact = fragment.exact
     blobs = connection.blobs
-    held = await leftovers.rounded(fragment, head, connection) if leftovers is not None else None
-    rounded = held.data if held is not None else await blobs.get(head.claim, 4 * size)
+    if leftovers is not None:
+        held = await leftovers.rounded(fragment, head, connection)
+    else:
+        held = None
+    if held is not None:
+        rounded = held.data
+    else:
+        rounded = await blobs.get(head.claim, 4 * size)
     if held is not None and held.difference is not None and rest.codec == LACK:
         remainder = await blobs.repair(rest, implied_rest(rounded, held.difference, size, exact))
     else:

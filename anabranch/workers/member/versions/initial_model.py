@@ -48,21 +48,27 @@ class OwnWeights:
 
     def read(self, store: ParameterStore, fragment: Fragment) -> Float32:
         with self._lock:
-            if (halves := self._kept.get(fragment.index)) is None:
+            halves = self._kept.get(fragment.index)
+            if halves is None:
                 return store.initial(fragment.index)
         return join(*halves, fragment.size, fragment.exact)
 
     def keep(self, store: ParameterStore, fragment: Fragment, codec: Codec) -> memoryview:
         """Copy the weights, because training is about to change them, and encode them as the run's version 0."""
         with self._lock:
-            if (halves := self._kept.get(fragment.index)) is None:
+            halves = self._kept.get(fragment.index)
+            if halves is None:
                 halves = self._kept[fragment.index] = split(store.initial(fragment.index), fragment.exact)
-        return halves[0] if codec == "bf16" else as_version(self.read(store, fragment), codec, fragment.exact)
+        if codec == "bf16":
+            return halves[0]
+        return as_version(self.read(store, fragment), codec, fragment.exact)
 
 
 def as_version(weights: Float32, codec: Codec, exact: int) -> memoryview:
     """Encode weights as the run encodes version 0. The result is never a view of them."""
-    return split(weights, exact)[0] if codec == "bf16" else encode(codec, np.array(weights), exact)
+    if codec == "bf16":
+        return split(weights, exact)[0]
+    return encode(codec, np.array(weights), exact)
 
 
 def smallest(weights: Float32, exact: int) -> tuple[memoryview, Codec]:
@@ -112,7 +118,10 @@ class InitialUpload:
             claims = await self._store_fragments(sent)
             listed = await upload(messages.pack([claim.model_dump() for claim in claims]))
             about = messages.pack(description) if description else b""
-            described = await upload(about) if 0 < len(about) <= messages.DESCRIPTION_LIMIT else None
+            if 0 < len(about) <= messages.DESCRIPTION_LIMIT:
+                described = await upload(about)
+            else:
+                described = None
             offer = messages.Init(incarnation=incarnation, layout=layout, fragments=listed, description=described)
             while True:  # The run drops an offer that arrives while it verifies another, which may then fail.
                 await post(offer)
@@ -153,9 +162,9 @@ class InitialUpload:
 
     def _encoded(self, fragment: Fragment) -> tuple[memoryview, Codec]:
         weights = self.weights.read(self.store, fragment)
-        return (
-            smallest(weights, fragment.exact) if self.record.schema >= SCHEMA else (encode("fp32", weights), "fp32")
-        )
+        if self.record.schema >= SCHEMA:
+            return smallest(weights, fragment.exact)
+        return (encode("fp32", weights), "fp32")
 
     async def start_ahead(self, adopt: Adopt, description: Mapping[str, Any]) -> None:
         """If the upload is slow, await `adopt` for each fragment of the version that the run is going to publish."""

@@ -42,7 +42,8 @@ class Leftovers:
                 for m in self._later
                 if m.fragment == fragment.index
             ]
-            if not (path := held.path_to(wanted, [*announced, *later])):
+            path = held.path_to(wanted, [*announced, *later])
+            if not path:
                 return None
         get = partial(connection.blobs.get, limit_bytes=encoded_bytes("int4", fragment.size, fragment.exact))
         version = await held.advance(fragment, wanted, path, get)

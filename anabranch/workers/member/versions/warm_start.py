@@ -148,7 +148,8 @@ class WarmStart:
                     last = number == len(claims)
                     self.arrived = Part(await self._fetch(claim, limit_bytes(fragments)), first=first, last=last)
                     self._on_change()
-                    if (reason := await self._tried.get()) is not None:
+                    reason = await self._tried.get()
+                    if reason is not None:
                         return reason
         except (PayloadError, MalformedMessage) as error:
             return str(error)
